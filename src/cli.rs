@@ -217,9 +217,6 @@ mod tests {
         let error = CommandError::user("x").with_local_hint("`raptor agent start` starts it");
         let text = error.with_options("--home /a ").render(false);
         assert!(text.contains("`raptor --home /a agent start`"), "{text}");
-        let error = CommandError::user("x").with_local_hint("`raptor -c lab spawn` creates it");
-        let text = error.with_options("-c lab ").render(false);
-        assert!(text.contains("`raptor -c lab spawn`"), "{text}");
     }
 
     /// Every command that `command --help` shows, with its full name.

@@ -4,7 +4,7 @@
 //! `fields::machine(id).name().get(&document)` reads that name.
 
 use std::borrow::Borrow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::str::FromStr;
 
@@ -27,7 +27,8 @@ use crate::DocumentChange;
 /// Top-level key of the cluster's identity.
 pub const CLUSTER: &str = "cluster";
 
-/// Top-level key of the public recovery key of which the operator has confirmed a copy.
+/// Top-level key of the public recovery key of which the operator has confirmed a copy. It is not in the key's own
+/// record, where a late write would bring a replaced key back.
 pub const RECOVERY_SAVED: &str = "recovery_saved";
 
 /// A part of the document that has a value of type `T`.
@@ -166,7 +167,7 @@ impl Field<MemberRecord> {
         name: Name,
         role: Role,
         request_id: RequestId,
-        added_by: NodeId,
+        reviewed: BTreeSet<String>,
         evicted: bool,
         stolen: bool,
     }

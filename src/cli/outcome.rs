@@ -2,7 +2,7 @@
 //! chooses the exit status.
 
 use futures_util::future::LocalBoxFuture;
-use raptor_client::change::PlannedChange;
+use raptor_client::change::{PlannedChange, Prepared};
 use raptor_client::error::{CommandError, ExitStatus};
 
 use crate::cli::global_options::GlobalOptions;
@@ -31,6 +31,15 @@ impl<R: Report + 'static> From<R> for Outcome<'_> {
 impl<'a, P: Report + 'static, T: Report + 'static> From<PlannedChange<'a, P, T>> for Outcome<'a> {
     fn from(change: PlannedChange<'a, P, T>) -> Self {
         Self::change(change.plan, async { Ok(change.perform.await?.into()) })
+    }
+}
+
+impl<'a, P: Report + 'static, T: Report + 'static> From<Prepared<'a, P, T>> for Outcome<'a> {
+    fn from(prepared: Prepared<'a, P, T>) -> Self {
+        match prepared {
+            Prepared::Unneeded(result) => result.into(),
+            Prepared::Change(change) => change.into(),
+        }
     }
 }
 

@@ -8,6 +8,7 @@ mod exec;
 mod forecast;
 mod machines;
 pub(crate) mod members;
+pub(crate) mod network;
 pub(crate) mod progress;
 mod table;
 mod volumes;

@@ -16,3 +16,24 @@ impl<'a, P, T> PlannedChange<'a, P, T> {
         Self { plan, perform: Box::pin(perform) }
     }
 }
+
+/// A change, or its result if there is nothing to do.
+#[must_use]
+pub enum Prepared<'a, P, T> {
+    Unneeded(T),
+    Change(PlannedChange<'a, P, T>),
+}
+
+impl<P, T> Prepared<'_, P, T> {
+    /// Performs the change, if one is needed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the change.
+    pub async fn perform(self) -> Result<T, CommandError> {
+        match self {
+            Self::Unneeded(result) => Ok(result),
+            Self::Change(change) => change.perform.await,
+        }
+    }
+}

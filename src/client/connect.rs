@@ -10,6 +10,7 @@ pub mod cluster_watch;
 pub mod contexts;
 pub mod endpoint;
 pub(crate) mod endpoint_cache;
+pub mod known_clusters;
 pub mod login;
 pub mod reconnect_members;
 pub mod reconnecting_client;

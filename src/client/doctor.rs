@@ -50,8 +50,6 @@ const LOGS: [(&str, &str); 2] =
 /// Key in the document's `backups` for the last `raptor backup`. The others are names of targets.
 pub(crate) const MANUAL_BACKUP: &str = "by hand";
 
-/// Key in the document: the public half of the recovery key that somebody has saved. It is not in the key's
-/// own record, where a late write would bring a replaced key back.
 pub use raptor_api::fields::RECOVERY_SAVED;
 
 /// Examines all machines also for one `node`, because clocks, keys and links are judged by comparison.

@@ -145,28 +145,19 @@ impl CommandError {
         self
     }
 
-    /// Like [`Self::with_hint`], for commands that need the options of this call, too.
+    /// Like [`Self::with_hint`], for commands that need the options of this call, too. The commands in `hint` must
+    /// not have `--home` or `-c` themselves.
     pub fn with_local_hint(self, hint: impl Into<String>) -> Self {
         Self { is_local_hint: true, ..self.with_hint(hint) }
     }
 
     /// Adds `options` of this call to the commands in a local hint, so that they work when copied.
     pub fn with_options(mut self, options: &str) -> Self {
-        const COMMAND: &str = "`raptor ";
-        if !self.is_local_hint {
-            return self;
+        if self.is_local_hint
+            && let Some(hint) = &mut self.hint
+        {
+            *hint = hint.replace("`raptor ", &format!("`raptor {options}"));
         }
-        let repeat = |hint: String| {
-            let mut parts = hint.split(COMMAND);
-            let mut text = parts.next().unwrap_or_default().to_owned();
-            for part in parts {
-                // A command that names the cluster itself needs no options.
-                let options = if part.starts_with("-c ") { "" } else { options };
-                text.extend([COMMAND, options, part]);
-            }
-            text
-        };
-        self.hint = self.hint.map(repeat);
         self
     }
 

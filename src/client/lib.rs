@@ -5,6 +5,7 @@
 //! through [`ui::Ui`].
 
 pub mod apps;
+pub mod certificates;
 pub mod change;
 pub mod configuration;
 pub mod confirm;
@@ -12,6 +13,7 @@ pub mod connect;
 pub mod display;
 pub mod doctor;
 pub mod error;
+pub mod exec;
 pub mod file_ownership;
 pub mod input_file;
 pub mod interrupt;
@@ -22,10 +24,12 @@ pub mod recovery;
 pub mod remote_program;
 pub mod secrets;
 pub mod session;
+pub mod settings;
 pub mod status;
 #[doc(hidden)]
 #[allow(clippy::unwrap_used)]
 pub mod testing;
+pub mod tickets;
 pub mod transfer;
 pub mod ui;
 pub mod upgrade;

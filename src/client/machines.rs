@@ -1,15 +1,18 @@
 //! What the commands about machines share: the executor of their plans, and the report of each machine.
 
 pub mod addition;
+pub mod clean;
 pub mod cluster_snapshot;
 pub mod compute_types;
 mod cordon;
+pub mod departure;
 mod disk_checks;
 pub mod drain;
 pub mod evacuation;
 pub mod eviction;
 pub mod expiry;
 pub mod first_remote;
+pub mod inventory;
 pub mod join;
 pub mod keep;
 pub mod machine_shell;
@@ -18,7 +21,10 @@ pub mod pool;
 pub mod protection;
 pub mod removal;
 pub mod replacements;
+pub mod slave;
+pub mod spawn;
 pub mod start;
+pub mod stop;
 mod sudo;
 pub(crate) mod throwaway;
 

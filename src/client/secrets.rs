@@ -1,6 +1,9 @@
 //! Encrypts a secret for the members that may read it, decrypts it with a key in this home, and finds the
 //! apps and settings that need one.
 
+pub mod recovery;
+pub mod values;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -158,18 +161,23 @@ fn search(value: &Value, path: &FieldPath, name: &Name, found: &mut Vec<String>)
     }
 }
 
-/// Opens a secret that the person has asked for, and records that. The inner error says why no key fits.
-pub async fn read(
+/// Decrypts a secret that the user has asked for, and records the attempt in the journal.
+///
+/// # Errors
+///
+/// Returns the result of `unreadable`, which gets the reason, if no key in this home can decrypt the secret.
+pub(crate) async fn read(
     session: &Session,
     connection: &Connection,
     document: &Value,
     name: &str,
-) -> Result<Result<zeroize::Zeroizing<String>, String>, CommandError> {
+    unreadable: impl FnOnce(&str) -> CommandError,
+) -> Result<zeroize::Zeroizing<String>, CommandError> {
     let value = open(session, document, connection.status.cluster_id)?(name);
     if !session.dry_run {
         record_read(session, connection, name, value.as_ref().err().map(String::as_str)).await;
     }
-    Ok(value)
+    value.map_err(|why| unreadable(&why))
 }
 
 pub(crate) async fn record_read(

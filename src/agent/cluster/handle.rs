@@ -33,7 +33,8 @@ pub enum Command {
     DeliverEviction(DeliverEviction, ReplySender<bool>),
     Rejoin(ReplySender<()>),
     Document(ReplySender<Value>),
-    /// The whole document with all digits of its numbers. Answered when all of it is on disk.
+    /// The named sections or the whole document, with all digits of its numbers. Answered when all of it is
+    /// on disk.
     DocumentText(Option<BTreeSet<String>>, ReplySender<Json>),
     /// Changes the document. Answered when the change is on disk and in the view.
     Write(WriteRequest, ReplySender<()>),

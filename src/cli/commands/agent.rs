@@ -4,39 +4,35 @@ use std::fs::File;
 use std::io::{BufWriter, Read};
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use raptor_agent::bans::{self, logins};
+use raptor_agent::bans::logins;
 use raptor_agent::daemon::file_jobs::serve_file_work;
-use raptor_agent::daemon::{AgentFailure, boot_firewall};
 use raptor_agent::volumes::copier::serve_copier;
 use raptor_agent::volumes::failover::fence::serve_fence;
 use raptor_agent::volumes::guard::serve_guard;
-use raptor_api::request::{GetMetrics, ListControllers, StopAgent};
+use raptor_api::request::{GetMetrics, ListControllers};
 use raptor_api::{AgentStatus, ApiClient, ClientError, ControllerStatus, MetricFamily, metrics};
 use raptor_client::configuration;
 use raptor_client::connect::agent;
 use raptor_client::display::{format_duration, printable};
 use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
 use raptor_client::machines::expiry;
-use raptor_machines::compute::{SupervisorRecord, local};
+use raptor_client::machines::stop::{STOP_INTERVAL, STOP_TIMEOUT, release, stop_named, stop_own};
+use raptor_machines::compute::local;
 use raptor_machines::config::{Home, LayerName};
 use raptor_machines::initialise::{self, HomeError};
 use raptor_machines::machine_file::InitRequest;
 use raptor_model::Timestamp;
-use raptor_model::shell::hint_argument;
 use raptor_runtime::process;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::file_lock::FileLock;
 use raptor_sys::files::SocketPath;
 use raptor_sys::retry::retry_until;
-use raptor_sys::wait::announced;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
-use walkdir::WalkDir;
 
 use crate::cli::clone3_fallback;
 use crate::cli::commands::agent_logs::AgentLogsArguments;
@@ -54,11 +50,6 @@ const INPUT_LENGTH_MAX: u64 = 1024 * 1024;
 
 /// Length of the end of the log that is searched for the reason why an agent does not start, in bytes.
 const LOG_END: usize = 4096;
-
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Interval between two checks whether a stopping agent has ended.
-const STOP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Start, stop and inspect the agent of this machine
 #[derive(Debug, Subcommand)]
@@ -279,7 +270,8 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
                 stop_named(globals, leave).await?;
                 return Ok(Stopped { stopped: Some(place(globals)) }.into());
             }
-            Ok(stop_own(globals, &home, leave).await?.into())
+            let was_running = stop_own(globals, leave).await?;
+            Ok(Stopped { stopped: was_running.then(|| place(globals)) }.into())
         }
         AgentCommand::Protect(AgentProtectArguments { end }) => {
             if end {
@@ -318,44 +310,6 @@ async fn wait_for_evicted_agent(home: &Home) {
         let try_lock = || std::future::ready(FileLock::acquire(&home.lock_file()).ok());
         drop(retry_until(STOP_TIMEOUT, STOP_INTERVAL, try_lock).await);
     }
-}
-
-/// Stops the agent of this home, and reports whether there was one.
-async fn stop_own(
-    globals: &GlobalOptions,
-    home: &Home,
-    leave: bool,
-) -> Result<Stopped, CommandError> {
-    let was_running = local::is_running(home.root())
-        || !matches!(client(globals)?.status().await, Err(ClientError::Unreachable { .. }));
-    stop(home, leave).await?;
-    if was_running {
-        return Ok(Stopped { stopped: Some(place(globals)) });
-    }
-
-    check_local_members(home)?;
-    globals.remark("no agent was running");
-    Ok(Stopped { stopped: None })
-}
-
-/// Fails if the user probably meant the running `local` members, each of which has its own home.
-fn check_local_members(home: &Home) -> Result<(), CommandError> {
-    if home.identity_file().exists() {
-        return Ok(());
-    }
-
-    // The homes are `machines/CLUSTER_ID/NAME`.
-    let entries =
-        WalkDir::new(home.machines_folder()).min_depth(2).max_depth(2).sort_by_file_name();
-    let mut homes = entries.into_iter().flatten().map(|entry| Home::new(entry.path()));
-    let Some(member) = homes.find(|member| local::is_running(member.root())) else { return Ok(()) };
-
-    let hint = format!(
-        "to stop a member, run for example `raptor --home {} agent stop`",
-        hint_argument(member.root().display())
-    );
-    Err(CommandError::user("nothing was stopped, because each local member has its own home")
-        .with_hint(hint))
 }
 
 /// The agent that the command is about: the one that the user named, or that of this home.
@@ -433,24 +387,6 @@ fn change(command: &AgentCommand) -> Option<&'static str> {
     }
 }
 
-/// Removes the bans. Removes the block on the members' addresses, or says why it stays. A home without a
-/// machine has neither.
-pub fn release(globals: &GlobalOptions) -> Result<(), CommandError> {
-    let home = Home::new(&globals.home);
-    bans::release(&home);
-    match boot_firewall::release_firewall(&home) {
-        Ok(0) | Err(AgentFailure::Home(_)) => Ok(()),
-        Ok(open) => {
-            globals.note(&format!(
-                "programs on this machine still have connections to members ({open}). The members' addresses \
-                 stay blocked until you reboot, so that nothing reaches them unencrypted"
-            ));
-            Ok(())
-        }
-        Err(error) => Err(CommandError::caused(ErrorKind::User, &error)),
-    }
-}
-
 fn client(globals: &GlobalOptions) -> Result<ApiClient, CommandError> {
     Ok(ApiClient::new(&globals.agent_socket())?)
 }
@@ -463,53 +399,6 @@ fn read_input<T: DeserializeOwned>() -> Result<T, CommandError> {
         .map_err(|error| CommandError::usage(format!("cannot read standard input: {error}")))?;
     serde_json::from_str(&text)
         .map_err(|error| CommandError::usage(format!("standard input is not valid: {error}")))
-}
-
-/// Stops the agent that the user named with `--connect`, and waits until it does not answer.
-async fn stop_named(globals: &GlobalOptions, leave: bool) -> Result<(), CommandError> {
-    let client = agent::open(globals).await?.client;
-    match client.call(&StopAgent { leave }).await {
-        Ok(()) | Err(ClientError::BrokenOff { .. }) => {}
-        Err(error) => return Err(error.into()),
-    }
-    let gone = async {
-        // While it ends, it refuses requests.
-        while matches!(client.status().await, Ok(_) | Err(ClientError::Refused(_))) {
-            tokio::time::sleep(STOP_INTERVAL).await;
-        }
-    };
-    tokio::time::timeout(STOP_TIMEOUT, announced("the agent to stop", gone))
-        .await
-        .map_err(|_| still_runs())
-}
-
-fn still_runs() -> CommandError {
-    CommandError::remote(format!("the agent did not stop within {} s", STOP_TIMEOUT.as_secs()))
-}
-
-/// Stops the agent of a home, and waits until it and its supervisor have ended. This also works while
-/// the agent is starting, or its supervisor is about to restart it. If none runs, there is nothing to
-/// do.
-pub async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
-    let client = ApiClient::new(&home.socket_file())?;
-    let supervisor = SupervisorRecord::read(home.root());
-    match client.call(&StopAgent { leave }).await {
-        Ok(()) | Err(ClientError::BrokenOff { .. }) => {}
-        Err(ClientError::Unreachable { .. }) => {
-            let stopped = local::stop(home.root(), STOP_TIMEOUT).await;
-            return stopped.map_err(|error| CommandError::caused(ErrorKind::User, &error));
-        }
-        Err(error) => return Err(error.into()),
-    }
-    let is_silent = async || matches!(client.status().await, Err(ClientError::Unreachable { .. }));
-    let gone = async {
-        while supervisor.is_some_and(|record| record.is_alive(home.root())) || !is_silent().await {
-            tokio::time::sleep(STOP_INTERVAL).await;
-        }
-    };
-    tokio::time::timeout(STOP_TIMEOUT, announced("the agent to stop", gone))
-        .await
-        .map_err(|_| still_runs())
 }
 
 /// A shell's exit status for a program that cannot be started.

@@ -4,19 +4,16 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use raptor_agent::bans::logins;
-use raptor_api::ApiClient;
-use raptor_api::bans::{AddBans, BanChange, BanOverview, ListBans, RemoveBans};
+use raptor_api::bans::{BanChange, BanOverview, ListBans};
 use raptor_client::connect::agent;
 use raptor_client::display::{format_duration, parse_duration, printable};
-use raptor_client::error::{CommandError, ExitStatus};
-use raptor_client::journal::{self, AuditEvent};
-use raptor_model::EventKind;
+use raptor_client::error::ExitStatus;
+use raptor_client::network::bans::{self, NewBans};
 use raptor_store::bans::{TEXT_SIZE_MAX, TTL_MAX};
 use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Table, Text};
 
 /// Shut addresses out of all members for a while
@@ -103,17 +100,20 @@ fn short_text(text: &str) -> Result<String, String> {
 struct Changed {
     #[serde(flatten)]
     change: BanChange,
-    /// What is said before and after each changed address.
+    /// The word before each changed address.
     #[serde(skip)]
-    words: (&'static str, String),
+    verb: &'static str,
+    /// The text after each changed address.
+    #[serde(skip)]
+    suffix: String,
 }
 
 impl Report for Changed {
     fn text(&self, text: &mut Text) {
-        let (before, after) = &self.words;
+        let Self { verb, suffix, .. } = self;
         if !text.is_quiet() {
             for address in &self.change.changed {
-                text.line(format!("{before} {address}{after}"));
+                text.line(format!("{verb} {address}{suffix}"));
             }
         }
         for (address, why) in &self.change.refused {
@@ -150,92 +150,21 @@ fn warn(text: &mut Text, warnings: &[String]) {
     }
 }
 
+/// The member itself plans a dry run, so these commands return a result in both cases.
 pub async fn run(globals: &GlobalOptions, command: BanCommand) -> CommandResult<'_> {
     let client = agent::open(globals).await?.client;
     Ok(match command {
         BanCommand::Ls => client.call(&ListBans).await?.into(),
         BanCommand::Add(BanAddArguments { addresses, ttl, reason, source }) => {
-            if source.is_none() && logins::is_ssh_client_hidden() {
-                let error =
-                    "cannot find out from which address you are logged in, and might ban it";
-                let hint =
-                    "use `sudo --preserve-env=SSH_CONNECTION`, or raptor on your own computer";
-                return Err(CommandError::user(error).with_hint(hint));
-            }
-            let request = AddBans {
-                addresses,
-                ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
-                reason: reason.unwrap_or_default(),
-                operator: journal::operator(),
-                // A program has this variable from whoever started it, perhaps long ago.
-                login: logins::ssh_client().filter(|_| source.is_none()),
-                source,
-                dry_run: false,
-            };
-            let plan = add(globals, client.clone(), AddBans { dry_run: true, ..request.clone() });
-            Outcome::change_with(plan, add(globals, client, request))
+            let request = NewBans { addresses, ttl, reason: reason.unwrap_or_default(), source };
+            let change = bans::add(globals, &client, request).await?;
+            let verb = if globals.dry_run { "ban" } else { "banned" };
+            Changed { change, verb, suffix: format!(" for {}", format_duration(ttl)) }.into()
         }
         BanCommand::Rm(BanRmArguments { addresses, source }) => {
-            let request = RemoveBans { addresses, source, dry_run: false };
-            let plan =
-                remove(globals, client.clone(), RemoveBans { dry_run: true, ..request.clone() });
-            Outcome::change_with(plan, remove(globals, client, request))
+            let change = bans::remove(globals, &client, addresses, source).await?;
+            let verb = if globals.dry_run { "unban" } else { "unbanned" };
+            Changed { change, verb, suffix: String::new() }.into()
         }
     })
-}
-
-async fn add<'a>(
-    globals: &GlobalOptions,
-    client: ApiClient,
-    request: AddBans,
-) -> CommandResult<'a> {
-    let change = client.call(&request).await?;
-    let time = format!(" for {}", format_duration(Duration::from_millis(request.ttl_ms)));
-    if !request.dry_run && request.source.is_none() {
-        let why = if request.reason.is_empty() { "" } else { ": " };
-        record(
-            globals,
-            &client,
-            &change.changed,
-            "banned",
-            &format!("{time}{why}{}", request.reason),
-        )
-        .await;
-    }
-    Ok(Changed { change, words: (if request.dry_run { "ban" } else { "banned" }, time) }.into())
-}
-
-async fn remove<'a>(
-    globals: &GlobalOptions,
-    client: ApiClient,
-    request: RemoveBans,
-) -> CommandResult<'a> {
-    let change = client.call(&request).await?;
-    if !request.dry_run && request.source.is_none() {
-        record(globals, &client, &change.changed, "unbanned", "").await;
-    }
-    let verb = if request.dry_run { "unban" } else { "unbanned" };
-    Ok(Changed { change, words: (verb, String::new()) }.into())
-}
-
-/// Writes one event, however many addresses there are.
-async fn record(
-    globals: &GlobalOptions,
-    client: &ApiClient,
-    addresses: &[IpAddr],
-    verb: &str,
-    rest: &str,
-) {
-    const NAMED_MAX: usize = 10;
-    let Some(first) = addresses.first() else { return };
-    let named: Vec<String> = addresses.iter().take(NAMED_MAX).map(ToString::to_string).collect();
-    let others = addresses.len() - named.len();
-    let more = if others == 0 { String::new() } else { format!(" and {others} more") };
-    let text = format!("{verb} {}{more}{rest}", named.join(", "));
-    journal::record(
-        globals,
-        client,
-        vec![AuditEvent::new(EventKind::Ban, &first.to_string(), &text)],
-    )
-    .await;
 }

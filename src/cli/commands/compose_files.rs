@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
 use raptor_client::apps::current;
 use raptor_client::apps::deploy::Project;
-use raptor_client::error::CommandError;
+use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::input_file::InputFile;
 use raptor_client::session::Session;
-use raptor_compose::{Request, read, to_yaml};
+use raptor_compose::{Reading, Request, read, to_yaml};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cli::commands::deploy::Refusal;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Text};
@@ -179,6 +178,46 @@ pub fn config<'a>(globals: &GlobalOptions, arguments: &ConfigArguments) -> Comma
     } else {
         Config::File(reading.config).into()
     })
+}
+
+/// Everything that is wrong with the files.
+#[derive(Debug, Serialize)]
+pub(super) struct Refusal {
+    app: String,
+    error: FormatError,
+    /// Null, in the place of a deploy's result.
+    result: (),
+}
+
+#[derive(Debug, Serialize)]
+struct FormatError {
+    details: Vec<String>,
+    kind: &'static str,
+    message: String,
+}
+
+impl Refusal {
+    pub(super) fn of(reading: &Reading) -> Self {
+        let (app, count) = (reading.app.name.clone(), reading.refusals.len());
+        let reasons = if count == 1 { "reason" } else { "reasons" };
+        let error = FormatError {
+            details: reading.refusals.iter().map(ToString::to_string).collect(),
+            kind: "format_error",
+            message: format!("the app {app} cannot be deployed: {count} {reasons}"),
+        };
+        Self { app, error, result: () }
+    }
+}
+
+impl Report for Refusal {
+    fn text(&self, text: &mut Text) {
+        let error = CommandError::usage(&self.error.message);
+        text.fail(self.error.details.iter().fold(error, CommandError::with_detail));
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::USAGE
+    }
 }
 
 #[cfg(test)]

@@ -1,27 +1,24 @@
-//! `raptor config`: reads the layers of the configuration and its history; `write` changes it.
+//! `raptor config`: reads and changes the configuration, and shows its history.
 
 mod edit;
 pub(super) mod pending;
-mod value;
-pub(super) mod write;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use raptor_agent::cluster::configuration_problems;
-use raptor_api::request::{GetDocumentEntry, GetDocumentLog};
-use raptor_api::{ApiClient, DocumentLogLine};
-use raptor_client::configuration::{self, DOCUMENT_KEY, pending_edits, trust};
-use raptor_client::connect::agent::{self, Connection};
-use raptor_client::error::{CommandError, ErrorKind};
-use raptor_client::input_file::InputFile;
-use raptor_client::session::Session;
+use raptor_api::DocumentLogLine;
+use raptor_api::request::GetDocumentLog;
+use raptor_client::configuration::{self, trust};
+use raptor_client::connect::agent;
+use raptor_client::error::CommandError;
+use raptor_client::settings::edit::merge_file;
+use raptor_client::settings::pending::Pending;
+use raptor_client::settings::write::{self, WritePlan, Written};
+use raptor_client::settings::{history, source, value};
 use raptor_machines::config::LayerName;
-use raptor_machines::config::durations::convert_durations;
-use raptor_machines::config::jsonc::inexact;
 use raptor_machines::config::trust::DIGEST_LENGTH;
 use raptor_model::{FieldChange, FieldPath, Name, NodeId, Timestamp};
-use raptor_store::document::{CONFIG, HistoryEntry, RecordedValue};
+use raptor_store::document::{HistoryEntry, RecordedValue};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -195,37 +192,40 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
                 .with_hint("`raptor config show` prints all values")),
         },
         ConfigCommand::Set { path, value, note } => {
-            write::run(globals, vec![assignment(&path, value.as_deref())?], note.note).await
+            Ok(write::plan(globals, vec![assignment(&path, value.as_deref())?], note.note)
+                .await?
+                .into())
         }
         ConfigCommand::Unset { path, note } => {
-            write::run(globals, vec![FieldChange::Unset { path }], note.note).await
+            Ok(write::plan(globals, vec![FieldChange::Unset { path }], note.note).await?.into())
         }
         ConfigCommand::Edit(note) => edit::run(globals, note.note).await,
         ConfigCommand::Apply { file, force, note } => {
             // Naming this computer's own file must not send its local keys to the cluster.
-            let Some(file) = file.filter(|file| !is_own_file(globals, file)) else {
-                return pending::apply(globals, force, note.note).await;
+            let Some(file) = file.filter(|file| !source::is_own_file(globals, file)) else {
+                return Ok(Pending::find(globals).await?.plan(globals, force, note.note)?.into());
             };
             if force {
                 return Err(CommandError::usage(
                     "--force is only for pending edits; another file always overwrites",
                 ));
             }
-            let patch = configuration::read_patch(InputFile::open(globals, &file)?.path())?;
-            let note = note.note.unwrap_or_else(|| format!("apply {}", file.display()));
-            write::run(globals, edit::patch(&patch), Some(note)).await
+            Ok(merge_file(globals, &file, note.note).await?.into())
         }
-        ConfigCommand::Export => {
-            Ok(AlwaysJson(exported(globals, &ConfigSource::open(globals).await?)?).into())
-        }
+        ConfigCommand::Export => Ok(AlwaysJson(source::export(globals).await?).into()),
         ConfigCommand::Log { limit } => Ok(agent::open(globals)
             .await?
             .client
             .call(&GetDocumentLog { limit: Some(limit) })
             .await?
             .into()),
-        ConfigCommand::Diff { id } => Ok(difference(globals, id).await?.into()),
-        ConfigCommand::Revert { id, note } => revert(globals, &id, note.note).await,
+        ConfigCommand::Diff { id } => {
+            let client = agent::open(globals).await?.client;
+            Ok(Difference(history::entry(&client, id).await?).into())
+        }
+        ConfigCommand::Revert { id, note } => {
+            Ok(history::revert(globals, &id, note.note).await?.into())
+        }
         ConfigCommand::Trust { digests } => {
             let plan = Trusted { trusted: digests };
             Ok(Outcome::change(plan.clone(), async move {
@@ -233,14 +233,12 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
                 Ok(plan.into())
             }))
         }
-        ConfigCommand::Check { file } => Ok(check(globals, file)?.into()),
+        ConfigCommand::Check { file } => {
+            source::check(globals, file.as_deref())?;
+            Ok(Checked { sound: true }.into())
+        }
         ConfigCommand::Schema => Ok(AlwaysJson(configuration::schema()).into()),
     }
-}
-
-fn is_own_file(globals: &GlobalOptions, file: &Path) -> bool {
-    let own = globals.mutable_config().canonicalize();
-    own.is_ok_and(|own| file.canonicalize().is_ok_and(|file| file == own))
 }
 
 /// Accepts `PATH VALUE` and `PATH=VALUE`.
@@ -255,7 +253,7 @@ fn assignment(first: &str, second: Option<&str>) -> Result<FieldChange, CommandE
     let parsed = path
         .parse()
         .map_err(|error| CommandError::usage(format!("invalid path {path:?}: {error}")))?;
-    set(parsed, value)
+    value::set(parsed, value)
 }
 
 fn parse_digest(text: &str) -> Result<String, String> {
@@ -287,117 +285,9 @@ impl Report for Checked {
     }
 }
 
-fn check(globals: &GlobalOptions, file: Option<PathBuf>) -> Result<Checked, CommandError> {
-    let Some(file) = file else {
-        return configuration::load(globals, None).map(|_| Checked { sound: true });
-    };
-    let file = InputFile::open(globals, &file)?;
-    match configuration::check_file(globals, file.path()) {
-        Ok(_) => Ok(Checked { sound: true }),
-        Err(error) if file.path().exists() => Err(error),
-        Err(error) => {
-            Err(error.with_hint("without FILE, mutable_config.json of the home folder is checked"))
-        }
-    }
-}
-
-/// The layers of the configuration: with the cluster's document, if there is a cluster.
-pub(super) struct ConfigSource {
-    pub(super) connection: Option<Connection>,
-    pub(super) document: Option<Value>,
-}
-
-impl ConfigSource {
-    pub(super) async fn open(globals: &GlobalOptions) -> Result<Self, CommandError> {
-        // A login needs the SSH settings, so a broken file looks like an unreachable cluster.
-        let connection = agent::open_if_any(globals)
-            .await
-            .map_err(|error| configuration::load(globals, None).err().unwrap_or(error))?;
-        let document = match &connection {
-            Some(connection) => Some(connection.client.document().await?),
-            None => None,
-        };
-        Ok(Self { connection, document })
-    }
-
-    /// Opens the layers of the selected cluster; fails if there is none.
-    pub(super) async fn of_cluster(globals: &GlobalOptions) -> Result<Self, CommandError> {
-        let connection = agent::open(globals).await?;
-        let document = connection.client.document().await?;
-        Ok(Self { connection: Some(connection), document: Some(document) })
-    }
-
-    /// Fails if there is no cluster.
-    pub(super) fn client(&self) -> Result<ApiClient, CommandError> {
-        let connection = self.connection.as_ref().ok_or(agent::ConnectError::NoCluster(None))?;
-        Ok(connection.client.clone())
-    }
-
-    /// The layer that changes are written to.
-    fn own_layer(&self, globals: &GlobalOptions) -> Result<Value, CommandError> {
-        let layer = if self.document.is_some() { ShownLayer::Document } else { ShownLayer::File };
-        layer.read(globals, self.document.as_ref())
-    }
-}
-
 async fn read(globals: &GlobalOptions, arguments: &LayerArguments) -> Result<Value, CommandError> {
-    let layer = arguments.layer.filter(|_| !arguments.effective).unwrap_or(ShownLayer::Effective);
-    let document = match layer {
-        ShownLayer::Document | ShownLayer::Effective => ConfigSource::open(globals).await?.document,
-        ShownLayer::Bundled | ShownLayer::Installed | ShownLayer::File => None,
-    };
-    match &document {
-        Some(document) if layer == ShownLayer::Effective => {
-            pending_edits::in_force(globals, document)
-        }
-        _ => layer.read(globals, document.as_ref()),
-    }
-}
-
-/// The user's own settings without invalid values, so that `apply` accepts them.
-fn exported(globals: &GlobalOptions, sources: &ConfigSource) -> Result<Value, CommandError> {
-    let Some(document) = &sources.document else { return sources.own_layer(globals) };
-    let (layer, problems) = configuration::sound_layer(globals, document)?;
-    for problem in &problems {
-        globals.note(&format!(
-            "corrected in the output: {}",
-            configuration_problems::to_text(problem)
-        ));
-    }
-    Ok(layer)
-}
-
-/// The change that sets `path` to `text`. Long numbers keep their digits.
-fn set(path: FieldPath, text: &str) -> Result<FieldChange, CommandError> {
-    let value = value::parse(&path, text)?;
-    if inexact(value.as_str()).is_some() {
-        return Ok(FieldChange::SetExact { path, value });
-    }
-
-    let mut value = value.to_value();
-    convert_durations(&path, &mut value);
-    Ok(FieldChange::Set { path, value })
-}
-
-/// Refuses a number that would be stored as another one.
-fn exact(text: &str) -> Result<(), CommandError> {
-    let Some((_, number)) = inexact(text) else { return Ok(()) };
-    let error = CommandError::usage(format!(
-        "the number {number} has too many digits to be stored exactly"
-    ));
-    Err(error.with_hint("`raptor config set` keeps all digits"))
-}
-
-fn at(change: FieldChange, path: FieldPath) -> FieldChange {
-    match change {
-        FieldChange::Set { value, .. } => FieldChange::Set { path, value },
-        FieldChange::SetExact { value, .. } => FieldChange::SetExact { path, value },
-        FieldChange::Unset { .. } => FieldChange::Unset { path },
-    }
-}
-
-fn in_document(path: &FieldPath) -> FieldPath {
-    path.under(&FieldPath::root().join(DOCUMENT_KEY))
+    let layer = arguments.layer.filter(|_| !arguments.effective);
+    source::read(globals, layer.and_then(ShownLayer::name)).await
 }
 
 /// Shown characters of an id.
@@ -497,51 +387,6 @@ impl Report for Difference {
     }
 }
 
-/// Without `id`, it is about the last change.
-async fn difference(
-    globals: &GlobalOptions,
-    id: Option<String>,
-) -> Result<Difference, CommandError> {
-    let id = if let Some(id) = id {
-        id
-    } else {
-        let latest =
-            agent::open(globals).await?.client.call(&GetDocumentLog { limit: Some(1) }).await?;
-        latest.into_iter().next().ok_or_else(|| CommandError::user("nothing was changed yet"))?.id
-    };
-    entry(globals, &id).await.map(Difference)
-}
-
-/// Restores the values that a change of the configuration replaced.
-async fn revert<'a>(
-    globals: &'a GlobalOptions,
-    id: &str,
-    note: Option<String>,
-) -> CommandResult<'a> {
-    let entry = entry(globals, id).await?;
-    let changes = entry.revert().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-    let config = FieldPath::root().join(CONFIG);
-    let inside = |change: FieldChange| {
-        let path = change.path().relative_to(&config).filter(|path| !path.is_root())?;
-        Some(at(change, path))
-    };
-    let changes: Option<Vec<FieldChange>> = changes.into_iter().map(inside).collect();
-    let changes = changes.ok_or_else(|| {
-        CommandError::user(format!("{id} does not only change the configuration"))
-            .with_hint(format!("`raptor config diff {id}` shows what it changed"))
-    })?;
-    let note = note.unwrap_or_else(|| format!("revert {id}: {}", entry.note));
-    write::revert(globals, changes, note).await
-}
-
-async fn entry(globals: &GlobalOptions, id: &str) -> Result<HistoryEntry, CommandError> {
-    let entry =
-        agent::open(globals).await?.client.call(&GetDocumentEntry { id: id.to_owned() }).await;
-    entry.map_err(|error| {
-        CommandError::from(error).with_hint("`raptor config log` lists the changes")
-    })
-}
-
 /// One layer, or all of them merged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ShownLayer {
@@ -558,13 +403,6 @@ pub enum ShownLayer {
 }
 
 impl ShownLayer {
-    fn read(self, session: &Session, document: Option<&Value>) -> Result<Value, CommandError> {
-        match self.name() {
-            Some(name) => configuration::layer(session, name, document),
-            None => configuration::load(session, document),
-        }
-    }
-
     fn name(self) -> Option<LayerName> {
         match self {
             Self::Bundled => Some(LayerName::Bundled),
@@ -573,6 +411,21 @@ impl ShownLayer {
             Self::Document => Some(LayerName::Document),
             Self::Effective => None,
         }
+    }
+}
+
+impl Report for WritePlan {
+    fn text(&self, text: &mut Text) {
+        if self.lines.is_empty() {
+            text.note("no changes");
+        }
+        text.push(self.lines.concat());
+    }
+}
+
+impl Report for Written {
+    fn text(&self, text: &mut Text) {
+        text.note(&self.message);
     }
 }
 

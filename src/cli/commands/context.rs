@@ -1,16 +1,13 @@
 //! `raptor context`
 
 use clap::Subcommand;
-use raptor_client::connect::agent::read_contexts;
-use raptor_client::connect::contexts::{self, Contexts};
-use raptor_client::connect::endpoint::Endpoint;
-use raptor_client::error::CommandError;
+use raptor_client::connect::contexts::Contexts;
+use raptor_client::connect::known_clusters::{self, ContextChanged, ContextPlan, ShownContext};
+use raptor_model::Name;
 use raptor_model::display::abridged_list;
-use raptor_model::{ClusterId, Genesis, Name};
-use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Table, Text};
 
 /// Endpoints per cluster that `context ls` shows; `context show` prints all.
@@ -54,91 +51,12 @@ pub enum ContextCommand {
 }
 
 pub fn run(globals: &GlobalOptions, command: ContextCommand) -> CommandResult<'_> {
-    let mut contexts = read_contexts(globals)?;
-    if contexts.forget_gone() && !globals.dry_run {
-        contexts.save(&globals.home)?;
-    }
-    let (plan, done) = match command {
-        ContextCommand::Ls => return Ok(contexts.into()),
-        ContextCommand::Show { name } => {
-            let Some(name) = name.or_else(|| globals.cluster.clone()).or(contexts.current) else {
-                return Err(CommandError::user("there is no cluster yet")
-                    .with_hint("`raptor spawn` creates one"));
-            };
-            let context = contexts.contexts.remove(&name).ok_or_else(|| unknown(&name))?;
-            let (genesis, connections) = (context.genesis, context.connections);
-            let cluster_id = genesis.as_ref().map(Genesis::cluster_id);
-            return Ok(ShownContext { name, cluster_id, genesis, connections }.into());
-        }
-        ContextCommand::Use { name } => {
-            if let Some(endpoint) = &globals.connect {
-                contexts.remember(&name, None, endpoint);
-            }
-            if !contexts.contexts.contains_key(&name) {
-                return Err(unknown(&name));
-            }
-            contexts.current = Some(name.clone());
-            let done =
-                ContextChanged { current: Some(name.clone()), removed: None, is_switched: false };
-            (ContextPlan::Use { r#use: name }, done)
-        }
-        ContextCommand::Rm { name } => {
-            check_machines(globals, &contexts, &name)?;
-            let before = contexts.current.clone();
-            if !contexts.remove(&name) {
-                return Err(unknown(&name));
-            }
-            // This command says which cluster is the current one now.
-            if contexts.current.as_ref() == Some(&name) {
-                contexts.current = contexts.contexts.keys().next().cloned();
-            }
-            let (current, is_switched) = (contexts.current.clone(), contexts.current != before);
-            let plan =
-                ContextPlan::Remove { current: current.clone(), remove: name.clone(), is_switched };
-            (plan, ContextChanged { current, removed: Some(name), is_switched })
-        }
-    };
-    Ok(Outcome::change(plan, async move {
-        contexts.save(&globals.home)?;
-        Ok(done.into())
-    }))
-}
-
-/// Refuses to forget machines that run on this computer: nothing else leads to them.
-fn check_machines(
-    globals: &GlobalOptions,
-    contexts: &Contexts,
-    name: &Name,
-) -> Result<(), CommandError> {
-    let genesis = contexts.contexts.get(name).and_then(|context| context.genesis.as_ref());
-    let count = genesis.map_or(0, |genesis| contexts::count_local_machines(&globals.home, genesis));
-    if count == 0 {
-        return Ok(());
-    }
-    let machines = if count == 1 { "machine" } else { "machines" };
-    Err(CommandError::user(format!(
-        "cluster {name} has {count} {machines} on this computer, and no command would find them any more"
-    ))
-    .with_local_hint(format!("`raptor destroy --all -c {name}` removes the cluster")))
-}
-
-fn unknown(name: &Name) -> CommandError {
-    CommandError::user(format!("no cluster named {name} is known here"))
-        .with_hint("`raptor context ls` lists the known ones")
-}
-
-#[derive(Debug, Serialize)]
-#[serde(untagged)]
-enum ContextPlan {
-    Use {
-        r#use: Name,
-    },
-    Remove {
-        current: Option<Name>,
-        remove: Name,
-        #[serde(skip)]
-        is_switched: bool,
-    },
+    Ok(match command {
+        ContextCommand::Ls => known_clusters::list(globals)?.into(),
+        ContextCommand::Show { name } => known_clusters::show(globals, name)?.into(),
+        ContextCommand::Use { name } => known_clusters::select(globals, name)?.into(),
+        ContextCommand::Rm { name } => known_clusters::forget(globals, name)?.into(),
+    })
 }
 
 impl Report for ContextPlan {
@@ -153,16 +71,6 @@ impl Report for ContextPlan {
             }
         }
     }
-}
-
-#[derive(Debug, Serialize)]
-struct ContextChanged {
-    current: Option<Name>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    removed: Option<Name>,
-    /// The current cluster was removed.
-    #[serde(skip)]
-    is_switched: bool,
 }
 
 impl Report for ContextChanged {
@@ -192,14 +100,6 @@ impl Report for Contexts {
         }
         text.push(table.render());
     }
-}
-
-#[derive(Debug, Serialize)]
-struct ShownContext {
-    name: Name,
-    cluster_id: Option<ClusterId>,
-    genesis: Option<Genesis>,
-    connections: Vec<Endpoint>,
 }
 
 impl Report for ShownContext {

@@ -2,26 +2,20 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::io::IsTerminal as _;
 use std::rc::Rc;
 
 use clap::Args;
-use raptor_api::deploy::{DeployResult, records};
-use raptor_client::apps::current::with_dependencies;
+use raptor_api::deploy::DeployResult;
 use raptor_client::apps::deploy::{DeployPlan, Deployed, Deployment, FailureKind, Project};
-use raptor_client::apps::images::{build_images, drop_needless_builds};
-use raptor_client::confirm::{confirm, confirm_unless_no};
-use raptor_client::connect::agent;
+use raptor_client::apps::rollout::{self, Rollout};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;
-use raptor_client::journal::notes;
 use raptor_client::network::port_check::firewall_caveat;
 use raptor_compose::{ProjectFiles, Reading, Request, read};
 use raptor_planner::services::{ChangeKind, ServiceChange, Step, desired};
-use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use crate::cli::commands::compose_files::{ComposeArguments, positional_files};
+use crate::cli::commands::compose_files::{ComposeArguments, Refusal, positional_files};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
@@ -71,7 +65,7 @@ pub async fn run(
 /// Deploys what was read from files or arguments.
 pub(super) async fn run_reading<'a>(
     globals: &'a GlobalOptions,
-    mut reading: Reading,
+    reading: Reading,
     only: &[String],
     detach: bool,
     interrupt: Interrupt,
@@ -80,93 +74,15 @@ pub(super) async fn run_reading<'a>(
     if !reading.refusals.is_empty() {
         return Ok(Refusal::of(&reading).into());
     }
-    let connection = agent::open(globals).await?;
-    notes::show_new(globals, &connection).await;
-    let only = &mut only.to_vec();
-    if !only.is_empty() {
-        let record = records(&connection.client.app_sections().await?).remove(&reading.app.name);
-        *only = with_dependencies(record.as_deref(), &reading.app, only);
-        reading.builds.retain(|service, _| only.contains(service));
-    }
-    if !globals.dry_run {
-        drop_needless_builds(globals, &connection.client, &mut reading).await;
-        build_images(globals, &connection.client, &mut reading.app, &reading.builds).await?;
-    }
-    let mut deployment = Deployment::prepare(globals, connection, reading, only).await?;
-    deployment.plan_ports(globals).await;
-    let deployment = Rc::new(deployment);
-    globals.warn_all(&deployment.warnings);
-    if let Some(deployed) = deployment.already_deployed().await? {
-        if !globals.dry_run {
-            deployment.repeat().await?;
-            deployment.check_ports(globals, &deployed).await;
-        }
-        return Ok(deployed.into());
-    }
+    let deployment = match rollout::prepare(globals, reading, only).await? {
+        Rollout::Unchanged(deployed) => return Ok(Outcome::from(*deployed)),
+        Rollout::Needed(deployment) => Rc::<Deployment>::from(deployment),
+    };
     let planned = Rc::clone(&deployment);
     Ok(Outcome::change_with(async move { Ok(planned.plan().await?.into()) }, async move {
         globals.remark(summary(&deployment.summary()).trim_end());
-        let deletes = deployment
-            .files
-            .changes
-            .removes_data()
-            .then_some("deploy, and delete on the member the files that are gone here");
-        let ports = &deployment.exposure.questions;
-        let opens =
-            (!ports.is_empty()).then(|| format!("open to the internet: {}", ports.join("; ")));
-        let questions = [deployment.data.question.as_deref(), deletes, opens.as_deref()];
-        let questions: Vec<&str> = questions.into_iter().flatten().collect();
-        if !questions.is_empty() {
-            confirm(globals, &questions.join("; ")).await?;
-        } else if std::io::stdin().is_terminal() {
-            confirm_unless_no(globals, "deploy").await?;
-        }
-        let progress = globals.ui.progress();
-        let deployed = deployment.perform(globals, detach, progress.as_ref(), &interrupt).await?;
-        drop(progress);
-        deployment.check_ports(globals, &deployed).await;
-        Ok(deployed.into())
+        Ok(rollout::perform(globals, &deployment, detach, &interrupt).await?.into())
     }))
-}
-
-/// Everything that is wrong with the files.
-#[derive(Debug, Serialize)]
-pub(super) struct Refusal {
-    app: String,
-    error: FormatError,
-    /// Null, in the place of a [`DeployResult`].
-    result: (),
-}
-
-#[derive(Debug, Serialize)]
-struct FormatError {
-    details: Vec<String>,
-    kind: &'static str,
-    message: String,
-}
-
-impl Refusal {
-    pub(super) fn of(reading: &Reading) -> Self {
-        let (app, count) = (reading.app.name.clone(), reading.refusals.len());
-        let reasons = if count == 1 { "reason" } else { "reasons" };
-        let error = FormatError {
-            details: reading.refusals.iter().map(ToString::to_string).collect(),
-            kind: "format_error",
-            message: format!("the app {app} cannot be deployed: {count} {reasons}"),
-        };
-        Self { app, error, result: () }
-    }
-}
-
-impl Report for Refusal {
-    fn text(&self, text: &mut Text) {
-        let error = CommandError::usage(&self.error.message);
-        text.fail(self.error.details.iter().fold(error, CommandError::with_detail));
-    }
-
-    fn exit_status(&self) -> ExitStatus {
-        ExitStatus::USAGE
-    }
 }
 
 impl Report for DeployPlan {

@@ -5,9 +5,7 @@ use raptor_api::AppImage;
 use raptor_api::request::ListImages;
 use raptor_client::apps::images::{LocalImage, push_image};
 use raptor_client::connect::agent;
-use raptor_client::error::CommandError;
 use raptor_model::{ImageReference, Name};
-use raptor_runtime::DockerImages;
 use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
@@ -87,17 +85,13 @@ pub async fn run(globals: &GlobalOptions, command: ImageCommand) -> CommandResul
         ImageCommand::Ls => return Ok(connection.client.call(&ListImages).await?.into()),
         ImageCommand::Push { image } => image,
     };
-    let found = DockerImages::new("docker").inspect(&reference).await;
-    let found =
-        found.map_err(|cause| CommandError::user(cause.to_string()).with_hint(cause.hint()))?;
-    let image = found.ok_or_else(|| {
-        CommandError::user(format!("this computer has no image {reference}"))
-            .with_hint("`docker image ls` lists those that it has")
-    })?;
-    Ok(Outcome::change(PushPlan { image: reference.clone(), plan: "push image" }, async move {
-        let local = LocalImage { reference, image };
-        let sent_bytes =
-            push_image(globals, &connection, &local, globals.ui.progress().as_ref()).await?;
-        Ok(Pushed { image: local.reference, sent_bytes }.into())
-    }))
+    let local = LocalImage::find(reference).await?;
+    Ok(Outcome::change(
+        PushPlan { image: local.reference.clone(), plan: "push image" },
+        async move {
+            let sent_bytes =
+                push_image(globals, &connection, &local, globals.ui.progress().as_ref()).await?;
+            Ok(Pushed { image: local.reference, sent_bytes }.into())
+        },
+    ))
 }

@@ -1,20 +1,20 @@
 //! `raptor net`: `links`, `ping` and `trace`, which inspect the mesh, and `relay`.
 
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use raptor_api::request::{GetMesh, OpenRelay};
+use raptor_api::request::GetMesh;
 use raptor_api::{LinkView, MeshView, RouteView};
 use raptor_client::connect::agent;
-use raptor_client::connect::endpoint::{Endpoint, SshEndpoint};
+use raptor_client::connect::endpoint::SshEndpoint;
 use raptor_client::display::{self, bytes, printable};
-use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::error::ExitStatus;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::network::probe::{self, PingAnswer, PingSummary, TraceHop};
-use raptor_model::{JumpHosts, LinkMode, Name, SshDestination, Timestamp};
+use raptor_client::network::relay::keep_linked;
+use raptor_model::{JumpHosts, LinkMode, SshDestination, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
@@ -25,6 +25,7 @@ use crate::cli::commands::ring::RingArguments;
 use crate::cli::commands::simulate::SimulateArguments;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::network::{hop_table, millis};
 use crate::cli::output::{Report, Table, Text, print_line, unless_closed};
 
 /// Inspect and use the members' network: links, ping, trace, ring, simulate, forward, proxy, connect, relay,
@@ -141,11 +142,6 @@ fn route_table(routes: &[RouteView], wide: bool) -> String {
         table.push(cells);
     }
     table.render()
-}
-
-/// Milliseconds; empty if unknown.
-pub fn millis(millis: Option<f64>) -> String {
-    millis.map(|millis| format!("{millis:.2} ms")).unwrap_or_default()
 }
 
 /// Shortest interval between pings: a member answers a limited number of them.
@@ -294,13 +290,6 @@ impl Report for Vec<TraceHop> {
     }
 }
 
-/// Pause before the first new attempt; it doubles up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
-
-/// After a link has lasted this long, the pause starts at the minimum again.
-const STABLE_AFTER: Duration = Duration::from_secs(60);
-
 /// Connect a member through SSH if UDP is blocked there
 ///
 /// raptor carries the packets of the mesh inside an SSH connection, to any port where sshd listens. The
@@ -338,80 +327,8 @@ impl Report for RelayPlan {
 pub fn relay(globals: &GlobalOptions, arguments: RelayArguments) -> CommandResult<'_> {
     let RelayArguments { host, identity_file, via } = arguments;
     let plan = RelayPlan { relay: host.to_string() };
-    Ok(Outcome::change(
-        plan,
-        keep_linked(globals, SshEndpoint { destination: host, via, identity_file }),
-    ))
-}
-
-/// Fails only if the first attempt fails.
-async fn keep_linked(globals: &GlobalOptions, ssh: SshEndpoint) -> CommandResult<'_> {
-    let mut pause = PAUSE_MIN;
-    let mut was_linked = false;
-    loop {
-        let started = Instant::now();
-        let mut is_linked = false;
-        let outcome = link(globals, &ssh, |near, far| {
-            is_linked = true;
-            globals
-                .note(&format!("{near} and {far} are linked through SSH until you press Ctrl-C"));
-        });
-        let why = match outcome.await {
-            Ok(()) => "the connection ended".to_owned(),
-            Err(error) if !was_linked && !is_linked => return Err(error),
-            Err(error) => error.render(false).trim_end().to_owned(),
-        };
-        was_linked |= is_linked;
-        if started.elapsed() >= STABLE_AFTER {
-            pause = PAUSE_MIN;
-        }
-        let seconds = pause.as_secs();
-        globals.note(&format!("{}: {why}; trying again in {seconds} s", ssh.destination));
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
-    }
-}
-
-async fn link(
-    globals: &GlobalOptions,
-    ssh: &SshEndpoint,
-    linked: impl FnOnce(&Name, &Name),
-) -> Result<(), CommandError> {
-    let endpoint = Endpoint::Ssh(ssh.clone());
-    let far = agent::reach(globals, &endpoint, None).await.map_err(|unreached| {
-        let error = CommandError::remote(format!("{endpoint}: {unreached}"));
-        unreached.hint.into_iter().fold(error, CommandError::with_hint)
-    })?;
-    let far_status = &far.status;
-    let itself = BTreeSet::from([far_status.node]);
-    let near = agent::open_excluding(globals, &far_status.cluster, &itself).await;
-    let near = near.filter(|near| near.status.cluster_id == far_status.cluster_id);
-    let near = near.ok_or_else(|| {
-        let error = format!("no other member of the cluster {} answers", far_status.cluster);
-        CommandError::user(error).with_hint("`raptor join` adds this machine to a cluster")
-    })?;
-    let (mut one, mut other) = tokio::try_join!(
-        async { near.client.upgrade(&OpenRelay { node: far_status.node }).await },
-        async { far.client.upgrade(&OpenRelay { node: near.status.node }).await }
-    )?;
-    linked(&near.status.name, &far_status.name);
-    tokio::io::copy_bidirectional(&mut one, &mut other).await?;
-    Ok(())
-}
-
-pub fn hop_table(hops: &[TraceHop]) -> String {
-    let mut table = Table::new(["Hop", "Node", "Address", "RTT"]).shortening(&["Address"]);
-    for hop in hops {
-        let shown = |rtt: &Option<f64>| rtt.map_or("*".to_owned(), |rtt| format!("{rtt:.2} ms"));
-        let rtts: Vec<String> = hop.rtts_ms.iter().map(shown).collect();
-        table.push([
-            hop.distance.to_string(),
-            hop.node.clone().unwrap_or_else(|| "*".to_owned()),
-            hop.address.map(|address| address.to_string()).unwrap_or_default(),
-            hop.error.clone().unwrap_or_else(|| rtts.join("  ")),
-        ]);
-    }
-    table.render()
+    let ssh = SshEndpoint { destination: host, via, identity_file };
+    Ok(Outcome::change(plan, async move { match keep_linked(globals, ssh).await? {} }))
 }
 
 #[cfg(test)]

@@ -3,27 +3,19 @@
 use std::time::Duration;
 
 use clap::Args;
-use raptor_client::confirm::confirm;
-use raptor_client::connect::agent;
-use raptor_client::connect::reconnect_members::warn_if_cut_off;
 use raptor_client::display::parse_duration;
-use raptor_client::error::{CommandError, ErrorKind};
 use raptor_client::interrupt::Interrupt;
-use raptor_client::machines;
-use raptor_client::machines::compute_types::destroy_leftovers;
-use raptor_client::machines::evacuation::{Evacuation, current_orphans};
-use raptor_client::machines::eviction::{Eviction, evicted_text};
-use raptor_client::machines::removal::{self, Removal};
-use raptor_client::recovery::theft::review::Finding;
-use raptor_client::recovery::theft::{LockedOut, Lockout};
-use raptor_client::volumes::with_lost_data;
+use raptor_client::machines::RunReport;
+use raptor_client::machines::departure::{self, Destruction, EvictPlan, Evicted};
+use raptor_client::machines::eviction::evicted_text;
+use raptor_client::recovery::lockout::{LockoutPlan, lock_out};
+use raptor_client::recovery::theft::LockedOut;
 use raptor_model::Name;
 use raptor_planner::machines::remove::DestroyRequest;
-use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, print_message};
+use crate::cli::output::{Report, Text};
 
 /// Remove a member from the cluster, but keep its machine
 ///
@@ -66,47 +58,9 @@ pub struct EvictArguments {
     pub acknowledge: bool,
 }
 
-#[derive(Debug, Serialize)]
-struct LockoutPlan {
-    cluster: Name,
-    evict: Name,
-    /// What it wrote, and whom it admitted.
-    findings: Vec<Finding>,
-    /// The data of services on that member.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    data: Vec<String>,
-    #[serde(skip)]
-    is_worker: bool,
-    /// True if the member has already been evicted as stolen.
-    #[serde(skip)]
-    is_repeated: bool,
-    acknowledge: bool,
-}
-
 impl Report for LockoutPlan {
     fn text(&self, text: &mut Text) {
         text.line(self.lines().join("\n"));
-    }
-}
-
-impl LockoutPlan {
-    fn lines(&self) -> Vec<String> {
-        let keys = if self.is_worker {
-            "the certificates that it has"
-        } else {
-            "raptor's keys and certificates"
-        };
-        let first = if self.acknowledge {
-            format!("acknowledge the listed changes of {}, which stay in effect", self.evict)
-        } else if self.is_repeated {
-            format!("finish locking out {}, and replace {keys} if that is still needed", self.evict)
-        } else {
-            let eviction =
-                format!("evict {} from {} as stolen, and replace {keys}", self.evict, self.cluster);
-            with_lost_data(eviction, &self.data)
-        };
-        let offers = self.findings.iter().map(|finding| format!("  {}", finding.describe()));
-        std::iter::once(first).chain(offers).collect()
     }
 }
 
@@ -162,64 +116,10 @@ impl Report for LockedOut {
     }
 }
 
-async fn lock_out<'g>(
-    globals: &'g GlobalOptions,
-    node: &str,
-    since: Option<Duration>,
-    acknowledge: bool,
-) -> CommandResult<'g> {
-    let lockout = Lockout::prepare(globals, node, since, acknowledge).await?;
-    let plan = LockoutPlan {
-        cluster: lockout.connection().status.cluster.clone(),
-        evict: lockout.member.name.clone(),
-        findings: lockout.findings(),
-        data: lockout.data(),
-        is_worker: lockout.member.role.is_worker(),
-        is_repeated: lockout.member.stolen,
-        acknowledge,
-    };
-    let lines = plan.lines();
-    Ok(Outcome::change(plan, async move {
-        warn_if_cut_off(globals, lockout.connection());
-        for offer in &lines[1..] {
-            globals.remark(offer);
-        }
-        if lockout.has_done_owners_work() && !acknowledge && lines.len() > 1 {
-            globals.note(
-                "this member founded the cluster or admitted the member that this command uses, so --yes keeps \
-                 added machines and trusted settings; with `--since TIME`, it removes those added after the theft",
-            );
-        }
-        confirm(globals, &lines[0]).await?;
-        let client = lockout.connection().client.clone();
-        let locked_out = Box::pin(lockout.perform()).await?;
-        // The report must not be lost over a hint that `raptor status` gives as well.
-        for orphan in current_orphans(&client).await.iter().flatten() {
-            globals.note(&orphan.to_string());
-        }
-        Ok(locked_out.into())
-    }))
-}
-
-#[derive(Debug, Serialize)]
-struct EvictPlan {
-    cluster: Name,
-    evict: String,
-    #[serde(flatten)]
-    evacuation: Evacuation,
-    #[serde(skip)]
-    lines: Vec<String>,
-}
-
 impl Report for EvictPlan {
     fn text(&self, text: &mut Text) {
         text.line(self.lines.join("\n"));
     }
-}
-
-#[derive(Debug, Serialize)]
-struct Evicted {
-    evicted: String,
 }
 
 impl Report for Evicted {
@@ -229,33 +129,11 @@ impl Report for Evicted {
 }
 
 pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> CommandResult<'_> {
-    let node = arguments.node;
-    if arguments.stolen {
-        return lock_out(globals, &node, arguments.since, arguments.acknowledge).await;
+    let EvictArguments { node, force, stolen, since, acknowledge } = arguments;
+    if stolen {
+        return Ok(lock_out(globals, &node, since, acknowledge).await?.into());
     }
-    let connection = agent::open(globals).await?;
-    // Check the name before asking for confirmation.
-    let eviction = Eviction::prepare(globals, &connection, &node, arguments.force).await?;
-    let cluster = connection.status.cluster.clone();
-    let question = eviction.evacuation.question(format!("evict {node} from {cluster}"));
-    let lines = eviction.lines(&cluster);
-    let plan =
-        EvictPlan { cluster, evict: node.clone(), evacuation: eviction.evacuation.clone(), lines };
-    Ok(Outcome::change(plan, async move {
-        warn_if_cut_off(globals, &connection);
-        eviction.evacuation.check()?;
-        if !globals.yes {
-            for line in eviction.evacuation.lines() {
-                print_message(&line);
-            }
-        }
-        confirm(globals, &question).await?;
-
-        for orphan in eviction.perform(globals, &connection).await? {
-            globals.note(&orphan.to_string());
-        }
-        Ok(Evicted { evicted: node }.into())
-    }))
+    Ok(departure::evict(globals, node, force).await?.into())
 }
 
 /// Remove machines from the cluster and destroy them
@@ -292,35 +170,13 @@ pub async fn destroy(
     arguments: DestroyArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
-    let (is_all, force) = (arguments.all, arguments.force);
-    // An earlier `destroy --all` may have been interrupted: remove what it left.
-    let clear_remains = async move |error: CommandError| {
-        if is_all && error.kind() == ErrorKind::Remote {
-            return removal::uninstall_remains(globals, error, force).await;
-        }
-        Err(error)
-    };
-    // With --force, a driver that fails must not keep the cluster from being forgotten.
-    let is_nothing_left = async || match removal::is_nothing_left(globals).await {
-        Err(_) if force => Ok(false),
-        answer => answer,
-    };
-    let request = if is_all { DestroyRequest::All } else { DestroyRequest::Named(arguments.nodes) };
-    let (removal, plan) = match Removal::destroy(globals, &request, force).await {
-        Ok(planned) => planned,
-        Err(_) if is_all && is_nothing_left().await? => {
-            let name = globals.cluster.as_ref().map(|name| format!(" {name}")).unwrap_or_default();
-            globals.remark(&format!("there is no cluster{name}, so there is nothing to destroy"));
-            return Ok(machines::RunReport::from(Vec::new()).into());
-        }
-        Err(error) => return clear_remains(error).await.map(Outcome::from),
-    };
-    Ok(Outcome::change(removal.report(&plan), async move {
-        match removal.perform(globals, &plan, interrupt).await {
-            Ok(report) => Ok(report.into()),
-            Err(error) => clear_remains(error).await.map(Outcome::from),
-        }
-    }))
+    let request =
+        if arguments.all { DestroyRequest::All } else { DestroyRequest::Named(arguments.nodes) };
+    Ok(match departure::destroy(globals, request, arguments.force, interrupt).await? {
+        Destruction::Nothing => RunReport::from(Vec::new()).into(),
+        Destruction::Remains(change) => change.into(),
+        Destruction::Machines(change) => change.into(),
+    })
 }
 
 /// Remove failed and departed members, and machines that are not needed any more
@@ -352,16 +208,6 @@ pub async fn prune(
     arguments: PruneArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
-    let left = destroy_leftovers(globals, globals.ui.progress(), interrupt.clone()).await?;
-    if left > 0 {
-        let done = if globals.dry_run { "would destroy" } else { "destroyed" };
-        globals.note(&format!("{done} {left} machines that interrupted image builds left behind"));
-        if agent::read_contexts(globals)?.contexts.is_empty() {
-            return Ok(Outcome::ENDED);
-        }
-    }
-    let (removal, plan) = Removal::prune(globals, arguments.nodes, arguments.force).await?;
-    Ok(Outcome::change(removal.report(&plan), async move {
-        Ok(removal.perform(globals, &plan, interrupt).await?.into())
-    }))
+    let change = departure::prune(globals, arguments.nodes, arguments.force, interrupt).await?;
+    Ok(change.map_or(Outcome::ENDED, Outcome::from))
 }

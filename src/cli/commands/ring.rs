@@ -12,9 +12,9 @@ use raptor_client::interrupt::Interrupt;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::cli::commands::net::millis;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::network::millis;
 use crate::cli::output::{Report, Table, Text, print_line};
 
 /// A lap that is this late is worth a message.

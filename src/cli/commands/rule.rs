@@ -3,24 +3,15 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use raptor_client::configuration::{self, DOCUMENT_KEY};
+use raptor_api::ApiClient;
 use raptor_client::display;
-use raptor_client::error::CommandError;
-use raptor_client::machines::compute_types::check_available;
-use raptor_client::machines::needs::check_pair;
-use raptor_client::machines::replacements::{self, ask_for_privileges};
-use raptor_machines::compute::cloud::DRIVERS as CLOUDS;
-use raptor_machines::config::{Config, LoadedConfig};
-use raptor_machines::executor::machine_records::machines;
-use raptor_model::pool::{NO_WORKERS, POOL};
+use raptor_client::machines::replacements;
+use raptor_client::settings::rules;
+use raptor_client::settings::source::ConfigSource;
+use raptor_client::settings::write::ConfigWrite;
 use raptor_model::scaling_rule::AUTO;
-use raptor_model::{
-    DEFAULT_RULE, FieldChange, FieldPath, Name, Role, ScalingRule, ScalingRules, Selector,
-};
-use raptor_sys::clock::wall_clock;
-use serde_json::json;
+use raptor_model::{DEFAULT_RULE, Name, Role, ScalingRule, ScalingRules, Selector};
 
-use crate::cli::commands::config::{ConfigSource, write};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
@@ -104,7 +95,7 @@ impl From<RuleAddArguments> for ScalingRule {
             role: arguments.role,
             min: arguments.min,
             max: arguments.max,
-            compute_types: stored_list(arguments.compute_types),
+            compute_types: arguments.compute_types,
             privileged: None,
             cooldown_ms: arguments.cooldown.map_or(default.cooldown_ms, millis),
             max_creates_per_hour: arguments
@@ -117,115 +108,37 @@ impl From<RuleAddArguments> for ScalingRule {
     }
 }
 
-/// An empty list means `auto` too, and also fits a rule that selects one compute type.
-fn stored_list(compute_types: Vec<String>) -> Vec<String> {
-    if compute_types == [AUTO] { Vec::new() } else { compute_types }
-}
-
 pub async fn run(globals: &GlobalOptions, command: RuleCommand) -> CommandResult<'_> {
-    let sources = ConfigSource::of_cluster(globals).await?;
-    let loaded = configuration::as_written(globals, sources.document.as_ref())?;
-    let mut rules = loaded.config.rules.clone();
     match command {
-        RuleCommand::Ls => {
-            rules.retain(|_, rule| !rule.has_ended(wall_clock()));
-            Ok(rules.into())
-        }
+        RuleCommand::Ls => Ok(rules::list(globals).await?.into()),
         RuleCommand::Add(arguments) => {
+            let source = ConfigSource::of_cluster(globals).await?;
+            let client = source.client()?;
             let name = arguments.name.clone();
-            let mut rule = ScalingRule::from(*arguments);
-            check_sources(globals, &loaded, &rule).await?;
-            warn_of_unusable_clouds(globals, &loaded.config, &rule).await;
-            rule.privileged =
-                ask_for_privileges(globals, &sources.client()?, &loaded, &rule).await?;
-
-            let value = json!(rule);
-            let change = FieldChange::Set { path: path(&name), value: without_nulls(value) };
-            save(globals, sources, &name, vec![change], format!("add rule {name}")).await
+            let write = rules::add(globals, source, &name, ScalingRule::from(*arguments)).await?;
+            save(globals, &client, &name, write).await
         }
-        RuleCommand::Rm { name } => {
-            // Invalid rules, which the cluster ignores, can be removed, too.
-            let layer = sources.document.as_ref().and_then(|document| document.get(DOCUMENT_KEY));
-            let is_written = layer.is_some_and(|layer| path(&name).find(layer).is_some());
-            if !is_written && !rules.contains_key(name.as_str()) {
-                let known = rules.keys().map(String::as_str);
-                let hint = "`raptor rule ls` lists them";
-                return Err(CommandError::unknown("rule", name.as_str(), known, hint));
-            }
-            let change = FieldChange::Unset { path: path(&name) };
-            write::with(globals, sources, vec![change], Some(format!("remove rule {name}")))
-        }
+        RuleCommand::Rm { name } => Ok(rules::remove(globals, &name).await?.into()),
     }
 }
 
-/// Rejects a compute type that the rule names, and that cannot provide the rule's machines.
-async fn check_sources(
-    globals: &GlobalOptions,
-    loaded: &LoadedConfig,
-    rule: &ScalingRule,
-) -> Result<(), CommandError> {
-    let LoadedConfig { config, modules, .. } = loaded;
-    let server_type = rule.server_type().unwrap_or(&config.default_server_type);
-    for compute_type in rule.compute_types.iter().map(String::as_str).chain(rule.compute_type()) {
-        if compute_type == POOL && rule.role.is_worker() {
-            return Err(CommandError::usage(NO_WORKERS));
-        }
-        let checked = check_pair(globals, (config, modules), (compute_type, server_type)).await;
-        checked.map_err(|error| {
-            error.with_hint("choose another --compute-type, or `--select server_type=TYPE`")
-        })?;
-    }
-    Ok(())
-}
-
-/// Writes the `changes` to the rule `name`, and then says who could replace its machines.
+/// Writes the rule `name`, and then says who could replace its machines.
 async fn save<'g>(
     globals: &'g GlobalOptions,
-    sources: ConfigSource,
+    client: &ApiClient,
     name: &Name,
-    changes: Vec<FieldChange>,
-    note: String,
+    write: ConfigWrite<'g>,
 ) -> CommandResult<'g> {
-    let client = sources.client()?;
-    let status = write::with(globals, sources, changes, Some(note))?.finish(globals).await?;
+    let status = Outcome::from(write).finish(globals).await?;
     if !globals.dry_run {
-        replacements::report(globals, &client, name.as_str()).await;
+        replacements::report(globals, client, name.as_str()).await;
     }
     Ok(Outcome::Ended(status))
-}
-
-/// It is only a warning, because the members create the machines, and may have a token that this computer
-/// lacks. One that cannot use a compute type requests no machine of it.
-async fn warn_of_unusable_clouds(globals: &GlobalOptions, config: &Config, rule: &ScalingRule) {
-    for name in rule.sources(&config.default_compute_type) {
-        if config.compute_types.get(name).is_some_and(|it| CLOUDS.contains(&it.driver.as_str()))
-            && let Err(error) = check_available(globals, Some(name.to_owned())).await
-        {
-            let why = error.on_one_line();
-            globals.note(&format!(
-                "the rule gets no {name} machines unless a member can create them; here: {why}"
-            ));
-        }
-    }
 }
 
 impl Report for ScalingRules {
     fn text(&self, text: &mut Text) {
         text.push(table(self));
-    }
-}
-
-pub(super) fn path(name: &Name) -> FieldPath {
-    FieldPath::root().join("rules").join(name.as_str())
-}
-
-/// Removes nulls: in the configuration, null deletes a key.
-fn without_nulls(value: serde_json::Value) -> serde_json::Value {
-    match value {
-        serde_json::Value::Object(map) => {
-            map.into_iter().filter(|(_, value)| !value.is_null()).collect()
-        }
-        other => other,
     }
 }
 
@@ -288,42 +201,10 @@ fn parse_count(text: &str) -> Result<u32, &'static str> {
 
 pub async fn scale(globals: &GlobalOptions, arguments: ScaleArguments) -> CommandResult<'_> {
     // Without a cluster, no member would follow the rule.
-    let sources = ConfigSource::of_cluster(globals).await?;
+    let source = ConfigSource::of_cluster(globals).await?;
+    let client = source.client()?;
     let name = arguments.rule.unwrap_or_else(|| Name::from_hostname(DEFAULT_RULE));
-    let loaded = configuration::as_written(globals, sources.document.as_ref())?;
-    let mut rule = loaded.config.rules.get(name.as_str()).cloned().unwrap_or_default();
-
-    let set = |key: &str, value| FieldChange::Set { path: path(&name).join(key), value };
-    let mut changes = vec![set("min", json!(arguments.count)), set("max", json!(arguments.count))];
-    if !arguments.compute_types.is_empty() {
-        rule.compute_types = stored_list(arguments.compute_types);
-        check_sources(globals, &loaded, &rule).await?;
-        changes.push(set("compute_types", json!(rule.compute_types)));
-    }
-    warn_of_unusable_clouds(globals, &loaded.config, &rule).await;
-    if let Some(privileged) =
-        ask_for_privileges(globals, &sources.client()?, &loaded, &rule).await?
-    {
-        changes.push(set("privileged", json!(privileged)));
-    }
-
-    let note = format!("keep the number of members at {} (rule {name})", arguments.count);
-    // The members ignore a rule that has ended.
-    let has_ended = rule.has_ended(wall_clock());
-    if has_ended {
-        changes.push(FieldChange::Unset { path: path(&name).join("expires_at") });
-    }
-    let records = sources.document.as_ref().map(machines).unwrap_or_default();
-    let all_expire =
-        !records.is_empty() && records.values().all(|it| it.lifecycle.expires_at.is_some());
-    match rule.expires_at.filter(|_| !has_ended) {
-        Some(end) => globals.note(&format!("rule {name} and the machines that it creates end at {end}")),
-        None if all_expire => globals.note(&format!(
-            "warning: all machines have a lifetime, but rule {name} has none: it replaces them, and the cluster \
-             runs on. `raptor spawn --keep {} --ttl TIME` adds a rule that ends",
-            arguments.count
-        )),
-        None => {}
-    }
-    save(globals, sources, &name, changes, note).await
+    let write =
+        rules::scale(globals, source, &name, arguments.count, arguments.compute_types).await?;
+    save(globals, &client, &name, write).await
 }

@@ -1,36 +1,30 @@
 //! `raptor service`: inspects services and their certificates, and changes them.
 
-mod history;
 mod session;
 
 use clap::{Args, Subcommand};
-use raptor_agent::ingress::certificates::ROOT_SECRET;
-use raptor_api::app_fields::DesiredFields;
-use raptor_api::request::{GetSshInfo, ListCertificates};
-use raptor_api::snapshots::PlanMoves;
-use raptor_api::{
-    ApiClient, AppState, AppStatus, CertificateStatus, DocumentChange, ServiceReport, TaskReport,
-    WriteRequest,
-};
+use raptor_api::request::ListCertificates;
+use raptor_api::{ApiClient, AppState, AppStatus, CertificateStatus, ServiceReport, TaskReport};
 use raptor_client::apps::change::{
-    Rollback, RolledBack, ServiceChanged, ServiceWrite, checked_replicas, name_of, restart, scale,
-    start, stop,
+    Rollback, RolledBack, ServiceChanged, ServiceWrite, checked_replicas, restart, scale, start,
+    stop,
 };
-use raptor_client::apps::moves::DataMoves;
+use raptor_client::apps::history::{HistoryRow, history};
+use raptor_client::apps::relocation::{self, Relocation};
 use raptor_client::apps::removal::{
     AppRemoved, OwnVolumes, RemovalPlan, check_removable, plan_removal,
 };
 use raptor_client::apps::{CURRENT_APP, ServiceSelector, check_app, check_tasks_known};
+use raptor_client::certificates::{renewal, root};
 use raptor_client::connect::agent;
 use raptor_client::display;
-use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::error::ExitStatus;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::volumes::describe;
-use raptor_model::{FieldPath, Name, Revision, SecretRecord, Timestamp};
-use raptor_store::document::{CERTIFICATES, DRAINED, SECRETS};
+use raptor_model::{Name, Revision, Timestamp};
+use raptor_planner::services::ServiceChange;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
-use serde_json::json;
 
 use crate::cli::commands::compose_files::{self, ConfigArguments};
 use crate::cli::commands::service::session::{OneOffArguments, SessionArguments};
@@ -242,7 +236,10 @@ pub async fn run(
                 services.iter().flat_map(|service| service.tasks.clone()).collect();
             Ok(tasks.into())
         }
-        ServiceCommand::History(one) => history::run(&changer.client, &apps, &one.target).await,
+        ServiceCommand::History(one) => {
+            let (app, _) = one.target.find(&apps)?;
+            Ok(history(&changer.client, &app.app).await?.into())
+        }
         ServiceCommand::Exec(arguments) => session::exec(globals, changer.client, &apps, arguments),
         ServiceCommand::Restart(one) => {
             Ok(changer.change(globals, restart(one.target.find_service(&apps)?)?))
@@ -256,7 +253,23 @@ pub async fn run(
         ServiceCommand::Scale(ScaleArguments { target: (target, count) }) => {
             Ok(changer.change(globals, scale(target.find_service(&apps)?, count)))
         }
-        ServiceCommand::Move(arguments) => changer.relocate(globals, &apps, arguments).await,
+        ServiceCommand::Move(arguments) => {
+            let target = arguments.target.find_service(&apps)?;
+            Ok(
+                match relocation::plan(
+                    globals,
+                    changer.client,
+                    target,
+                    arguments.node,
+                    changer.interrupt,
+                )
+                .await?
+                {
+                    Relocation::WithData(change) => change.into(),
+                    Relocation::Tasks(change) => change.into(),
+                },
+            )
+        }
         ServiceCommand::Rollback(RollbackArguments { app, revision }) => {
             check_app(&apps, &app)?;
             changer.roll_back(globals, app, revision).await
@@ -397,63 +410,6 @@ impl Changer {
         })
     }
 
-    async fn relocate<'a>(
-        self,
-        globals: &'a GlobalOptions,
-        apps: &[AppStatus],
-        arguments: MoveArguments,
-    ) -> CommandResult<'a> {
-        let target @ (app, service) = arguments.target.find_service(apps)?;
-        let member = self.client.call(&GetSshInfo { node: arguments.node.clone() }).await?;
-        let name = name_of(target);
-        if service.job.is_some() {
-            return Err(CommandError::user(format!("{name} is a job, and a run is never moved"))
-                .with_hint("`x-machines` in the file says where the next one runs"));
-        }
-        let (app_name, service_name) = (app.app.clone(), service.service.clone());
-        let request =
-            PlanMoves::Service { app: app_name, service: service_name, target: member.node };
-        let mut data = DataMoves::plan(&self.client, &request).await?;
-        if let Some(why) = data.staying.get(&name).or(data.staying.values().next()) {
-            return Err(CommandError::user(format!(
-                "{name} cannot move to {}: {why}",
-                member.name
-            )));
-        }
-        if !data.moves.is_empty() {
-            if !self.client.document().await?[DRAINED][member.node.to_string()].is_null() {
-                return Err(CommandError::user(format!(
-                    "{name} cannot move: {} is drained",
-                    member.name
-                ))
-                .with_hint(format!("`raptor drain {} --undo` ends that", member.name)));
-            }
-            return Ok(Outcome::change(data.clone(), async move {
-                for one in &mut data.moves {
-                    one.perform((globals, &self.client), &self.interrupt).await?;
-                }
-                Ok(data.into())
-            }));
-        }
-        let rest = format!(" to {}", member.name);
-        let words = (["move", "moved"], rest.as_str());
-        let change = DesiredFields(&app.app).moves().entry(&service.service).set(&member.node);
-        let mut write = ServiceWrite::new(target, words, change, move |now| {
-            now.ready >= now.replicas
-                && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
-        });
-        write
-            .request
-            .changes
-            .push(DesiredFields(&app.app).moved().entry(&service.service).set(&member.node));
-        Ok(Outcome::change(write.request.clone(), async move {
-            Ok(write
-                .perform_move(globals, &self.client, member.node, &self.interrupt)
-                .await?
-                .into())
-        }))
-    }
-
     async fn roll_back(
         self,
         globals: &GlobalOptions,
@@ -488,7 +444,8 @@ async fn list_or_renew(
     arguments: CertificatesArguments,
 ) -> CommandResult<'_> {
     if arguments.root {
-        return print_root(&client).await.map(Outcome::Ended);
+        print(&root(&client).await?)?;
+        return Ok(Outcome::ENDED);
     }
     let certificates = client.call(&ListCertificates).await?;
     let Some(host) = arguments.renew else { return Ok(certificates.into()) };
@@ -508,42 +465,6 @@ impl Report for Vec<CertificateStatus> {
     }
 }
 
-async fn print_root(client: &ApiClient) -> Result<ExitStatus, CommandError> {
-    let document = client.document().await?;
-    let record = document.get(SECRETS).and_then(|secrets| secrets.get(ROOT_SECRET)).cloned();
-    let record: Option<SecretRecord> = record.and_then(|value| serde_json::from_value(value).ok());
-    let root = record.as_ref().and_then(|record| record.current()?.1.public.as_deref());
-    let root = root.ok_or_else(|| {
-        let error = CommandError::user("the cluster has no certificate authority of its own");
-        error.with_hint(
-            "the first service with `x-ports: [HOST:PORT/https]` creates it, if certificates.issuer is \
-             internal",
-        )
-    })?;
-    print(root)?;
-    Ok(ExitStatus::DONE)
-}
-
-fn renewal(certificates: &[CertificateStatus], host: &str) -> Result<WriteRequest, CommandError> {
-    if !certificates.iter().any(|certificate| certificate.host == host) {
-        let hosts: Vec<&str> = certificates.iter().map(|known| known.host.as_str()).collect();
-        let hint = match hosts.as_slice() {
-            [] => "no service has `x-ports: [HOST:PORT/https]`".to_owned(),
-            hosts => format!("published are {}", hosts.join(", ")),
-        };
-        let error = CommandError::user(format!("no service is published as https://{host}"));
-        return Err(error.with_hint(hint));
-    }
-    if certificates.iter().any(|it| it.host == host && it.issuer == CertificateStatus::OWN) {
-        let error = CommandError::user(format!("the certificate of {host} is your own"));
-        return Err(error.with_hint("put a new one into its secret, and deploy again"));
-    }
-    let record = FieldPath::root().join(CERTIFICATES).join(host);
-    let set = |key: &str, value| DocumentChange::Set { path: record.join(key).to_string(), value };
-    let changes = vec![set("replace_before", json!(wall_clock())), set("failures", json!(0))];
-    Ok(WriteRequest { note: format!("renew the certificate of {host}"), changes })
-}
-
 fn certificate_table(certificates: &[CertificateStatus]) -> String {
     let mut table = Table::new(["Host", "Issuer", "Ends", "Renewed", "Note"]);
     let time = |time: Option<Timestamp>| time.map(|time| time.to_string()).unwrap_or_default();
@@ -557,4 +478,20 @@ fn certificate_table(certificates: &[CertificateStatus]) -> String {
         ]);
     }
     table.render()
+}
+
+impl Report for Vec<HistoryRow> {
+    fn text(&self, text: &mut Text) {
+        let mut table = Table::new(["Revision", "When", "Who", "State", "Changes"]);
+        for HistoryRow { revision, at, by, state, error, changes, .. } in self {
+            let describe = |it: &ServiceChange| {
+                format!("{} {} {}", it.change.mark(), it.service, it.details.join(", "))
+            };
+            let failure = error.iter().map(|error| format!("failed because of {error}"));
+            let changes: Vec<String> = changes.iter().map(describe).chain(failure).collect();
+            let (at, state) = (at.to_string(), (*state).to_owned());
+            table.push([revision.clone(), at, by.clone(), state, changes.join("; ")]);
+        }
+        text.push(table.render());
+    }
 }

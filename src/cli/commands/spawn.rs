@@ -6,16 +6,12 @@ use clap::Args;
 use raptor_client::display;
 use raptor_client::error::CommandError;
 use raptor_client::interrupt::Interrupt;
-use raptor_client::machines::addition::Addition;
-use raptor_client::machines::cluster_snapshot::ClusterSnapshot;
-use raptor_client::machines::{self, expiry, keep, needs, pool};
-use raptor_model::pool::POOL;
+use raptor_client::machines::spawn::{self, SpawnOptions};
 use raptor_model::{Label, Labels, Name, Role};
-use raptor_planner::machines::spawn::SpawnRequest;
 
 use crate::cli::commands::compute;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::outcome::CommandResult;
 
 /// Create machines and add them to the cluster
 ///
@@ -87,59 +83,19 @@ pub async fn run(
     if arguments.check_available {
         return compute::check(globals, arguments.compute_type).await;
     }
-    let (options, addition) = (arguments.options, Addition::for_spawn(globals).await?);
-    let request = SpawnRequest {
+    let options = SpawnOptions {
+        compute_type: arguments.compute_type,
+        labels: arguments.options.labels(),
+        server_type: arguments.options.server_type,
         count: arguments.count as usize,
+        keep: arguments.keep,
         name: arguments.name,
-        labels: options.labels(),
-        role: options.role.unwrap_or_default(),
-        ttl_ms: arguments.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
-        provision: !options.no_provision,
-        join: !options.no_join,
-        ..addition.spawn_request(arguments.compute_type, options.server_type)
+        role: arguments.options.role.unwrap_or_default(),
+        ttl: arguments.ttl,
+        provision: !arguments.options.no_provision,
+        join: !arguments.options.no_join,
     };
-    let ClusterSnapshot { config, modules, .. } = &addition.known;
-    if request.provision {
-        let types = (request.compute_type.as_str(), request.server_type.as_str());
-        needs::check_pair(globals, (config, modules), types).await?;
-    }
-    let known = &addition.known;
-    if let Some(ttl) = arguments.ttl {
-        expiry::check(globals, known, &request.compute_type, ttl)?;
-    }
-    if known.connection.is_some() {
-        let name = &known.cluster;
-        globals
-            .remark(&format!("adding to the existing cluster {name}; `-c NAME` creates another"));
-    }
-    if let Some(min) = arguments.keep {
-        return keep::spawn_and_keep(globals, addition, request, min, interrupt)
-            .await
-            .map(Outcome::from);
-    }
-    if request.compute_type == POOL {
-        return pool::spawn::run(globals, known, &request, interrupt).await.map(Outcome::from);
-    }
-    let plan = addition.plan_spawn(globals, &request)?;
-    addition.check_dry_run(globals, &plan, &interrupt).await?;
-    Ok(machines::change(globals, plan, async move |plan| {
-        let mut report = addition.perform(globals, &plan, request.join, interrupt).await?;
-        if report.is_new_cluster && request.count == 1 {
-            report.advice = Some(how_to_get_three(&request, arguments.ttl));
-        }
-        Ok(report)
-    })
-    .into())
-}
-
-fn how_to_get_three(request: &SpawnRequest, ttl: Option<Duration>) -> String {
-    let ttl = ttl.map(|ttl| format!(" --ttl {}s", ttl.as_secs())).unwrap_or_default();
-    format!(
-        "this cluster has one machine. To get three, run:\n  \
-         raptor spawn --compute-type {} --server-type {} --count 2{ttl}\n\
-         `spawn --keep 3` starts a cluster with three machines, and replaces those that die",
-        request.compute_type, request.server_type
-    )
+    Ok(spawn::plan(globals, options, interrupt).await?.into())
 }
 
 /// How to set up machines.

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use raptor_api::request::{ListTickets, RevokeTicket};
+use raptor_api::request::ListTickets;
 use raptor_api::{IssuedTicket, TICKET_USES_MAX, TicketRequest, TicketRow};
 use raptor_client::connect::agent;
-use raptor_client::display;
 use raptor_client::error::CommandError;
-use raptor_client::machines::first_remote;
+use raptor_client::{display, tickets};
 use raptor_model::Role;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -130,20 +129,13 @@ pub async fn run(globals: &GlobalOptions, command: TicketCommand) -> CommandResu
                 .map_err(|_| CommandError::usage("--ttl is too long"))?;
             Outcome::change(TicketPlan::CreateTicket { ttl_ms, uses, role }, async move {
                 let request = TicketRequest { ttl_ms, uses, role };
-                let ticket = client.call(&request).await?;
-                if !role.is_worker() {
-                    first_remote::announce(globals, &client.members().await.unwrap_or_default());
-                }
-                Ok(ticket.into())
+                Ok(tickets::create(globals, &client, &request).await?.into())
             })
         }
         TicketCommand::Ls => client.call(&ListTickets).await?.into(),
         TicketCommand::Revoke { id } => {
             Outcome::change(TicketPlan::Revoke(id.clone()), async move {
-                client.call(&RevokeTicket { id: id.clone() }).await.map_err(|error| {
-                    CommandError::from(error)
-                        .with_hint("`raptor ticket ls` lists the valid tickets")
-                })?;
+                tickets::revoke(&client, &id).await?;
                 Ok(Revoked { revoked: id }.into())
             })
         }

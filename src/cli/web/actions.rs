@@ -2,26 +2,25 @@
 
 use std::time::Duration;
 
-use raptor_api::{DocumentChange, WriteRequest};
+use raptor_api::WriteRequest;
 use raptor_client::apps::change::{
     AppService, Rollback, ServiceWrite, checked_replicas, restart, scale,
 };
 use raptor_client::apps::{ServiceSelector, check_app};
-use raptor_client::configuration::{self, DOCUMENT_KEY};
 use raptor_client::connect::agent::Connection;
 use raptor_client::connect::reconnect_members::cut_off_warning;
-use raptor_client::error::{CommandError, ErrorKind};
+use raptor_client::error::CommandError;
 use raptor_client::interrupt::interrupt;
 use raptor_client::journal;
 use raptor_client::machines::eviction::{Eviction, evicted_text};
 use raptor_client::network::probe::{self, PingSummary};
-use raptor_model::{FieldChange, FieldPath, NoProgress};
+use raptor_client::settings::rules;
+use raptor_model::NoProgress;
 use raptor_sys::task::spawn;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
-use crate::cli::commands::net;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::output::network::hop_table;
 
 /// As `raptor net ping` and `raptor net trace` have by default, but without a second between two pings.
 const PINGS: u64 = 4;
@@ -132,7 +131,7 @@ async fn trace(connection: &Connection, member: &str) -> Result<Done, CommandErr
     let verb = if hops.iter().any(|hop| hop.is_end) { "answers" } else { "does not answer" };
     let message =
         format!("{} {verb}; this is the route from {}.", member.name, connection.status.name);
-    Ok(Done { message, lines: net::hop_table(&hops).lines().map(str::to_owned).collect() })
+    Ok(Done { message, lines: hop_table(&hops).lines().map(str::to_owned).collect() })
 }
 
 async fn set_paused(
@@ -140,19 +139,7 @@ async fn set_paused(
     connection: &Connection,
     is_paused: bool,
 ) -> Result<Done, CommandError> {
-    let (path, value) =
-        (FieldPath::root().join(DOCUMENT_KEY).join("fleet").join("paused"), json!(is_paused));
-    let changes = vec![DocumentChange::Set { path: path.to_string(), value: value.clone() }];
-    let before = connection.client.document().await?;
-    let mut after = before.clone();
-    let applied = FieldChange::Set { path, value }.apply(&mut after);
-    applied.map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
-    let known = configuration::problems(globals, &before)?;
-    configuration::check_document(globals, &before, &known, &after)?;
-    if after != before {
-        let note = "set fleet.paused".to_owned();
-        connection.client.write(&WriteRequest { note, changes }).await?;
-    }
+    rules::set_paused(globals, &connection.client, is_paused).await?;
     Ok(Done::written(connection, if is_paused { "Healing is paused." } else { "Healing goes on." }))
 }
 

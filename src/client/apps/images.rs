@@ -470,6 +470,24 @@ fn no_docker(error: &DockerError) -> CommandError {
         .with_hint("install Docker here, or build the image elsewhere and write `image:`")
 }
 
+impl LocalImage {
+    /// Looks `reference` up in this computer's Docker.
+    ///
+    /// # Errors
+    ///
+    /// Fails if Docker does not respond, or does not have the image.
+    pub async fn find(reference: String) -> Result<Self, CommandError> {
+        let found = DockerImages::new(DOCKER).inspect(&reference).await;
+        let found =
+            found.map_err(|cause| CommandError::user(cause.to_string()).with_hint(cause.hint()))?;
+        let Some(image) = found else {
+            return Err(CommandError::user(format!("this computer has no image {reference}"))
+                .with_hint("`docker image ls` lists those that it has"));
+        };
+        Ok(Self { reference, image })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

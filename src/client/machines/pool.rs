@@ -2,6 +2,8 @@
 //!
 //! Only `pool add` and `destroy` log in to a spare host from this computer. The members make all other visits.
 
+pub mod add;
+pub mod spare_hosts;
 pub mod spawn;
 
 use std::collections::BTreeSet;

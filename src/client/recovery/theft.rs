@@ -132,14 +132,6 @@ fn may_plant_key(change: &AuthoredChange) -> bool {
     }
 }
 
-fn set(keys: &[&str], value: Value) -> DocumentChange {
-    DocumentChange::Set { path: path(keys), value }
-}
-
-fn path(keys: &[&str]) -> String {
-    keys.iter().fold(FieldPath::root(), |path, key| path.join(*key)).to_string()
-}
-
 impl<'g> Lockout<'g> {
     pub async fn prepare(
         session: &'g Session,
@@ -288,9 +280,12 @@ impl<'g> Lockout<'g> {
         let mut marks = Vec::new();
         for node in &self.stolen {
             let own = self.authorship.changes.iter().filter(|change| change.author == *node);
-            let ids: BTreeSet<_> =
-                own.map(|change| &change.id).filter(|id| !unreviewed.contains(*id)).collect();
-            marks.push(set(&[MEMBERS, &node.to_string(), "reviewed"], json!(ids)));
+            let ids: BTreeSet<_> = own
+                .map(|change| &change.id)
+                .filter(|id| !unreviewed.contains(*id))
+                .cloned()
+                .collect();
+            marks.push(fields::member(*node).reviewed().set(&ids));
         }
         self.write(&format!("review what {} wrote", self.member.name), marks).await?;
         Ok(done)
@@ -314,7 +309,7 @@ impl<'g> Lockout<'g> {
         };
         let record =
             MemberRecord { evicted: true, stolen: true, reviewed: [].into(), ..member.clone() };
-        let marks = [set(&[MEMBERS, &node.to_string()], json!(record))];
+        let marks = [fields::member(node).set(&record)];
         let (name, client) = (member.name.as_str(), &self.connection.client);
         let request =
             WriteRequest { note: format!("evict {name} as stolen"), changes: marks.into() };

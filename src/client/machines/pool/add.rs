@@ -1,18 +1,10 @@
-//! `raptor pool add`: authorises the pool's key on a host, and records the host's own key.
+//! Adds spare hosts: authorises the pool's key on each host, and records the host's own key.
 
 use std::collections::BTreeMap;
-use std::io::IsTerminal;
 use std::path::PathBuf;
 
-use clap::Args;
 use raptor_api::error::chain;
 use raptor_api::fleet::{ChangePoolKey, VisitPurpose};
-use raptor_client::configuration::{self, trust};
-use raptor_client::confirm::agrees;
-use raptor_client::display::printable;
-use raptor_client::error::{CommandError, ExitStatus};
-use raptor_client::machines::pool::{Pool, host_path};
-use raptor_client::machines::{MachineResult, RunReport};
 use raptor_machines::compute::host_key_parser;
 use raptor_machines::compute::pool::keyring::comment_of;
 use raptor_machines::compute::pool::{PoolError, SpareSession, host_key_alias};
@@ -22,47 +14,29 @@ use raptor_model::pool::{MacAddress, SPARE_HOSTS_MAX, SpareHost, SpareState, spa
 use raptor_sys::clock::wall_clock;
 use serde_json::json;
 
-use crate::cli::commands::pool::{NOT_VISITED, TextPlan};
-use crate::cli::commands::slave::{absolute_key_file, read_inventory};
-use crate::cli::global_options::GlobalOptions;
-use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::print_message;
+use crate::change::PlannedChange;
+use crate::configuration::trust;
+use crate::confirm::agrees;
+use crate::display::printable;
+use crate::error::{CommandError, ExitStatus};
+use crate::machines::inventory::{absolute_key_file, read_inventory};
+use crate::machines::pool::spare_hosts::{NOT_VISITED, own_login};
+use crate::machines::pool::{Pool, host_path};
+use crate::machines::{MachineResult, RunReport, TextPlan};
+use crate::session::Session;
 
 const GRANTS_ROOT: &str = "warning: the pool's SSH key gives every full member root on these hosts, \
     until `raptor pool rm` removes it";
 
-/// Add spare hosts
-///
-/// raptor logs in with your SSH settings, adds the pool's key to authorized_keys, and records the host key. It
-/// installs nothing. The key gives every full member root on the host, so the login must be root, or have
-/// sudo without a password.
-#[derive(Debug, Args)]
-#[command(after_long_help = "Examples:
-  raptor pool add root@10.0.0.8 admin@old-desktop
-  raptor pool add root@10.0.0.9 --wake 00:11:22:aa:bb:cc
-  raptor pool add --inventory spares.toml
-  raptor pool add root@10.0.0.10 --host-key ssh_host_ed25519_key.pub")]
-pub struct AddArguments {
-    /// Hosts to add: [USER@]HOST[:PORT]
-    #[arg(value_name = "HOST", required_unless_present = "inventory")]
-    hosts: Vec<SshDestination>,
-
-    /// Private SSH key to use
-    #[arg(short, long, value_name = "KEY")]
-    identity_file: Option<PathBuf>,
-
-    /// JSON or TOML file with more hosts, as for `raptor slave`
-    #[arg(long, value_name = "FILE")]
-    inventory: Option<PathBuf>,
-
-    /// Send a Wake-on-LAN packet to this address when the host is needed
-    #[arg(long, value_name = "MAC")]
-    wake: Option<MacAddress>,
-
-    /// The host's public SSH key, or a file with it. The host then need not exist yet; put `raptor pool key`
-    /// into its image
-    #[arg(long, value_name = "KEY")]
-    host_key: Option<String>,
+/// The hosts to add, and the options of `raptor pool add`.
+pub struct NewHosts {
+    pub hosts: Vec<SshDestination>,
+    pub identity_file: Option<PathBuf>,
+    /// A file with more hosts.
+    pub inventory: Option<PathBuf>,
+    pub wake: Option<MacAddress>,
+    /// The public key of a single host, or a file with it. The host then need not exist yet.
+    pub host_key: Option<String>,
 }
 
 /// Also accepts a line of `ssh-keyscan`, which starts with the host's name.
@@ -87,18 +61,23 @@ struct Candidate {
     may_be_absent: bool,
 }
 
-pub(super) async fn run<'g>(
-    globals: &'g GlobalOptions,
+/// Plans to add hosts. The result of the change says for each host whether it was added.
+///
+/// # Errors
+///
+/// Fails if the options contradict each other or the list of hosts, or if the pool would be too large.
+pub async fn plan<'g>(
+    session: &'g Session,
     mut pool: Pool<'g>,
-    arguments: AddArguments,
-) -> CommandResult<'g> {
-    let candidates = candidates(globals, &pool, arguments).await?;
-    print_message(GRANTS_ROOT);
+    request: NewHosts,
+) -> Result<PlannedChange<'g, TextPlan, RunReport>, CommandError> {
+    let candidates = candidates(session, &pool, request).await?;
+    session.alert(GRANTS_ROOT);
 
     let steps = candidates.values().map(|candidate| {
         format!("authorise the pool's SSH key for {}", candidate.host.destination)
     });
-    Ok(Outcome::change(TextPlan { steps: steps.collect() }, async move {
+    Ok(PlannedChange::new(TextPlan { steps: steps.collect() }, async move {
         let key = pool.change_key(&ChangePoolKey::Create).await?;
         let mut results = Vec::new();
         for (name, candidate) in candidates {
@@ -107,7 +86,7 @@ pub(super) async fn run<'g>(
                 step: "add it to the pool".to_owned(),
                 ..MachineResult::default()
             };
-            match add(globals, &pool, &name, candidate, &key).await {
+            match add(session, &pool, &name, candidate, &key).await {
                 Ok(()) => "added to the pool".clone_into(&mut result.step),
                 Err(error) if error.exit_status() == ExitStatus::INTERRUPTED => return Err(error),
                 Err(error) => {
@@ -118,29 +97,18 @@ pub(super) async fn run<'g>(
             results.push(result);
         }
 
-        check_from_members(globals, &pool, &mut results).await?;
-        Ok(RunReport::from(results).into())
+        check_from_members(session, &pool, &mut results).await?;
+        Ok(RunReport::from(results))
     }))
 }
 
-/// The login with this user's own SSH settings.
-pub(super) fn own_login(
-    globals: &GlobalOptions,
-    destination: SshDestination,
-) -> Result<SshTarget, CommandError> {
-    Ok(configuration::loaded(globals, None)?.config.ssh.target(destination, globals.known_hosts()))
-}
-
-fn logins(
-    globals: &GlobalOptions,
-    arguments: &AddArguments,
-) -> Result<Vec<SshTarget>, CommandError> {
+fn logins(session: &Session, request: &NewHosts) -> Result<Vec<SshTarget>, CommandError> {
     let mut logins = Vec::new();
-    for destination in &arguments.hosts {
-        logins.push(own_login(globals, destination.clone())?);
+    for destination in &request.hosts {
+        logins.push(own_login(session, destination.clone())?);
     }
 
-    let Some(path) = &arguments.inventory else { return Ok(logins) };
+    let Some(path) = &request.inventory else { return Ok(logins) };
     for entry in read_inventory(path)? {
         if entry.name.is_some()
             || entry.server_type.is_some()
@@ -156,22 +124,22 @@ fn logins(
             ));
         }
         let via = entry.via.map(|via| via.hosts().to_vec()).unwrap_or_default();
-        logins.push(SshTarget { via, ..own_login(globals, entry.destination)? });
+        logins.push(SshTarget { via, ..own_login(session, entry.destination)? });
     }
     Ok(logins)
 }
 
 async fn candidates(
-    globals: &GlobalOptions,
+    session: &Session,
     pool: &Pool<'_>,
-    arguments: AddArguments,
+    request: NewHosts,
 ) -> Result<BTreeMap<String, Candidate>, CommandError> {
-    let logins = logins(globals, &arguments)?;
-    if logins.len() > 1 && (arguments.wake.is_some() || arguments.host_key.is_some()) {
+    let logins = logins(session, &request)?;
+    if logins.len() > 1 && (request.wake.is_some() || request.host_key.is_some()) {
         return Err(CommandError::usage("--wake and --host-key describe one host")
             .with_hint("add each host with its own command"));
     }
-    let identity_file = arguments.identity_file.as_deref().map(absolute_key_file).transpose()?;
+    let identity_file = request.identity_file.as_deref().map(absolute_key_file).transpose()?;
 
     let mut candidates = BTreeMap::new();
     for mut login in logins {
@@ -187,7 +155,7 @@ async fn candidates(
 
         login.destination.user.clone_from(&destination.user);
         login.identity_file = identity_file.clone().or(login.identity_file);
-        if let Some(key) = &arguments.host_key {
+        if let Some(key) = &request.host_key {
             login.host_keys = vec![parse_host_key(key)?];
         } else if let Some(listed) = listed {
             login.host_keys.clone_from(&listed.host_keys);
@@ -199,7 +167,7 @@ async fn candidates(
         let host = SpareHost {
             destination,
             host_keys: login.host_keys.clone(),
-            wake: arguments.wake.or(listed.and_then(|listed| listed.wake)),
+            wake: request.wake.or(listed.and_then(|listed| listed.wake)),
             identity_file: identity_file.clone(),
             added_at: wall_clock(),
             // Only a new installation, or a login that removes the stolen key, lifts a quarantine.
@@ -209,7 +177,7 @@ async fn candidates(
             }),
         };
         candidates
-            .insert(name, Candidate { login, host, may_be_absent: arguments.host_key.is_some() });
+            .insert(name, Candidate { login, host, may_be_absent: request.host_key.is_some() });
     }
 
     let others = pool.hosts.keys().filter(|name| !candidates.contains_key(*name));
@@ -220,7 +188,7 @@ async fn candidates(
 }
 
 async fn add(
-    globals: &GlobalOptions,
+    session: &Session,
     pool: &Pool<'_>,
     name: &str,
     candidate: Candidate,
@@ -255,7 +223,7 @@ async fn add(
             ));
         }
         let volumes = inspection.leftover_volumes;
-        if !volumes.is_empty() && accepts_volumes(globals, name, &volumes).await? {
+        if !volumes.is_empty() && accepts_volumes(session, name, &volumes).await? {
             session.accept_volumes(&volumes).await.map_err(|error| explain(&error))?;
         }
 
@@ -265,7 +233,7 @@ async fn add(
         host.quarantined = false;
     }
 
-    trust::remember(globals, host.identity_file.as_deref().map(trust::ssh_key).as_slice());
+    trust::remember(session, host.identity_file.as_deref().map(trust::ssh_key).as_slice());
     let written = pool
         .write(&format!("added the spare host {name}"), vec![(host_path(name), Some(json!(host)))])
         .await;
@@ -275,18 +243,18 @@ async fn add(
 }
 
 async fn accepts_volumes(
-    globals: &GlobalOptions,
+    session: &Session,
     name: &str,
     volumes: &[String],
 ) -> Result<bool, CommandError> {
-    print_message(&format!(
+    session.alert(&format!(
         "warning: {name} has volumes, which apps of this cluster could read and change: {}",
         printable(&volumes.join(", "))
     ));
-    if !globals.yes && !std::io::stdin().is_terminal() {
+    if !session.yes && !session.ui.can_confirm() {
         return Ok(false);
     }
-    agrees(globals, &format!("use {name} anyway")).await
+    agrees(session, &format!("use {name} anyway")).await
 }
 
 fn explain(error: &PoolError) -> CommandError {
@@ -303,7 +271,7 @@ fn explain(error: &PoolError) -> CommandError {
 
 /// This computer reaching a host says nothing about the members, so they log in too.
 async fn check_from_members(
-    globals: &GlobalOptions,
+    session: &Session,
     pool: &Pool<'_>,
     results: &mut [MachineResult],
 ) -> Result<(), CommandError> {
@@ -312,7 +280,7 @@ async fn check_from_members(
     let reports = pool.visit(names, VisitPurpose::Check).await?;
 
     for result in added {
-        globals.remark(&format!("{}: {}", result.machine, result.step));
+        session.remark(&format!("{}: {}", result.machine, result.step));
         let obstacle = match reports.get(&result.machine) {
             Some(report) if matches!(report.state, SpareState::Free | SpareState::Claimed) => {
                 continue;

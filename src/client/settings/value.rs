@@ -1,12 +1,30 @@
 //! Reads the value of `config set`: JSON, or a bare word where the schema allows a string.
 
-use raptor_client::configuration;
-use raptor_client::error::CommandError;
-use raptor_machines::config::durations::is_duration;
-use raptor_model::{FieldPath, Json};
-use serde_json::Value;
+use raptor_machines::config::durations::{convert_durations, is_duration};
+use raptor_machines::config::jsonc::inexact;
+use raptor_model::{FieldChange, FieldPath, Json};
+use serde_json::{Value, json};
 
-pub(super) fn parse(path: &FieldPath, text: &str) -> Result<Json, CommandError> {
+use crate::configuration;
+use crate::error::CommandError;
+
+/// Returns the change that sets `path` to `text`. Long numbers keep their digits.
+///
+/// # Errors
+///
+/// Fails if `text` does not have the type of the setting.
+pub fn set(path: FieldPath, text: &str) -> Result<FieldChange, CommandError> {
+    let value = parse(&path, text)?;
+    if inexact(value.as_str()).is_some() {
+        return Ok(FieldChange::SetExact { path, value });
+    }
+
+    let mut value = value.to_value();
+    convert_durations(&path, &mut value);
+    Ok(FieldChange::Set { path, value })
+}
+
+fn parse(path: &FieldPath, text: &str) -> Result<Json, CommandError> {
     let json = Json::parse(text);
     if text.trim_start().starts_with(['{', '[', '"']) || text == "null" {
         return json.map_err(|error| {

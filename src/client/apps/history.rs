@@ -1,35 +1,33 @@
-//! `raptor service history`: the revisions that an app keeps, and what became of each attempt.
+//! The revisions that an app keeps, and the result of each attempt to deploy them.
 
+use raptor_api::ApiClient;
 use raptor_api::deploy::records;
-use raptor_api::{ApiClient, AppStatus};
-use raptor_client::apps::ServiceSelector;
 use raptor_model::{AppRecord, Attempt, Timestamp};
 use raptor_planner::services::{ChangeKind, ServiceChange, changes};
 use serde::Serialize;
 
-use crate::cli::outcome::CommandResult;
-use crate::cli::output::{Report, Table, Text};
+use crate::error::CommandError;
 
 #[derive(Debug, Serialize)]
-struct HistoryRow {
-    attempt: Attempt,
-    revision: String,
-    pub(crate) at: Timestamp,
-    by: String,
-    state: &'static str,
-    error: Option<String>,
+pub struct HistoryRow {
+    pub attempt: Attempt,
+    pub revision: String,
+    pub at: Timestamp,
+    pub by: String,
+    pub state: &'static str,
+    pub error: Option<String>,
     /// Against the revision that it has replaced; empty if that is not kept.
-    changes: Vec<ServiceChange>,
+    pub changes: Vec<ServiceChange>,
 }
 
-pub(super) async fn run<'a>(
-    client: &ApiClient,
-    apps: &[AppStatus],
-    target: &ServiceSelector,
-) -> CommandResult<'a> {
-    let (app, _) = target.find(apps)?;
-    let record = records(&client.app_sections().await?).remove(&app.app).unwrap_or_default();
-    Ok(rows(&record).into())
+/// Returns the deploys of `app`, oldest first.
+///
+/// # Errors
+///
+/// Fails if the member does not respond.
+pub async fn history(client: &ApiClient, app: &str) -> Result<Vec<HistoryRow>, CommandError> {
+    let record = records(&client.app_sections().await?).remove(app).unwrap_or_default();
+    Ok(rows(&record))
 }
 
 /// The oldest first.
@@ -69,22 +67,6 @@ fn rows(record: &AppRecord) -> Vec<HistoryRow> {
         rows.push(HistoryRow { attempt, revision, at, by, state, error, changes });
     }
     rows
-}
-
-impl Report for Vec<HistoryRow> {
-    fn text(&self, text: &mut Text) {
-        let mut table = Table::new(["Revision", "When", "Who", "State", "Changes"]);
-        for HistoryRow { revision, at, by, state, error, changes, .. } in self {
-            let describe = |it: &ServiceChange| {
-                format!("{} {} {}", it.change.mark(), it.service, it.details.join(", "))
-            };
-            let failure = error.iter().map(|error| format!("failed because of {error}"));
-            let changes: Vec<String> = changes.iter().map(describe).chain(failure).collect();
-            let (at, state) = (at.to_string(), (*state).to_owned());
-            table.push([revision.clone(), at, by.clone(), state, changes.join("; ")]);
-        }
-        text.push(table.render());
-    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,80 @@
+//! Moves a service to another member.
+
+use raptor_api::app_fields::DesiredFields;
+use raptor_api::request::GetSshInfo;
+use raptor_api::snapshots::PlanMoves;
+use raptor_api::{ApiClient, WriteRequest, fields};
+use raptor_store::document::DRAINED;
+
+use crate::apps::change::{AppService, ServiceChanged, ServiceWrite, name_of};
+use crate::apps::moves::DataMoves;
+use crate::change::PlannedChange;
+use crate::error::CommandError;
+use crate::interrupt::Interrupt;
+use crate::session::Session;
+
+pub enum Relocation<'a> {
+    /// The service has volumes, which move with all services that share them.
+    WithData(PlannedChange<'a, DataMoves, DataMoves>),
+    /// Only tasks move.
+    Tasks(PlannedChange<'a, WriteRequest, ServiceChanged>),
+}
+
+/// Plans to move the service `target` to the member `node`.
+///
+/// # Errors
+///
+/// Fails if the member is unknown or drained, if the service is a job, or if its data cannot move.
+pub async fn plan<'a>(
+    session: &'a Session,
+    client: ApiClient,
+    target: AppService<'_>,
+    node: String,
+    interrupt: Interrupt,
+) -> Result<Relocation<'a>, CommandError> {
+    let (app, service) = target;
+    let member = client.call(&GetSshInfo { node }).await?;
+    let name = name_of(target);
+    if service.job.is_some() {
+        return Err(CommandError::user(format!("{name} is a job, and a run is never moved"))
+            .with_hint("`x-machines` in the file says where the next one runs"));
+    }
+    let request = PlanMoves::Service {
+        app: app.app.clone(),
+        service: service.service.clone(),
+        target: member.node,
+    };
+    let mut data = DataMoves::plan(&client, &request).await?;
+    if let Some(why) = data.staying.get(&name).or(data.staying.values().next()) {
+        return Err(CommandError::user(format!("{name} cannot move to {}: {why}", member.name)));
+    }
+    if !data.moves.is_empty() {
+        if fields::drain(member.node).exists(&client.sections(&[DRAINED]).await?) {
+            return Err(CommandError::user(format!(
+                "{name} cannot move: {} is drained",
+                member.name
+            ))
+            .with_hint(format!("`raptor drain {} --undo` ends that", member.name)));
+        }
+        return Ok(Relocation::WithData(PlannedChange::new(data.clone(), async move {
+            for one in &mut data.moves {
+                one.perform((session, &client), &interrupt).await?;
+            }
+            Ok(data)
+        })));
+    }
+    let rest = format!(" to {}", member.name);
+    let words = (["move", "moved"], rest.as_str());
+    let change = DesiredFields(&app.app).moves().entry(&service.service).set(&member.node);
+    let mut write = ServiceWrite::new(target, words, change, move |now| {
+        now.ready >= now.replicas
+            && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
+    });
+    write
+        .request
+        .changes
+        .push(DesiredFields(&app.app).moved().entry(&service.service).set(&member.node));
+    Ok(Relocation::Tasks(PlannedChange::new(write.request.clone(), async move {
+        write.perform_move(session, &client, member.node, &interrupt).await
+    })))
+}

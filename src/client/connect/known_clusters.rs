@@ -1,0 +1,154 @@
+//! Shows, selects and forgets the clusters that this home knows.
+
+use raptor_model::{ClusterId, Genesis, Name};
+use serde::Serialize;
+
+use crate::change::PlannedChange;
+use crate::connect::agent::read_contexts;
+use crate::connect::contexts::{self, Contexts};
+use crate::connect::endpoint::Endpoint;
+use crate::error::CommandError;
+use crate::session::Session;
+
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub enum ContextPlan {
+    Use {
+        r#use: Name,
+    },
+    Remove {
+        current: Option<Name>,
+        remove: Name,
+        #[serde(skip)]
+        is_switched: bool,
+    },
+}
+
+#[derive(Debug, Serialize)]
+pub struct ContextChanged {
+    pub current: Option<Name>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub removed: Option<Name>,
+    /// The current cluster was removed.
+    #[serde(skip)]
+    pub is_switched: bool,
+}
+
+#[derive(Debug, Serialize)]
+pub struct ShownContext {
+    pub name: Name,
+    pub cluster_id: Option<ClusterId>,
+    pub genesis: Option<Genesis>,
+    pub connections: Vec<Endpoint>,
+}
+
+pub type ContextChange<'a> = PlannedChange<'a, ContextPlan, ContextChanged>;
+
+/// Returns the known clusters, after forgetting those that have ended.
+///
+/// # Errors
+///
+/// Fails if the list cannot be read or written.
+pub fn list(session: &Session) -> Result<Contexts, CommandError> {
+    let mut contexts = read_contexts(session)?;
+    if contexts.forget_gone() && !session.dry_run {
+        contexts.save(&session.home)?;
+    }
+    Ok(contexts)
+}
+
+/// Returns the cluster `name`, or the current cluster.
+///
+/// # Errors
+///
+/// Fails if the cluster is unknown.
+pub fn show(session: &Session, name: Option<Name>) -> Result<ShownContext, CommandError> {
+    let mut contexts = list(session)?;
+    let Some(name) = name.or_else(|| session.cluster.clone()).or(contexts.current) else {
+        return Err(
+            CommandError::user("there is no cluster yet").with_hint("`raptor spawn` creates one")
+        );
+    };
+
+    let context = contexts.contexts.remove(&name).ok_or_else(|| unknown(&name))?;
+    let cluster_id = context.genesis.as_ref().map(Genesis::cluster_id);
+    Ok(ShownContext {
+        name,
+        cluster_id,
+        genesis: context.genesis,
+        connections: context.connections,
+    })
+}
+
+/// Plans to make `name` the current cluster. The session's endpoint, if it has one, is added to that cluster.
+///
+/// # Errors
+///
+/// Fails if the cluster is unknown.
+pub fn select(session: &Session, name: Name) -> Result<ContextChange<'_>, CommandError> {
+    let mut contexts = list(session)?;
+    if let Some(endpoint) = &session.connect {
+        contexts.remember(&name, None, endpoint);
+    }
+    if !contexts.contexts.contains_key(&name) {
+        return Err(unknown(&name));
+    }
+
+    contexts.current = Some(name.clone());
+    let done = ContextChanged { current: Some(name.clone()), removed: None, is_switched: false };
+    Ok(save(session, contexts, ContextPlan::Use { r#use: name }, done))
+}
+
+/// Plans to forget the cluster `name`, which keeps running.
+///
+/// # Errors
+///
+/// Fails if the cluster is unknown, or has machines on this computer.
+pub fn forget(session: &Session, name: Name) -> Result<ContextChange<'_>, CommandError> {
+    let mut contexts = list(session)?;
+    check_machines(session, &contexts, &name)?;
+    let before = contexts.current.clone();
+    if !contexts.remove(&name) {
+        return Err(unknown(&name));
+    }
+
+    // Choosing another cluster is safe here, because the result tells the user about it.
+    if contexts.current.as_ref() == Some(&name) {
+        contexts.current = contexts.contexts.keys().next().cloned();
+    }
+    let current = contexts.current.clone();
+    let is_switched = current != before;
+    let plan = ContextPlan::Remove { current: current.clone(), remove: name.clone(), is_switched };
+    Ok(save(session, contexts, plan, ContextChanged { current, removed: Some(name), is_switched }))
+}
+
+fn save(
+    session: &Session,
+    contexts: Contexts,
+    plan: ContextPlan,
+    done: ContextChanged,
+) -> ContextChange<'_> {
+    PlannedChange::new(plan, async move {
+        contexts.save(&session.home)?;
+        Ok(done)
+    })
+}
+
+/// Refuses to forget machines that run on this computer: nothing else leads to them.
+fn check_machines(session: &Session, contexts: &Contexts, name: &Name) -> Result<(), CommandError> {
+    let genesis = contexts.contexts.get(name).and_then(|context| context.genesis.as_ref());
+    let count = genesis.map_or(0, |genesis| contexts::count_local_machines(&session.home, genesis));
+    if count == 0 {
+        return Ok(());
+    }
+    let machines = if count == 1 { "machine" } else { "machines" };
+    Err(CommandError::user(format!(
+        "cluster {name} has {count} {machines} on this computer, and no command would find them any more"
+    ))
+    .with_local_hint(format!("`raptor destroy --all -c {name}` removes the cluster")))
+}
+
+fn unknown(name: &Name) -> CommandError {
+    CommandError::user(format!("no cluster named {name} is known here"))
+        .with_hint("`raptor context ls` lists the known ones")
+}

@@ -1,0 +1,128 @@
+//! Decides on which members `raptor exec` runs a program.
+
+use raptor_api::deploy::records;
+use raptor_machines::config::error::nearest;
+use raptor_model::Selector;
+
+use crate::apps::current::is_deployed;
+use crate::connect::agent::Connection;
+use crate::connect::login::{check_user, find_member, split_user};
+use crate::error::CommandError;
+
+/// Whether the first of the words before `--` is meant as members. A word that is not certainly a program is
+/// refused, because it would run everywhere.
+fn starts_with_member(
+    words: &[String],
+    members: &[&str],
+    is_service: impl Fn(&str) -> bool,
+) -> Result<bool, CommandError> {
+    let Some((first, rest)) = words.split_first() else { return Ok(false) };
+    let start = first.split_whitespace().next().unwrap_or_default().to_ascii_lowercase();
+    let meant =
+        members.iter().find(|name| **name == start.trim_end_matches(".raptor") && *name != first);
+    if meant.is_none() && (first.starts_with(['.', '/']) || first.contains(char::is_whitespace)) {
+        return Ok(false);
+    }
+    let next = rest.first().map(String::as_str);
+    let unclear = |what: &str, remedy: String| {
+        let hint = format!("{remedy}; `raptor exec -- {first} ...` runs a program of this name");
+        Err(CommandError::usage(format!("{first:?} {what}, so nothing was run")).with_hint(hint))
+    };
+    if first.starts_with('-') {
+        let remedy = "`raptor service exec APP/SERVICE CMD` is `docker exec`, and `raptor ssh NODE` opens a terminal";
+        return unclear("is not an option of this command", remedy.to_owned());
+    }
+    if let Some(name) = meant {
+        return unclear(
+            "begins like the name of a member",
+            format!("write `raptor exec {name} CMD`"),
+        );
+    }
+    let is_member = members.contains(&first.as_str());
+    if !is_member && (first.contains('/') || (next.is_some() && is_service(first))) {
+        let remedy = format!("`raptor service exec {first} CMD` runs a program in its task");
+        return unclear("looks like a service", remedy);
+    }
+    if is_member || first.contains(['@', ',']) || next == Some("--") {
+        if next.is_none_or(|next| next.starts_with('-') && (next != "--" || rest.len() == 1)) {
+            let remedy = format!("write `raptor exec [OPTIONS] {first} CMD`");
+            return unclear("names a member, but no command follows", remedy);
+        }
+        return Ok(true);
+    }
+    match nearest(first, members.iter().copied()) {
+        Some(name) if next.is_some_and(|next| !next.starts_with('-')) => {
+            unclear("is not a member", format!("the most similar is {name}"))
+        }
+        _ => Ok(false),
+    }
+}
+
+/// Splits `words` into the members to run on and the command. `on` is the selector of `--on`.
+///
+/// # Errors
+///
+/// Fails if the first word could be a mistyped member or a service, or if `on` names members too.
+pub async fn resolve(
+    connection: &Connection,
+    on: Option<Selector>,
+    words: Vec<String>,
+) -> Result<(Selector, Vec<String>), CommandError> {
+    let client = &connection.client;
+    let members = client.members().await?;
+    let apps = records(&client.app_sections().await?);
+    let mut names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+    // An id counts as a name.
+    names.extend(
+        words.first().map(String::as_str).filter(|word| find_member(&members, word).is_ok()),
+    );
+    let is_service = |word: &str| {
+        on.is_none()
+            && apps.iter().any(|(app, record)| app == word || is_deployed(Some(record), word))
+    };
+    let is_named = starts_with_member(&words, &names, is_service)?;
+    let Some((first, rest)) = words.split_first().filter(|_| is_named) else {
+        return Ok((on.unwrap_or_default(), words));
+    };
+    if on.is_some() {
+        return Err(CommandError::usage(format!("both --on and {first:?} name members"))
+            .with_hint("name them all in --on, and put `--` before the command"));
+    }
+    let mut chosen = Vec::new();
+    for (user, name) in first.split(',').map(split_user) {
+        let name = find_member(&members, name)?.name.as_str();
+        check_user(client, name, user).await?;
+        chosen.push(name);
+    }
+    let on = chosen
+        .join(",")
+        .parse::<Selector>()
+        .map_err(|error| CommandError::usage(error.to_string()))?;
+    Ok((on, rest[usize::from(rest.first().is_some_and(|word| word == "--"))..].to_vec()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_word_runs_everywhere_only_if_it_is_certainly_a_program() {
+        let check = |line: &str| {
+            let words: Vec<String> = line.split(' ').map(|it| it.replace('_', " ")).collect();
+            starts_with_member(&words, &["web-1", "db", "date"], |word| word == "nginx").ok()
+        };
+        for line in ["web-1 uptime", "db -- ls -l", "ann@db id", "db,web-1 id", "gone -- id"] {
+            assert_eq!(check(line), Some(true), "{line}");
+        }
+        for line in ["uname -a", "df -h", "cat x", "/bin/date", "mail_a@b", "git log -- x", "nginx"]
+        {
+            assert_eq!(check(line), Some(false), "{line}");
+        }
+        for line in ["web-1_id;_id", "WEB-1 id", "db.raptor id"] {
+            assert_eq!(check(line), None, "{line}");
+        }
+        for line in ["date", "date -u", "db --", "web-2 id", "shop/web sh", "nginx sh"] {
+            assert_eq!(check(line), None, "{line}");
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Plans `evict`, `destroy` and `prune`, and confirms them with the user.
+
+use raptor_model::Name;
+use raptor_planner::machines::remove::DestroyRequest;
+use serde::Serialize;
+
+use crate::change::PlannedChange;
+use crate::confirm::confirm;
+use crate::connect::agent;
+use crate::connect::reconnect_members::warn_if_cut_off;
+use crate::error::{CommandError, ErrorKind};
+use crate::interrupt::Interrupt;
+use crate::machines::compute_types::destroy_leftovers;
+use crate::machines::evacuation::Evacuation;
+use crate::machines::eviction::Eviction;
+use crate::machines::removal::{self, Removal, RemovalPlan};
+use crate::machines::{RunReport, TextPlan};
+use crate::session::Session;
+
+#[derive(Debug, Serialize)]
+pub struct EvictPlan {
+    pub cluster: Name,
+    pub evict: String,
+    #[serde(flatten)]
+    pub evacuation: Evacuation,
+    #[serde(skip)]
+    pub lines: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Evicted {
+    pub evicted: String,
+}
+
+/// Plans to evict the member `node`. With `force`, data that cannot move is given up.
+///
+/// # Errors
+///
+/// Fails if the member is unknown. The change fails if data would be lost.
+pub async fn evict(
+    session: &Session,
+    node: String,
+    force: bool,
+) -> Result<PlannedChange<'_, EvictPlan, Evicted>, CommandError> {
+    let connection = agent::open(session).await?;
+    // Check the name before asking for confirmation.
+    let eviction = Eviction::prepare(session, &connection, &node, force).await?;
+    let cluster = connection.status.cluster.clone();
+    let question = eviction.evacuation.question(format!("evict {node} from {cluster}"));
+    let lines = eviction.lines(&cluster);
+    let plan =
+        EvictPlan { cluster, evict: node.clone(), evacuation: eviction.evacuation.clone(), lines };
+    Ok(PlannedChange::new(plan, async move {
+        warn_if_cut_off(session, &connection);
+        eviction.evacuation.check()?;
+        if !session.yes {
+            for line in eviction.evacuation.lines() {
+                session.alert(&line);
+            }
+        }
+        confirm(session, &question).await?;
+
+        for orphan in eviction.perform(session, &connection).await? {
+            session.note(&orphan.to_string());
+        }
+        Ok(Evicted { evicted: node })
+    }))
+}
+
+pub enum Destruction<'a> {
+    /// There is no cluster.
+    Nothing,
+    /// No member responds, because an earlier run was interrupted. Only machines without a cluster remain.
+    Remains(PlannedChange<'a, TextPlan, RunReport>),
+    Machines(PlannedChange<'a, RemovalPlan, RunReport>),
+}
+
+/// Plans to destroy machines. For [`DestroyRequest::All`], it also removes what an interrupted run has left.
+///
+/// # Errors
+///
+/// Fails if a machine is unknown, or if the cluster does not respond.
+pub async fn destroy(
+    session: &Session,
+    request: DestroyRequest,
+    force: bool,
+    interrupt: Interrupt,
+) -> Result<Destruction<'_>, CommandError> {
+    let is_all = matches!(request, DestroyRequest::All);
+    // An earlier `destroy --all` may have been interrupted: remove what it left.
+    let clear_remains = async move |error: CommandError| {
+        if is_all && error.kind() == ErrorKind::Remote {
+            return removal::uninstall_remains(session, error, force).await;
+        }
+        Err(error)
+    };
+    // With --force, a driver that fails must not keep the cluster from being forgotten.
+    let is_nothing_left = async || match removal::is_nothing_left(session).await {
+        Err(_) if force => Ok(false),
+        answer => answer,
+    };
+
+    let (removal, plan) = match Removal::destroy(session, &request, force).await {
+        Ok(planned) => planned,
+        Err(_) if is_all && is_nothing_left().await? => {
+            let name = session.cluster.as_ref().map(|name| format!(" {name}")).unwrap_or_default();
+            session.remark(&format!("there is no cluster{name}, so there is nothing to destroy"));
+            return Ok(Destruction::Nothing);
+        }
+        Err(error) => return clear_remains(error).await.map(Destruction::Remains),
+    };
+    Ok(Destruction::Machines(PlannedChange::new(removal.report(&plan), async move {
+        match removal.perform(session, &plan, interrupt).await {
+            Ok(report) => Ok(report),
+            Err(error) => clear_remains(error).await?.perform.await,
+        }
+    })))
+}
+
+/// Destroys what interrupted image builds have left, and plans to remove the dead machines among `nodes`. An empty
+/// list means all dead machines. Returns `None` if there were only such leftovers, and no cluster.
+///
+/// # Errors
+///
+/// Fails if a machine is unknown, or if the cluster does not respond.
+pub async fn prune(
+    session: &Session,
+    nodes: Vec<String>,
+    force: bool,
+    interrupt: Interrupt,
+) -> Result<Option<PlannedChange<'_, RemovalPlan, RunReport>>, CommandError> {
+    let left = destroy_leftovers(session, session.ui.progress(), interrupt.clone()).await?;
+    if left > 0 {
+        let done = if session.dry_run { "would destroy" } else { "destroyed" };
+        session.note(&format!("{done} {left} machines that interrupted image builds left behind"));
+        if agent::read_contexts(session)?.contexts.is_empty() {
+            return Ok(None);
+        }
+    }
+
+    let (removal, plan) = Removal::prune(session, nodes, force).await?;
+    Ok(Some(PlannedChange::new(removal.report(&plan), async move {
+        removal.perform(session, &plan, interrupt).await
+    })))
+}

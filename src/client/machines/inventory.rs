@@ -1,0 +1,147 @@
+//! Reads an inventory: a file of machines in JSON or TOML.
+
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use raptor_model::text_decoding::decode_lines;
+use raptor_model::{JumpHosts, Label, Labels, Name, Role, SshDestination};
+use raptor_planner::machines::spawn::SlaveTarget;
+use serde::Deserialize;
+
+use crate::error::CommandError;
+
+#[derive(Debug, thiserror::Error)]
+enum InventoryError {
+    #[error(transparent)]
+    Toml(#[from] toml::de::Error),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("it has no machines")]
+    Empty,
+    #[error("{destination} has a second port, {port}")]
+    SecondPort { destination: SshDestination, port: u16 },
+    #[error("{0} has port 0")]
+    PortZero(SshDestination),
+    #[error(transparent)]
+    Label(<Label as FromStr>::Err),
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct InventoryEntry {
+    /// `[USER@]HOST[:PORT]`.
+    dst: SshDestination,
+    #[serde(default)]
+    port: Option<u16>,
+    #[serde(default)]
+    via: Option<JumpHosts>,
+    #[serde(default)]
+    server_type: Option<String>,
+    #[serde(default)]
+    name: Option<Name>,
+    #[serde(default)]
+    labels: Labels,
+    #[serde(default)]
+    role: Option<Role>,
+}
+
+/// TOML has no list at the top level, so the list may also be in `hosts`.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct InventoryFile {
+    hosts: Vec<InventoryEntry>,
+}
+
+/// Returns the machines in the file at `path`.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read, is invalid, or has no machines.
+pub fn read_inventory(path: &Path) -> Result<Vec<SlaveTarget>, CommandError> {
+    let bytes = std::fs::read(path).map_err(|error| CommandError::file("read", path, &error))?;
+    let text = decode_lines(&bytes)
+        .map_err(|error| CommandError::config(format!("{}: {error}", path.display())))?;
+    let is_toml = path.extension().is_some_and(|extension| extension == "toml");
+    parse_inventory(&text, is_toml).map_err(|why| {
+        CommandError::config(format!("{}: {why}", path.display())).with_hint(
+            "write JSON or TOML: a list of {dst, port?, via?, server_type?, name?, labels?, role?}, \
+             in TOML below [[hosts]]",
+        )
+    })
+}
+
+fn parse_inventory(text: &str, is_toml: bool) -> Result<Vec<SlaveTarget>, InventoryError> {
+    let entries = if is_toml {
+        toml::from_str::<InventoryFile>(text)?.hosts
+    } else if text.trim_start().starts_with('{') {
+        serde_json::from_str::<InventoryFile>(text)?.hosts
+    } else {
+        serde_json::from_str(text)?
+    };
+    if entries.is_empty() {
+        return Err(InventoryError::Empty);
+    }
+    entries.into_iter().map(inventory_target).collect()
+}
+
+fn inventory_target(entry: InventoryEntry) -> Result<SlaveTarget, InventoryError> {
+    let mut destination = entry.dst;
+    match (destination.port, entry.port) {
+        (Some(one), Some(other)) if one != other => {
+            return Err(InventoryError::SecondPort { destination, port: other });
+        }
+        (_, Some(0)) => return Err(InventoryError::PortZero(destination)),
+        (known, port) => destination.port = port.or(known),
+    }
+    for (key, value) in &entry.labels {
+        format!("{key}={value}").parse::<Label>().map_err(InventoryError::Label)?;
+    }
+    Ok(SlaveTarget {
+        destination,
+        via: entry.via,
+        server_type: entry.server_type,
+        name: entry.name,
+        labels: entry.labels,
+        role: entry.role,
+    })
+}
+
+/// Returns the absolute path of an SSH key. The path is stored for later commands, which may run in another directory.
+pub(crate) fn absolute_key_file(path: &Path) -> Result<PathBuf, CommandError> {
+    let absolute = std::fs::File::open(path).and_then(|_| std::path::absolute(path));
+    absolute.map_err(|error| CommandError::file("read", path, &error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_and_toml_inventories_give_the_same_targets() {
+        let json = r#"[
+            {"dst":"root@a","port":2222,"via":"jump","labels":{"zone":"home"}},
+            {"dst":"b","name":"web-1"}
+        ]"#;
+        let wrapped = format!("{{\"hosts\":{json}}}");
+        let toml = "[[hosts]]\ndst='root@a:2222'\nvia='jump'\nlabels={zone='home'}\n\
+                    [[hosts]]\ndst='b'\nname='web-1'\n";
+        let targets = parse_inventory(json, false).unwrap();
+        assert_eq!(targets[0].destination.to_string(), "root@a:2222");
+        assert_eq!(targets, parse_inventory(&wrapped, false).unwrap());
+        assert_eq!(targets, parse_inventory(toml, true).unwrap());
+    }
+
+    #[test]
+    fn error_for_an_invalid_inventory_names_the_problem() {
+        for (text, words) in [
+            ("[]", "it has no machines"),
+            (r#"[{"dst":"a","host":"b"}]"#, "unknown field `host`"),
+            (r#"[{"dst":"a:1","port":2}]"#, "second port"),
+            (r#"[{"dst":"-oX"}]"#, "starts with '-'"),
+            (r#"[{"dst":"a","labels":{"b":"c d"}}]"#, "at most 63 letters"),
+        ] {
+            let why = parse_inventory(text, false).unwrap_err().to_string();
+            assert!(why.contains(words), "{text}: {why}");
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Adds existing machines to the cluster over SSH.
+
+use std::path::PathBuf;
+
+use raptor_machines::ssh::{SshTarget, keys};
+use raptor_model::SshDestination;
+use raptor_planner::machines::spawn::{SlaveRequest, SlaveTarget};
+
+use crate::configuration;
+use crate::error::CommandError;
+use crate::interrupt::Interrupt;
+use crate::machines::addition::Addition;
+use crate::machines::inventory::absolute_key_file;
+use crate::machines::{self, MachineChange};
+use crate::session::Session;
+
+/// The options of `raptor slave` that apply to all machines.
+pub struct SlaveOptions {
+    pub identity_file: Option<PathBuf>,
+    /// The number of machines to set up in parallel.
+    pub concurrent: usize,
+    /// Whether to add machines that belong to another cluster, or have a newer raptor.
+    pub force: bool,
+    pub provision: bool,
+    pub join: bool,
+}
+
+/// Plans to add or repair `targets`.
+///
+/// # Errors
+///
+/// Fails if the key cannot be read, if the cluster does not respond, or if the planner rejects a machine.
+pub async fn plan(
+    session: &Session,
+    mut targets: Vec<SlaveTarget>,
+    options: SlaveOptions,
+    interrupt: Interrupt,
+) -> Result<MachineChange<'_>, CommandError> {
+    let identity_file = options.identity_file.as_deref().map(absolute_key_file).transpose()?;
+    if let Some(first) = targets.first().filter(|_| !session.dry_run) {
+        unlock_key(session, &first.destination, identity_file.clone()).await?;
+    }
+    let mut addition = Addition::for_slave(session, &targets, identity_file).await?;
+    for target in &mut targets {
+        addition.use_recorded_login(session, target);
+    }
+    remove_duplicates(&mut targets);
+
+    addition.settings.concurrent = options.concurrent;
+    addition.settings.force = options.force;
+    let request = SlaveRequest {
+        targets,
+        server_type: addition.known.config.default_server_type.clone(),
+        provision: options.provision,
+        join: options.join,
+        cluster: addition.known.cluster.clone(),
+    };
+    let plan = addition.plan_slave(session, &request).await?;
+    Ok(machines::change(session, plan, async move |plan| {
+        addition.perform(session, &plan, request.join, interrupt).await
+    }))
+}
+
+/// Asks for the passphrase of a locked key before progress is displayed.
+async fn unlock_key(
+    session: &Session,
+    destination: &SshDestination,
+    identity_file: Option<PathBuf>,
+) -> Result<(), CommandError> {
+    let ssh = configuration::loaded(session, None)?.config.ssh;
+    let mut target = SshTarget::new(destination.clone(), session.known_hosts());
+    target.identity_file = identity_file.or(ssh.identity_file);
+    target.config_file = ssh.config_file;
+    keys::unlock_before_connecting(&target).await;
+    Ok(())
+}
+
+/// Keeps only the first target for each destination.
+pub fn remove_duplicates(targets: &mut Vec<SlaveTarget>) {
+    let mut seen = std::collections::BTreeSet::new();
+    targets.retain(|target| seen.insert(target.destination.clone()));
+}

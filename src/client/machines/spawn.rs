@@ -1,0 +1,91 @@
+//! Creates machines and adds them to the cluster.
+
+use std::time::Duration;
+
+use raptor_model::pool::POOL;
+use raptor_model::{Labels, Name, Role};
+use raptor_planner::machines::spawn::SpawnRequest;
+
+use crate::error::CommandError;
+use crate::interrupt::Interrupt;
+use crate::machines::addition::Addition;
+use crate::machines::cluster_snapshot::ClusterSnapshot;
+use crate::machines::{self, MachineChange, expiry, keep, needs, pool};
+use crate::session::Session;
+
+/// What the user asks of `raptor spawn`. `None` stands for the default of the configuration.
+pub struct SpawnOptions {
+    pub compute_type: Option<String>,
+    pub server_type: Option<String>,
+    pub count: usize,
+    /// The minimum of a rule to add as well.
+    pub keep: Option<u32>,
+    pub name: Option<Name>,
+    pub labels: Labels,
+    pub role: Role,
+    pub ttl: Option<Duration>,
+    pub provision: bool,
+    pub join: bool,
+}
+
+/// Plans to create machines.
+///
+/// # Errors
+///
+/// Fails if the compute type cannot provide the machines, or if the cluster does not respond.
+pub async fn plan(
+    session: &Session,
+    options: SpawnOptions,
+    interrupt: Interrupt,
+) -> Result<MachineChange<'_>, CommandError> {
+    let addition = Addition::for_spawn(session).await?;
+    let request = SpawnRequest {
+        count: options.count,
+        name: options.name,
+        labels: options.labels,
+        role: options.role,
+        ttl_ms: options.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
+        provision: options.provision,
+        join: options.join,
+        ..addition.spawn_request(options.compute_type, options.server_type)
+    };
+    let ClusterSnapshot { config, modules, .. } = &addition.known;
+    if request.provision {
+        let types = (request.compute_type.as_str(), request.server_type.as_str());
+        needs::check_pair(session, (config, modules), types).await?;
+    }
+    let known = &addition.known;
+    if let Some(ttl) = options.ttl {
+        expiry::check(session, known, &request.compute_type, ttl)?;
+    }
+    if known.connection.is_some() {
+        let name = &known.cluster;
+        session
+            .remark(&format!("adding to the existing cluster {name}; `-c NAME` creates another"));
+    }
+    if let Some(min) = options.keep {
+        return keep::spawn_and_keep(session, addition, request, min, interrupt).await;
+    }
+    if request.compute_type == POOL {
+        return pool::spawn::run(session, known, &request, interrupt).await;
+    }
+    let plan = addition.plan_spawn(session, &request)?;
+    addition.check_dry_run(session, &plan, &interrupt).await?;
+    Ok(machines::change(session, plan, async move |plan| {
+        let mut report = addition.perform(session, &plan, request.join, interrupt).await?;
+        if report.is_new_cluster && request.count == 1 {
+            report.advice = Some(how_to_get_three(&request, options.ttl));
+        }
+        Ok(report)
+    }))
+}
+
+fn how_to_get_three(request: &SpawnRequest, ttl: Option<Duration>) -> String {
+    let ttl = ttl.map(|ttl| format!(" --ttl {}s", ttl.as_secs())).unwrap_or_default();
+    format!(
+        "this cluster has one machine. To get three, run:\n  \
+         raptor spawn --compute-type {} --server-type {} --count 2{ttl}\n\
+         `spawn --keep 3` starts a cluster with three machines, and replaces those that die",
+        request.compute_type, request.server_type
+    )
+}

@@ -1,0 +1,137 @@
+//! Stops agents, and removes their firewall rules.
+
+use std::time::Duration;
+
+use raptor_agent::bans;
+use raptor_agent::daemon::{AgentFailure, boot_firewall};
+use raptor_api::request::StopAgent;
+use raptor_api::{ApiClient, ClientError};
+use raptor_machines::compute::{SupervisorRecord, local};
+use raptor_machines::config::Home;
+use raptor_model::shell::hint_argument;
+use raptor_sys::wait::announced;
+use walkdir::WalkDir;
+
+use crate::connect::agent;
+use crate::error::{CommandError, ErrorKind};
+use crate::session::Session;
+
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Interval between two checks whether a stopping agent has ended.
+pub const STOP_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Stops the agent of the session's home. Returns `false` if no agent was running.
+///
+/// # Errors
+///
+/// Fails if the agent does not stop in time, or if the user probably meant the `local` members.
+pub async fn stop_own(session: &Session, leave: bool) -> Result<bool, CommandError> {
+    let home = &Home::new(&session.home);
+    let was_running = local::is_running(home.root())
+        || !matches!(
+            ApiClient::new(&home.socket_file())?.status().await,
+            Err(ClientError::Unreachable { .. })
+        );
+    stop(home, leave).await?;
+    if was_running {
+        return Ok(true);
+    }
+
+    check_local_members(home)?;
+    session.remark("no agent was running");
+    Ok(false)
+}
+
+/// Fails if the user probably meant the running `local` members, each of which has its own home.
+fn check_local_members(home: &Home) -> Result<(), CommandError> {
+    if home.identity_file().exists() {
+        return Ok(());
+    }
+
+    // The homes are `machines/CLUSTER_ID/NAME`.
+    let entries =
+        WalkDir::new(home.machines_folder()).min_depth(2).max_depth(2).sort_by_file_name();
+    let mut homes = entries.into_iter().flatten().map(|entry| Home::new(entry.path()));
+    let Some(member) = homes.find(|member| local::is_running(member.root())) else { return Ok(()) };
+
+    let hint = format!(
+        "to stop a member, run for example `raptor --home {} agent stop`",
+        hint_argument(member.root().display())
+    );
+    Err(CommandError::user("nothing was stopped, because each local member has its own home")
+        .with_hint(hint))
+}
+
+/// Stops the agent that the user named with `--connect`, and waits until it does not answer.
+///
+/// # Errors
+///
+/// Fails if the agent does not respond, or does not stop in time.
+pub async fn stop_named(session: &Session, leave: bool) -> Result<(), CommandError> {
+    let client = agent::open(session).await?.client;
+    match client.call(&StopAgent { leave }).await {
+        Ok(()) | Err(ClientError::BrokenOff { .. }) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let gone = async {
+        // While it ends, it refuses requests.
+        while matches!(client.status().await, Ok(_) | Err(ClientError::Refused(_))) {
+            tokio::time::sleep(STOP_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(STOP_TIMEOUT, announced("the agent to stop", gone))
+        .await
+        .map_err(|_| still_runs())
+}
+
+fn still_runs() -> CommandError {
+    CommandError::remote(format!("the agent did not stop within {} s", STOP_TIMEOUT.as_secs()))
+}
+
+/// Stops the agent of a home, and waits until it and its supervisor have ended. This also works while
+/// the agent is starting, or its supervisor is about to restart it. If none runs, there is nothing to
+/// do.
+pub(crate) async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
+    let client = ApiClient::new(&home.socket_file())?;
+    let supervisor = SupervisorRecord::read(home.root());
+    match client.call(&StopAgent { leave }).await {
+        Ok(()) | Err(ClientError::BrokenOff { .. }) => {}
+        Err(ClientError::Unreachable { .. }) => {
+            let stopped = local::stop(home.root(), STOP_TIMEOUT).await;
+            return stopped.map_err(|error| CommandError::caused(ErrorKind::User, &error));
+        }
+        Err(error) => return Err(error.into()),
+    }
+    let is_silent = async || matches!(client.status().await, Err(ClientError::Unreachable { .. }));
+    let gone = async {
+        while supervisor.is_some_and(|record| record.is_alive(home.root())) || !is_silent().await {
+            tokio::time::sleep(STOP_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(STOP_TIMEOUT, announced("the agent to stop", gone))
+        .await
+        .map_err(|_| still_runs())
+}
+
+/// Removes the bans. Removes the block on the members' addresses, or says why it stays. A home without a
+/// machine has neither.
+///
+/// # Errors
+///
+/// Fails if the firewall cannot be changed.
+pub fn release(session: &Session) -> Result<(), CommandError> {
+    let home = Home::new(&session.home);
+    bans::release(&home);
+    match boot_firewall::release_firewall(&home) {
+        Ok(0) | Err(AgentFailure::Home(_)) => Ok(()),
+        Ok(open) => {
+            session.note(&format!(
+                "programs on this machine still have connections to members ({open}). The members' addresses \
+                 stay blocked until you reboot, so that nothing reaches them unencrypted"
+            ));
+            Ok(())
+        }
+        Err(error) => Err(CommandError::caused(ErrorKind::User, &error)),
+    }
+}

@@ -1,0 +1,102 @@
+//! Bans addresses on all members, and records that in the journal.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use raptor_agent::bans::logins;
+use raptor_api::ApiClient;
+use raptor_api::bans::{AddBans, BanChange, RemoveBans};
+use raptor_model::EventKind;
+
+use crate::display::format_duration;
+use crate::error::CommandError;
+use crate::journal::{self, AuditEvent};
+use crate::session::Session;
+
+/// A ban that the user or a program asks for.
+#[derive(Debug, Clone)]
+pub struct NewBans {
+    pub addresses: Vec<IpAddr>,
+    pub ttl: Duration,
+    pub reason: String,
+    /// The program that bans, such as fail2ban. Its bans get no event.
+    pub source: Option<String>,
+}
+
+/// Bans addresses. In a dry run, it only asks the member which addresses it would ban.
+///
+/// # Errors
+///
+/// Fails if the ban might lock the user out, or if the member does not respond.
+pub async fn add(
+    session: &Session,
+    client: &ApiClient,
+    bans: NewBans,
+) -> Result<BanChange, CommandError> {
+    let NewBans { addresses, ttl, reason, source } = bans;
+    if source.is_none() && logins::is_ssh_client_hidden() {
+        let error = "cannot find out from which address you are logged in, and might ban it";
+        let hint = "use `sudo --preserve-env=SSH_CONNECTION`, or raptor on your own computer";
+        return Err(CommandError::user(error).with_hint(hint));
+    }
+
+    let request = AddBans {
+        addresses,
+        ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+        reason,
+        operator: journal::operator(),
+        // A program has this variable from whoever started it, perhaps long ago.
+        login: logins::ssh_client().filter(|_| source.is_none()),
+        source,
+        dry_run: session.dry_run,
+    };
+    let change = client.call(&request).await?;
+
+    if !request.dry_run && request.source.is_none() {
+        let separator = if request.reason.is_empty() { "" } else { ": " };
+        let details = format!(" for {}{separator}{}", format_duration(ttl), request.reason);
+        record(session, client, &change.changed, "banned", &details).await;
+    }
+    Ok(change)
+}
+
+/// Lifts bans, or only those of `source`. In a dry run, it only asks the member which bans it would lift.
+///
+/// # Errors
+///
+/// Fails if the member does not respond.
+pub async fn remove(
+    session: &Session,
+    client: &ApiClient,
+    addresses: Vec<IpAddr>,
+    source: Option<String>,
+) -> Result<BanChange, CommandError> {
+    let request = RemoveBans { addresses, source, dry_run: session.dry_run };
+    let change = client.call(&request).await?;
+    if !request.dry_run && request.source.is_none() {
+        record(session, client, &change.changed, "unbanned", "").await;
+    }
+    Ok(change)
+}
+
+/// Writes one event, however many addresses there are.
+async fn record(
+    session: &Session,
+    client: &ApiClient,
+    addresses: &[IpAddr],
+    verb: &str,
+    rest: &str,
+) {
+    const NAMED_MAX: usize = 10;
+    let Some(first) = addresses.first() else { return };
+    let named: Vec<String> = addresses.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+    let others = addresses.len() - named.len();
+    let more = if others == 0 { String::new() } else { format!(" and {others} more") };
+    let text = format!("{verb} {}{more}{rest}", named.join(", "));
+    journal::record(
+        session,
+        client,
+        vec![AuditEvent::new(EventKind::Ban, &first.to_string(), &text)],
+    )
+    .await;
+}

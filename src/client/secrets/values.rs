@@ -1,0 +1,353 @@
+//! Lists, reads, sets, rotates and removes secrets, at the user's request.
+
+use raptor_agent::secrets::unreadable;
+use raptor_api::request::GetAppSecrets;
+use raptor_api::{ApiClient, WriteRequest, fields};
+use raptor_machines::cluster_key::{self, CLUSTER_KEY};
+use raptor_model::secret::POOL_KEY;
+use raptor_model::text_decoding::is_quoted;
+use raptor_model::{Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp};
+use raptor_store::document::{APPS, CONFIG, MEMBERS, RECOVERY, SECRETS, VOLUMES};
+use raptor_store::secrets::PROOF_SECRET;
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
+use serde_json::Value;
+use zeroize::Zeroizing;
+
+use crate::change::PlannedChange;
+use crate::confirm::confirm;
+use crate::connect::agent::Connection;
+use crate::connect::reconnect_members::warn_if_cut_off;
+use crate::error::{CommandError, ErrorKind};
+use crate::journal;
+use crate::secrets::{self, sealed, users_of};
+use crate::session::Session;
+
+/// The sections of the document that say who may read a secret, and what needs it.
+const SECTIONS: [&str; 6] = [APPS, CONFIG, MEMBERS, RECOVERY, SECRETS, VOLUMES];
+
+/// Asks the user for the value of the named secret. A dry run does not call it.
+pub type AskValue = fn(&Name) -> Result<Zeroizing<String>, CommandError>;
+
+#[derive(Debug, Serialize)]
+pub struct SecretRow {
+    pub name: Name,
+    pub select: String,
+    pub note: String,
+    pub set_at: Option<Timestamp>,
+    /// Names of the members that can read it.
+    pub holders: Vec<String>,
+    pub recoverable: bool,
+    /// Members that know the value but may not read it any more. The value should be replaced.
+    pub rotate: Vec<FormerHolder>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct FormerHolder {
+    pub at: Timestamp,
+    pub id: NodeId,
+    pub node: String,
+    pub reason: String,
+}
+
+#[derive(Debug, Serialize)]
+pub struct SetPlan {
+    pub note: String,
+    pub secret: Name,
+    pub select: String,
+}
+
+#[derive(Debug, Serialize)]
+pub struct ReadPlan {
+    pub read: Name,
+}
+
+#[derive(Debug, Serialize)]
+pub struct SecretChanged {
+    /// The note in the log.
+    pub done: String,
+    /// The secret, if it has a new value from the user.
+    #[serde(skip)]
+    pub set: Option<Name>,
+}
+
+pub enum Rotation<'a> {
+    /// The user provides the new value.
+    Asked(PlannedChange<'a, SetPlan, SecretChanged>),
+    /// raptor generates the value, or encrypts the same value again.
+    Automatic(PlannedChange<'a, WriteRequest, SecretChanged>),
+}
+
+/// Returns all secrets without their values.
+///
+/// # Errors
+///
+/// Fails if the member does not respond.
+pub async fn list(client: &ApiClient) -> Result<Vec<SecretRow>, CommandError> {
+    let document = client.sections(&[MEMBERS, SECRETS]).await?;
+    Ok(rows(&secrets::records(&document), &document))
+}
+
+/// Plans to decrypt a secret. Reading is a change, because the journal records it.
+///
+/// # Errors
+///
+/// Fails if there is no such secret. The change fails if no key in this home can decrypt the secret.
+pub async fn get(
+    session: &Session,
+    connection: Connection,
+    name: Name,
+) -> Result<PlannedChange<'_, ReadPlan, Zeroizing<String>>, CommandError> {
+    let document = connection.client.sections(&[SECRETS]).await?;
+    let records = secrets::records(&document);
+    if !records.contains_key(&name) {
+        return Err(unknown(&name, &records));
+    }
+
+    Ok(PlannedChange::new(ReadPlan { read: name.clone() }, async move {
+        let unreadable = |why: &str| {
+            CommandError::user(format!("the secret {name} cannot be read here: {why}")).with_hint(
+                "run it as root on a member that can read the secret: `raptor secret ls -o json` lists \
+                 these members",
+            )
+        };
+        secrets::read(session, &connection, &document, name.as_str(), unreadable).await
+    }))
+}
+
+/// Plans to store a secret with the selector and the note of `record`.
+///
+/// # Errors
+///
+/// Fails if raptor or a deploy manages the secret, or if the selector uses the status of members.
+pub async fn set(
+    session: &Session,
+    connection: Connection,
+    name: Name,
+    record: SecretRecord,
+    ask: AskValue,
+) -> Result<PlannedChange<'_, SetPlan, SecretChanged>, CommandError> {
+    check_settable(&name)?;
+    let document = connection.client.sections(&SECTIONS).await?;
+    if secrets::is_of_revision(&document, &name) {
+        let error =
+            CommandError::user(format!("{name} has the values or the key of an app's revision"));
+        return Err(error.with_hint("change the app's file, and run `raptor deploy`"));
+    }
+    if record.select.keys().any(|key| key == "status") {
+        return Err(CommandError::usage(
+            "--select cannot use the status, because it changes: select by name or label",
+        ));
+    }
+
+    let verb = if secrets::records(&document).contains_key(&name) { "replace" } else { "set" };
+    Ok(replace_value(session, connection, document, name, record, verb, ask))
+}
+
+/// Plans to replace the value of a secret. [`crate::machines::pool`] rotates the pool's key.
+///
+/// # Errors
+///
+/// Fails if there is no such secret, or if it cannot be rotated on its own.
+pub async fn rotate(
+    session: &Session,
+    connection: Connection,
+    name: Name,
+    ask: AskValue,
+) -> Result<Rotation<'_>, CommandError> {
+    let document = connection.client.sections(&SECTIONS).await?;
+    if name.as_str() == CLUSTER_KEY {
+        let change = cluster_key::generate(&document, wall_clock());
+        let change = change.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+        let request = WriteRequest { note: format!("rotate secret {name}"), changes: vec![change] };
+        return Ok(Rotation::Automatic(PlannedChange::new(
+            request.clone(),
+            write(session, connection, request, None),
+        )));
+    }
+
+    if name.as_str() == PROOF_SECRET {
+        let error = CommandError::user(format!("{name} is derived from the recovery key"));
+        return Err(error.with_hint("`raptor secret recovery --new` replaces both"));
+    }
+    let records = secrets::records(&document);
+    let known = records.get(&name).ok_or_else(|| unknown(&name, &records))?;
+    if known.is_managed() {
+        let error = CommandError::user(format!("the members create the secret {name}"));
+        return Err(error.with_hint(format!("after `raptor secret rm {name}` they make a new one")));
+    }
+    let record = SecretRecord {
+        select: known.select.clone(),
+        note: known.note.clone(),
+        rest: known.rest.clone(),
+        ..SecretRecord::default()
+    };
+    if secrets::is_of_revision(&document, &name) {
+        return encrypt_again(session, connection, document, name, record).await;
+    }
+    Ok(Rotation::Asked(replace_value(session, connection, document, name, record, "rotate", ask)))
+}
+
+/// For the values of a revision, which only a deploy can change. It ends the request to rotate them.
+async fn encrypt_again(
+    session: &Session,
+    connection: Connection,
+    document: Value,
+    name: Name,
+    record: SecretRecord,
+) -> Result<Rotation<'_>, CommandError> {
+    let app = record.app().unwrap_or_default().to_owned();
+    let text = connection.client.call(&GetAppSecrets { app }).await?.values.remove(name.as_str());
+    let text = || {
+        text.map(Into::into)
+            .ok_or_else(|| CommandError::user(format!("this member cannot read {name}")))
+    };
+    let changes = vec![sealed(session, &connection, &document, &name, record, text).await?];
+    let request = WriteRequest {
+        note: format!("keep the values of {name}, and encrypt them again"),
+        changes,
+    };
+    Ok(Rotation::Automatic(PlannedChange::new(
+        request.clone(),
+        write(session, connection, request, None),
+    )))
+}
+
+/// Plans to remove a secret. The change asks for confirmation if something needs the secret.
+///
+/// # Errors
+///
+/// Fails if there is no such secret.
+pub async fn remove<'a>(
+    session: &'a Session,
+    connection: Connection,
+    name: &Name,
+) -> Result<PlannedChange<'a, WriteRequest, SecretChanged>, CommandError> {
+    let document = connection.client.sections(&SECTIONS).await?;
+    let records = secrets::records(&document);
+    if !records.contains_key(name) {
+        return Err(unknown(name, &records));
+    }
+
+    let users = users_of(&document, name).join(", ");
+    let mut note = format!("remove secret {name}");
+    if !users.is_empty() {
+        note = format!("{note}, which is in use: {users}");
+    }
+    let request = WriteRequest { note, changes: vec![fields::secret(name.as_str()).unset()] };
+    Ok(PlannedChange::new(request.clone(), async move {
+        warn_if_cut_off(session, &connection);
+        if !users.is_empty() {
+            confirm(session, &request.note).await?;
+        }
+        write(session, connection, request, None).await
+    }))
+}
+
+/// Refuses the secrets that raptor creates itself.
+fn check_settable(name: &Name) -> Result<(), CommandError> {
+    let hint = match name.as_str() {
+        CLUSTER_KEY => "`raptor secret rotate cluster-ssh` replaces it",
+        POOL_KEY => "`raptor secret rotate pool-ssh` replaces it",
+        PROOF_SECRET => "`raptor secret recovery --new` replaces it",
+        _ => return Ok(()),
+    };
+    Err(CommandError::user(format!("raptor itself creates the secret {name}")).with_hint(hint))
+}
+
+/// Asks for a new value, encrypts it, and replaces the old ones with it.
+fn replace_value<'a>(
+    session: &'a Session,
+    connection: Connection,
+    document: Value,
+    name: Name,
+    record: SecretRecord,
+    verb: &str,
+    ask: AskValue,
+) -> PlannedChange<'a, SetPlan, SecretChanged> {
+    let note = format!("{verb} secret {name}");
+    let plan =
+        SetPlan { note: note.clone(), secret: name.clone(), select: record.select.to_string() };
+    PlannedChange::new(plan, async move {
+        // A stolen member is cut off, and does not know why.
+        warn_if_cut_off(session, &connection);
+        let old = secrets::open(session, &document, connection.status.cluster_id)
+            .ok()
+            .and_then(|open| open(name.as_str()).ok());
+        let mut is_same = false;
+        let ask = || {
+            let text = ask(&name)?;
+            is_same = old.as_ref() == Some(&text);
+            if is_quoted(&text) {
+                session.note("the value is in quotes, and they are stored with it");
+            }
+            Ok(text)
+        };
+        let mut record =
+            secrets::with_value(session, &connection, &document, &name, record, ask).await?;
+        if let Some(old) = secrets::records(&document).get(&name).filter(|_| is_same) {
+            keep_exposures(session, old, &mut record);
+        }
+        let changes = vec![secrets::change(&name, &record)];
+        write(session, connection, WriteRequest { note, changes }, Some(name)).await
+    })
+}
+
+/// Whoever knew a value still knows it when it is stored again.
+fn keep_exposures(session: &Session, old: &SecretRecord, new: &mut SecretRecord) {
+    for (node, exposure) in old.to_rotate() {
+        session
+            .note(&format!("the value is the same as before, so {} still knows it", exposure.name));
+        for (id, value) in &mut new.values {
+            value.exposed.insert(node, SecretExposure { value: id.clone(), ..exposure.clone() });
+        }
+    }
+}
+
+async fn write(
+    session: &Session,
+    connection: Connection,
+    request: WriteRequest,
+    set: Option<Name>,
+) -> Result<SecretChanged, CommandError> {
+    journal::write_document(session, &connection.client, &request, None).await?;
+    Ok(SecretChanged { done: request.note, set })
+}
+
+fn unknown(name: &Name, records: &SecretRecords) -> CommandError {
+    let known = records.keys().map(Name::as_str);
+    CommandError::unknown("secret", name.as_str(), known, "`raptor secret ls` lists them")
+}
+
+fn rows(records: &SecretRecords, document: &Value) -> Vec<SecretRow> {
+    let mut rows = Vec::new();
+    for (name, record) in records {
+        let value = record.current().map(|(_, value)| value);
+        let mut holders = Vec::new();
+        for node in value.iter().flat_map(|value| value.keys.keys()) {
+            let name = fields::member(*node).name().get(document);
+            holders.push(name.map_or_else(|| node.short(), |name| name.to_string()));
+        }
+        holders.sort();
+        let mut rotate = Vec::new();
+        for (id, exposure) in record.to_rotate() {
+            let node = exposure.name.to_string();
+            rotate.push(FormerHolder {
+                at: exposure.at,
+                id,
+                node,
+                reason: exposure.reason.clone(),
+            });
+        }
+        rows.push(SecretRow {
+            name: name.clone(),
+            select: record.select.to_string(),
+            note: record.note.clone(),
+            set_at: value.map(|value| value.set_at),
+            holders,
+            recoverable: value.is_some_and(|value| !value.recovery.is_empty()),
+            rotate,
+        });
+    }
+    rows
+}

@@ -1,0 +1,280 @@
+//! Stores files on all members, and fetches them.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use raptor_api::WriteRequest;
+use raptor_api::fields::settings;
+use raptor_api::request::{GetArtefact, PutArtefact};
+use raptor_api::transport::file_body;
+use raptor_machines::config::artefact_store::digest_of;
+use raptor_machines::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactStore, Home};
+use raptor_machines::program::{self, Program};
+use raptor_model::{BUILD, FieldChange, Name, SecretRecord};
+use raptor_store::document::{RECOVERY, SECRETS};
+use raptor_store::secrets::{AgeIdentity, age};
+use raptor_sys::{clock, files};
+use serde::Serialize;
+use serde_json::json;
+use tokio_util::io::InspectReader;
+use zeroize::Zeroizing;
+
+use crate::change::PlannedChange;
+use crate::connect::agent::Connection;
+use crate::error::{CommandError, ErrorKind};
+use crate::input_file::{InputFile, is_standard_input};
+use crate::session::Session;
+use crate::settings::source::ConfigSource;
+use crate::settings::write::{self, ConfigEdit, ConfigWrite, Written};
+use crate::transfer::Transfer;
+use crate::{configuration, journal, secrets};
+
+/// A file to add, and the options of `raptor artefact add`.
+pub struct NewArtefact {
+    /// `-` stands for the piped input.
+    pub file: PathBuf,
+    pub name: Option<Name>,
+    /// The architecture for which the file must be raptor's binary.
+    pub target: Option<String>,
+    /// The secret to encrypt the file with.
+    pub seal: Option<Name>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct ArtefactRow {
+    pub bytes: u64,
+    pub name: String,
+    pub sealed_with: Option<String>,
+    pub sha256: String,
+    pub target: Option<String>,
+    pub version: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct AddPlan {
+    pub artefact: Name,
+    pub file: PathBuf,
+}
+
+/// Returns all artefacts.
+///
+/// # Errors
+///
+/// Fails if the configuration is invalid.
+pub fn list(session: &Session, source: &ConfigSource) -> Result<Vec<ArtefactRow>, CommandError> {
+    let mut rows = Vec::new();
+    for (name, Artefact { sha256, bytes, target, version, sealed_with }) in
+        artefacts(session, source)?
+    {
+        rows.push(ArtefactRow { bytes, name, sealed_with, sha256, target, version });
+    }
+    Ok(rows)
+}
+
+/// Plans to remove an artefact from all members.
+///
+/// # Errors
+///
+/// Fails if there is no such artefact.
+pub fn remove<'a>(
+    session: &'a Session,
+    source: ConfigSource,
+    name: &Name,
+) -> Result<ConfigWrite<'a>, CommandError> {
+    known(&artefacts(session, &source)?, name)?;
+    let change = FieldChange::Unset { path: settings::artefacts().join(name.as_str()) };
+    write::plan_with(
+        session,
+        source,
+        ConfigEdit::new(vec![change], Some(format!("remove artefact {name}"))),
+    )
+}
+
+fn artefacts(
+    session: &Session,
+    source: &ConfigSource,
+) -> Result<BTreeMap<String, Artefact>, CommandError> {
+    Ok(configuration::as_written(session, source.document.as_ref())?.config.artefacts)
+}
+
+fn known<'a>(
+    artefacts: &'a BTreeMap<String, Artefact>,
+    name: &Name,
+) -> Result<&'a Artefact, CommandError> {
+    artefacts.get(name.as_str()).ok_or_else(|| {
+        let names: Vec<&str> = artefacts.keys().map(String::as_str).collect();
+        let hint = match names.as_slice() {
+            [] => "`raptor artefact add FILE` adds one".to_owned(),
+            names => format!("existing artefacts: {}", names.join(", ")),
+        };
+        CommandError::user(format!("there is no artefact {:?}", name.as_str())).with_hint(hint)
+    })
+}
+
+/// Reads a file, and plans to copy it to all members.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read, is too large, or is not the binary that it should be.
+pub fn add(
+    session: &Session,
+    source: ConfigSource,
+    artefact: NewArtefact,
+) -> Result<PlannedChange<'_, AddPlan, Written>, CommandError> {
+    let NewArtefact { file, name, target, seal } = artefact;
+    let bytes = files::read_bounded(InputFile::open(session, &file)?.path(), ARTEFACT_BYTES_MAX)
+        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    let (bytes, target, version) =
+        if target.is_some() || (seal.is_none() && program::is_raptor(&bytes)) {
+            let Program { bytes, architecture, version } =
+                read_program(&file, bytes, target.as_deref())?;
+            if version != BUILD {
+                session.note(&format!(
+                    "this is raptor {version}: raptor {BUILD} will not install it on machines"
+                ));
+            }
+            (bytes, Some(architecture.to_owned()), Some(version))
+        } else {
+            (bytes, None, None)
+        };
+    let name = match (name, &target) {
+        (Some(name), _) => name,
+        (None, Some(target)) => program::artefact_name(target),
+        (None, None) if is_standard_input(&file) => {
+            return Err(CommandError::usage("standard input has no name: add --name NAME"));
+        }
+        (None, None) => {
+            Name::from_hostname(&file.file_name().unwrap_or_default().to_string_lossy())
+        }
+    };
+    Ok(PlannedChange::new(AddPlan { artefact: name.clone(), file }, async move {
+        let bytes = match &seal {
+            Some(secret) => sealed(session, &source, secret, &bytes).await?,
+            None => bytes,
+        };
+        let artefact = Artefact {
+            sha256: digest_of(&bytes),
+            bytes: bytes.len() as u64,
+            target,
+            version,
+            sealed_with: seal.map(|secret| secret.to_string()),
+        };
+        match &source.connection {
+            Some(connection) => {
+                let request = PutArtefact { digest: artefact.sha256.clone() };
+                let transfer = Transfer::default();
+                let body =
+                    file_body(InspectReader::new(std::io::Cursor::new(bytes), transfer.counter()));
+                let sending = connection.client.upload(&request, body);
+                transfer
+                    .show(session, (name.as_str(), "sending"), Some(artefact.bytes), sending)
+                    .await?;
+            }
+            // Members get a program when a machine needs it, and another file when it is added again.
+            None => ArtefactStore::new(&Home::new(&session.home))
+                .keep(&bytes)
+                .map(drop)
+                .map_err(|error| CommandError::caused(ErrorKind::User, &error))?,
+        }
+        let note = format!("add artefact {name}");
+        let change = FieldChange::Set {
+            path: settings::artefacts().join(name.as_str()),
+            value: json!(artefact),
+        };
+        write::plan_with(session, source, ConfigEdit::new(vec![change], Some(note)))?
+            .perform()
+            .await
+    }))
+}
+
+fn read_program(
+    file: &Path,
+    bytes: Vec<u8>,
+    target: Option<&str>,
+) -> Result<Program, CommandError> {
+    Program::read(bytes, target).map_err(|why| {
+        CommandError::user(format!("{}: {why}", file.display())).with_hint(
+            "add raptor-ARCHITECTURE-linux.tar.gz of a release, or what `cargo build --release --target TARGET` \
+             makes in raptor's source: that is static, unless RUSTFLAGS is set",
+        )
+    })
+}
+
+/// Encrypts `bytes` with the key in the secret, which is created if it is missing.
+async fn sealed(
+    session: &Session,
+    source: &ConfigSource,
+    name: &Name,
+    bytes: &[u8],
+) -> Result<Vec<u8>, CommandError> {
+    let failed = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
+    let Some(connection) = &source.connection else {
+        return Err(CommandError::user("there is no cluster to store a secret in"));
+    };
+    let document = &connection.client.sections(&[RECOVERY, SECRETS]).await?;
+    let draw = || clock::random::<32>().map(Zeroizing::new).map_err(|error| failed(&error));
+    let identity = if secrets::records(document).contains_key(name) {
+        key(session, connection, document, name.as_str()).await?
+    } else {
+        let identity = AgeIdentity::from_seed(&*draw()?);
+        let record =
+            SecretRecord { note: "encrypts artefacts".to_owned(), ..SecretRecord::default() };
+        let text = || Ok(identity.to_text());
+        let change = secrets::sealed(session, connection, document, name, record, text).await?;
+        let note = format!("set secret {name}");
+        let request = WriteRequest { note, changes: vec![change] };
+        journal::write_document(session, &connection.client, &request, None).await?;
+        identity
+    };
+    age::seal(bytes, &[identity.recipient()], &*draw()?).map_err(|error| failed(&error))
+}
+
+/// The key in the secret `name`.
+async fn key(
+    session: &Session,
+    connection: &Connection,
+    document: &serde_json::Value,
+    name: &str,
+) -> Result<AgeIdentity, CommandError> {
+    let unreadable = |why: &str| CommandError::user(format!("the secret {name:?}: {why}"));
+    let text = secrets::read(session, connection, document, name, unreadable).await?;
+    AgeIdentity::from_file(&text).map_err(|_| {
+        CommandError::user(format!("the secret {name:?} is not a key for artefacts"))
+            .with_hint("choose another name: raptor creates the secret")
+    })
+}
+
+/// Writes an artefact to `file`. Returns its size in bytes.
+///
+/// # Errors
+///
+/// Fails if the artefact is unknown or damaged, or if this home cannot decrypt it.
+pub async fn get(
+    session: &Session,
+    source: &ConfigSource,
+    name: &Name,
+    file: &Path,
+) -> Result<usize, CommandError> {
+    let failed = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
+    let all = artefacts(session, source)?;
+    let artefact = known(&all, name)?;
+    let Some(connection) = &source.connection else {
+        return Err(CommandError::user("there is no cluster to get it from"));
+    };
+    let bytes = Zeroizing::new(
+        connection.client.download(&GetArtefact { digest: artefact.sha256.clone() }).await?,
+    );
+    if digest_of(&bytes) != artefact.sha256 {
+        return Err(CommandError::user(format!("the artefact {name} arrived damaged")));
+    }
+    let open = match &artefact.sealed_with {
+        None => bytes,
+        Some(secret) => {
+            let document = connection.client.sections(&[SECRETS]).await?;
+            let key = key(session, connection, &document, secret).await?;
+            age::open(&bytes, &[key]).map_err(|error| failed(&error))?
+        }
+    };
+    files::write_atomic(file, &open).map_err(|error| failed(&error))?;
+    Ok(open.len())
+}

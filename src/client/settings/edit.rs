@@ -1,0 +1,284 @@
+//! Turns an edited text, or a file to merge, into changes of the configuration.
+
+use std::path::Path;
+
+use raptor_machines::config::durations::convert_durations;
+use raptor_machines::config::jsonc::{self, inexact};
+use raptor_model::text_decoding::decode;
+use raptor_model::{FieldChange, FieldPath};
+use serde_json::{Map, Value};
+
+use crate::configuration;
+use crate::error::CommandError;
+use crate::input_file::InputFile;
+use crate::session::Session;
+use crate::settings::source::ConfigSource;
+use crate::settings::write::{self, ConfigEdit, ConfigWrite};
+
+/// The layer that changes are written to, as a text that the user edits.
+pub struct Draft {
+    before: Value,
+    /// The text at the start. Only a file has comments.
+    pub text: String,
+}
+
+/// A valid result of editing a [`Draft`].
+pub struct Edited {
+    text: String,
+    changes: Vec<FieldChange>,
+}
+
+impl Draft {
+    /// Reads the current values.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`ConfigSource::open`].
+    pub async fn open(session: &Session) -> Result<Self, CommandError> {
+        let source = ConfigSource::open(session).await?;
+        let before = source.own_layer(session)?;
+        let text = match source.document {
+            Some(_) => String::new(),
+            None => configuration::file_text(session)?,
+        };
+        let text = jsonc::update(&text, before.as_object().unwrap_or(&Map::new()));
+        Ok(Self { before, text })
+    }
+
+    /// Reads the edited text from `file`, and validates it against the current `source`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the mistakes that the user can correct in the editor.
+    pub fn read(
+        &self,
+        session: &Session,
+        source: &ConfigSource,
+        file: &Path,
+    ) -> Result<Edited, CommandError> {
+        let edited = read(file, &self.before)?;
+        // Without a cluster, the write itself validates before it replaces the file.
+        if let Some(document) = &source.document {
+            let known = configuration::problems(session, document)?;
+            write::validate_document(session, document, &known, &edited.changes)?;
+        }
+        Ok(edited)
+    }
+
+    /// Returns the error to report if somebody else has changed the same values meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the current configuration cannot be loaded.
+    pub fn conflict(
+        &self,
+        session: &Session,
+        source: &ConfigSource,
+        edited: &Edited,
+    ) -> Result<Option<CommandError>, CommandError> {
+        Ok(overtaken(&self.before, &source.own_layer(session)?, &edited.changes))
+    }
+
+    /// Plans to write what the user has edited.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`write::plan`].
+    pub fn plan<'a>(
+        &self,
+        session: &'a Session,
+        source: ConfigSource,
+        edited: Edited,
+        note: Option<String>,
+    ) -> Result<ConfigWrite<'a>, CommandError> {
+        let Edited { text, changes } = edited;
+        let is_file = source.document.is_none();
+        if changes.is_empty() && (!is_file || text == self.text) {
+            return Ok(write::unchanged());
+        }
+        if !is_file {
+            return write::plan_with(session, source, ConfigEdit::new(changes, note));
+        }
+
+        let note = match note {
+            None if changes.is_empty() => Some("change comments".to_owned()),
+            note => note,
+        };
+        write::plan_file(session, &text, ConfigEdit::new(changes, note))
+    }
+}
+
+/// Plans to merge `file` into the configuration. A null in the file deletes a value.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read, and like [`write::plan`].
+pub async fn merge_file<'a>(
+    session: &'a Session,
+    file: &Path,
+    note: Option<String>,
+) -> Result<ConfigWrite<'a>, CommandError> {
+    let values = configuration::read_patch(InputFile::open(session, file)?.path())?;
+    let note = note.unwrap_or_else(|| format!("apply {}", file.display()));
+    write::plan(session, patch(&values), Some(note)).await
+}
+
+/// An error if somebody else changed, between `before` and `found`, a value that `changes` would change.
+fn overtaken(before: &Value, found: &Value, changes: &[FieldChange]) -> Option<CommandError> {
+    let mut error: Option<CommandError> = None;
+    for change in changes {
+        let path = change.path();
+        let (old, new) = (path.find(before), path.find(found));
+        let wanted = match change {
+            FieldChange::Set { value, .. } => Some(value),
+            FieldChange::SetExact { .. } | FieldChange::Unset { .. } => None,
+        };
+        // Nothing is lost if the other person has set the same value.
+        if old == new || new == wanted {
+            continue;
+        }
+        let [old, new] =
+            [old, new].map(|value| value.map_or("not set".to_owned(), Value::to_string));
+        let so_far = error.unwrap_or_else(|| {
+            CommandError::user("somebody else changed the same values while you edited them")
+        });
+        error = Some(so_far.with_detail(format!("{path} was {old} and is {new}")));
+    }
+    error
+}
+
+/// The edited text, and how its values differ from `before`.
+fn read(file: &Path, before: &Value) -> Result<Edited, CommandError> {
+    let bytes = std::fs::read(file).map_err(|error| CommandError::file("read", file, &error))?;
+    let text = decode(&bytes).map_err(|error| {
+        CommandError::config(format!("the configuration cannot be read: {error}"))
+    })?;
+    let mut after: Value = serde_json::from_str(&jsonc::to_json(&text)).map_err(|error| {
+        CommandError::config(format!("the configuration is not valid JSON: {error}"))
+    })?;
+    exact(&text)?;
+    if !after.is_object() {
+        return Err(CommandError::config("the configuration must be a JSON object"));
+    }
+    convert_durations(&FieldPath::root(), &mut after);
+    Ok(Edited { text: text.into_owned(), changes: between(before, &after) })
+}
+
+/// Refuses a number that would be stored as another one.
+fn exact(text: &str) -> Result<(), CommandError> {
+    let Some((_, number)) = inexact(text) else { return Ok(()) };
+    let error = CommandError::usage(format!(
+        "the number {number} has too many digits to be stored exactly"
+    ));
+    Err(error.with_hint("`raptor config set` keeps all digits"))
+}
+
+/// The smallest set of changes that turns `before` into `after`. It leaves alone what others change at
+/// the same time.
+fn between(before: &Value, after: &Value) -> Vec<FieldChange> {
+    let mut changes = Vec::new();
+    if let (Value::Object(before), Value::Object(after)) = (before, after) {
+        compare(&FieldPath::root(), before, after, &mut changes);
+    }
+    changes
+}
+
+fn compare(
+    here: &FieldPath,
+    before: &Map<String, Value>,
+    after: &Map<String, Value>,
+    changes: &mut Vec<FieldChange>,
+) {
+    for key in before.keys().filter(|key| !after.contains_key(*key)) {
+        changes.push(FieldChange::Unset { path: here.join(key) });
+    }
+    for (key, value) in after {
+        let path = here.join(key);
+        match (before.get(key), value) {
+            (Some(same), value) if same == value => {}
+            // An object goes with its last key, unless it is set to be empty.
+            (Some(Value::Object(before)), Value::Object(after)) if !after.is_empty() => {
+                compare(&path, before, after, changes);
+            }
+            (_, value) => changes.push(FieldChange::Set { path, value: value.clone() }),
+        }
+    }
+}
+
+/// The changes that merge `patch` into the configuration; null deletes a value.
+fn patch(patch: &Value) -> Vec<FieldChange> {
+    let mut changes = Vec::new();
+    if let Value::Object(layer) = patch {
+        descend(&FieldPath::root(), layer, &mut changes);
+    }
+    changes
+}
+
+fn descend(here: &FieldPath, layer: &Map<String, Value>, changes: &mut Vec<FieldChange>) {
+    for (key, value) in layer {
+        let path = here.join(key);
+        match value {
+            Value::Null => changes.push(FieldChange::Unset { path }),
+            Value::Object(inner) if !inner.is_empty() => descend(&path, inner, changes),
+            // An empty object removes nothing.
+            Value::Object(_) => {}
+            value => changes.push(FieldChange::Set { path, value: value.clone() }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn config_edit_reports_concurrent_changes_and_does_not_overwrite_them() {
+        let before = json!({"mesh": {"rings": 4}, "user": {"a": 1, "b": 1}});
+        let mine = json!({"mesh": {"rings": 5}, "user": {"b": 1, "c": 2}});
+        let changes = between(&before, &mine);
+        let overtaken = |found: Value| overtaken(&before, &found, &changes);
+        assert!(overtaken(before.clone()).is_none());
+        // Changes of other values, or to the same value.
+        let found = json!({"mesh": {"rings": 5, "port_mapping": true}, "user": {"a": 1, "b": 9}});
+        assert!(overtaken(found).is_none());
+        let error = overtaken(json!({"mesh": {"rings": 6}, "user": {"a": 2, "b": 1}})).unwrap();
+        let message = error.render(false);
+        assert!(message.contains("mesh.rings was 4 and is 6"), "{message}");
+        assert!(message.contains("user.a was 1 and is 2"), "{message}");
+    }
+
+    fn apply(tree: &Value, changes: &[FieldChange]) -> Value {
+        let mut tree = tree.clone();
+        for change in changes {
+            change.apply(&mut tree).unwrap();
+        }
+        tree
+    }
+
+    #[test]
+    fn patch_changes_only_the_keys_that_it_names() {
+        let before = json!({"a": {"b": 1, "c": 2}, "d": 3});
+        let changes = patch(&json!({"a": {"b": null, "e": 4}, "d": {}}));
+        assert_eq!(apply(&before, &changes), json!({"a": {"c": 2, "e": 4}, "d": 3}));
+    }
+
+    fn tree() -> impl Strategy<Value = Value> {
+        let leaf = prop_oneof![any::<i32>().prop_map(Value::from), "[a-c]".prop_map(Value::from)];
+        let node = leaf.prop_recursive(3, 20, 4, |inner| {
+            proptest::collection::btree_map("[a-d]", inner, 0..4)
+                .prop_map(|map| Value::Object(map.into_iter().collect()))
+        });
+        proptest::collection::btree_map("[a-d]", node, 0..4)
+            .prop_map(|map| Value::Object(map.into_iter().collect()))
+    }
+
+    proptest! {
+        #[test]
+        fn applying_the_difference_of_two_values_turns_one_into_the_other(before in tree(), after in tree()) {
+            prop_assert_eq!(apply(&before, &between(&before, &after)), after);
+        }
+    }
+}

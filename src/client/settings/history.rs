@@ -1,0 +1,59 @@
+//! Reads and reverts the changes in the document's log.
+
+use raptor_api::ApiClient;
+use raptor_api::request::{GetDocumentEntry, GetDocumentLog};
+use raptor_model::{FieldChange, FieldPath};
+use raptor_store::document::{CONFIG, HistoryEntry};
+
+use crate::error::{CommandError, ErrorKind};
+use crate::session::Session;
+use crate::settings::source::ConfigSource;
+use crate::settings::write::{self, ConfigEdit, ConfigWrite};
+
+/// Returns the change `id`, or the last change.
+///
+/// # Errors
+///
+/// Fails if the member's history has no such change.
+pub async fn entry(client: &ApiClient, id: Option<String>) -> Result<HistoryEntry, CommandError> {
+    let id = if let Some(id) = id {
+        id
+    } else {
+        let latest = client.call(&GetDocumentLog { limit: Some(1) }).await?;
+        latest.into_iter().next().ok_or_else(|| CommandError::user("nothing was changed yet"))?.id
+    };
+
+    let entry = client.call(&GetDocumentEntry { id }).await;
+    entry.map_err(|error| {
+        CommandError::from(error).with_hint("`raptor config log` lists the changes")
+    })
+}
+
+/// Plans to restore the values that the change `id` has replaced.
+///
+/// # Errors
+///
+/// Fails if the change is unknown, or if it has changed more than the configuration.
+pub async fn revert<'a>(
+    session: &'a Session,
+    id: &str,
+    note: Option<String>,
+) -> Result<ConfigWrite<'a>, CommandError> {
+    let source = ConfigSource::of_cluster(session).await?;
+    let entry = entry(&source.client()?, Some(id.to_owned())).await?;
+    let changes = entry.revert().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    let config = FieldPath::root().join(CONFIG);
+    let inside = |change: FieldChange| {
+        let path = change.path().relative_to(&config).filter(|path| !path.is_root())?;
+        Some(write::at(change, path))
+    };
+    let changes: Option<Vec<FieldChange>> = changes.into_iter().map(inside).collect();
+    let changes = changes.ok_or_else(|| {
+        CommandError::user(format!("{id} does not only change the configuration"))
+            .with_hint(format!("`raptor config diff {id}` shows what it changed"))
+    })?;
+    let note = note.unwrap_or_else(|| format!("revert {id}: {}", entry.note));
+    // The earlier values come from a member, so this computer does not trust them.
+    let edit = ConfigEdit { is_own: false, ..ConfigEdit::new(changes, Some(note)) };
+    write::plan_with(session, source, edit)
+}

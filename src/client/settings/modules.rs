@@ -1,0 +1,308 @@
+//! Installs, lists and removes modules.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use raptor_api::fields::settings;
+use raptor_machines::config::module::found_in;
+use raptor_machines::config::{Home, InlineModule};
+use raptor_model::FieldChange;
+use raptor_sys::task::spawn_blocking;
+use serde::Serialize;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::configuration;
+use crate::error::{CommandError, ErrorKind};
+use crate::session::Session;
+use crate::settings::source::ConfigSource;
+use crate::settings::write::{self, ConfigEdit, ConfigWrite};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum ModuleSource {
+    Folder(PathBuf),
+    Git { url: String, revision: Option<String> },
+}
+
+/// Plans to install the modules at `module`: a directory, a name in the home, or a Git repository.
+///
+/// # Errors
+///
+/// Fails if there is no valid module at that place.
+pub async fn install<'a>(
+    session: &'a Session,
+    module: &str,
+) -> Result<ConfigWrite<'a>, CommandError> {
+    let origin = origin(module, &Home::new(&session.home))?;
+    let modules = spawn_blocking(move || fetch(&origin)).await.map_err(|error| {
+        CommandError::bug(format!("reading modules was interrupted: {error}"))
+    })??;
+    let source = ConfigSource::open(session).await?;
+    let lines = plan(&modules, &installed(session, &source)?);
+    let mut names = Vec::new();
+    let mut changes = Vec::new();
+    for (name, inline) in &modules {
+        // The plan says the same.
+        if !session.dry_run {
+            session.note(&format!("{name}: {}", describe(inline)));
+        }
+        names.push(name.as_str());
+        changes
+            .push(FieldChange::Set { path: settings::modules().join(name), value: json!(inline) });
+    }
+    let note = format!("install {}", names.join(", "));
+    write::plan_with(session, source, ConfigEdit { lines, ..ConfigEdit::new(changes, Some(note)) })
+}
+
+/// Plans to remove an installed module.
+///
+/// # Errors
+///
+/// Fails if the module is not installed.
+pub async fn remove<'a>(
+    session: &'a Session,
+    module: &str,
+) -> Result<ConfigWrite<'a>, CommandError> {
+    let source = ConfigSource::open(session).await?;
+    let known = installed(session, &source)?;
+    if !known.contains_key(module) {
+        let names: Vec<&str> = known.keys().map(String::as_str).collect();
+        let hint = match names.as_slice() {
+            [] => "no modules are installed; bundled modules cannot be removed".to_owned(),
+            names => format!("installed modules: {}", names.join(", ")),
+        };
+        return Err(
+            CommandError::user(format!("no module {module:?} is installed")).with_hint(hint)
+        );
+    }
+    let note = format!("remove module {module}");
+    let change = FieldChange::Unset { path: settings::modules().join(module) };
+    let lines = vec![format!("{note}\n")];
+    write::plan_with(
+        session,
+        source,
+        ConfigEdit { lines, ..ConfigEdit::new(vec![change], Some(note)) },
+    )
+}
+
+fn describe(inline: &InlineModule) -> String {
+    let files = match inline.files.len() {
+        1 => "1 file".to_owned(),
+        count => format!("{count} files"),
+    };
+    let revision = inline.revision.as_ref().map(|revision| format!(" at {revision}"));
+    format!("{files}, sha256 {}{}", inline.sha256, revision.unwrap_or_default())
+}
+
+/// The planned changes, one per line, without modules that stay the same.
+fn plan(
+    modules: &[(String, InlineModule)],
+    installed: &serde_json::Map<String, Value>,
+) -> Vec<String> {
+    let line = |(name, inline): &(String, InlineModule)| match installed.get(name) {
+        Some(there) if *there == json!(inline) => None,
+        Some(_) => Some(format!("replace {name}: {}\n", describe(inline))),
+        None => Some(format!("install {name}: {}\n", describe(inline))),
+    };
+    modules.iter().filter_map(line).collect()
+}
+
+fn installed(
+    session: &Session,
+    source: &ConfigSource,
+) -> Result<serde_json::Map<String, Value>, CommandError> {
+    let effective = configuration::load(session, source.document.as_ref())?;
+    let modules = settings::modules().find(&effective).and_then(Value::as_object).cloned();
+    let mut modules = modules.unwrap_or_default();
+    modules.retain(|name, _| !name.starts_with("_comment"));
+    Ok(modules)
+}
+
+#[derive(Debug, Serialize)]
+pub struct ModuleRow {
+    pub kind: Option<String>,
+    pub name: String,
+    pub revision: Option<String>,
+    pub sha256: Option<String>,
+    pub source: Option<String>,
+}
+
+/// Returns the installed modules.
+///
+/// # Errors
+///
+/// Fails like [`ConfigSource::open`].
+pub async fn list(session: &Session) -> Result<Vec<ModuleRow>, CommandError> {
+    let mut rows = Vec::new();
+    for (name, module) in installed(session, &ConfigSource::open(session).await?)? {
+        let [kind, revision, sha256, source] = ["kind", "revision", "sha256", "source"]
+            .map(|key| module[key].as_str().map(str::to_owned));
+        rows.push(ModuleRow { kind, name, revision, sha256, source });
+    }
+    Ok(rows)
+}
+
+/// Finds out what `module` is: an existing folder, a module in the home, or a git repository.
+fn origin(module: &str, home: &Home) -> Result<ModuleSource, CommandError> {
+    let is_address = module.contains("://") || module.starts_with("git@");
+    let folder = Path::new(module);
+    if !is_address && folder.is_dir() {
+        return Ok(ModuleSource::Folder(folder.to_owned()));
+    }
+    for kind in ["provisioning", "compute_types"] {
+        let folder = home.modules_folder().join(kind).join(module);
+        if !module.contains('/') && !module.starts_with('.') && folder.is_dir() {
+            return Ok(ModuleSource::Folder(folder));
+        }
+    }
+    // Look for the revision after the last slash: `git@host:path` has another @.
+    let (place, name) = module.rsplit_once('/').unwrap_or(("", module));
+    let (name, revision) = match name.split_once('@') {
+        Some((name, revision)) => (name, Some(revision.to_owned())),
+        None => (name, None),
+    };
+    let is_valid = |text: &str| !text.is_empty() && !text.starts_with('-');
+    if !is_valid(name)
+        || !is_valid(module)
+        || revision.as_deref().is_some_and(|text| !is_valid(text))
+    {
+        return Err(CommandError::usage(format!("{module:?} is not a module name")));
+    }
+    if is_address {
+        return Ok(ModuleSource::Git { url: format!("{place}/{name}"), revision });
+    }
+    if place.is_empty() || place.contains(['/', '.']) {
+        let folder = home.modules_folder();
+        return Err(CommandError::user(format!("there is no module {module:?}")).with_hint(
+            format!("use a folder, a name in {}, OWNER/REPOSITORY, or a git URL", folder.display()),
+        ));
+    }
+    Ok(ModuleSource::Git { url: format!("https://github.com/{place}/{name}.git"), revision })
+}
+
+/// Fetches and packs the modules at `origin`.
+fn fetch(origin: &ModuleSource) -> Result<Vec<(String, InlineModule)>, CommandError> {
+    let (folder, source, revision, _clone) = match origin {
+        ModuleSource::Folder(folder) => (folder.clone(), folder.display().to_string(), None, None),
+        ModuleSource::Git { url, revision } => {
+            let (clone, commit) = cloned(url, revision.as_deref())?;
+            (clone.path().to_owned(), without_login(url), Some(commit), Some(clone))
+        }
+    };
+    let found =
+        found_in(&folder).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
+    if found.is_empty() {
+        return Err(CommandError::user(format!("there is no module in {source}")).with_hint(
+            "a module is a folder with module.toml; a repository may have several in \
+             provisioning/ and compute_types/",
+        ));
+    }
+    let pack = |(name, kind, files)| {
+        let packed = InlineModule::pack(kind, &source, revision.clone(), &files);
+        let packed = packed.map_err(|error| CommandError::user(format!("{name}: {error}")))?;
+        Ok((name, packed))
+    };
+    found.into_iter().map(pack).collect()
+}
+
+/// The URL without its password, for messages.
+fn without_login(url: &str) -> String {
+    match url.split_once("://") {
+        Some((scheme, rest)) => {
+            let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+            let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
+            format!("{scheme}://{host}/{path}")
+        }
+        None => url.to_owned(),
+    }
+}
+
+/// Clones a repository. Returns the folder and the commit.
+fn cloned(url: &str, revision: Option<&str>) -> Result<(TempDir, String), CommandError> {
+    let folder = tempfile::tempdir()
+        .map_err(|error| CommandError::file("create", Path::new("a temporary folder"), &error))?;
+    let place = folder.path().display().to_string();
+    // Run no hooks, neither the repository's nor the user's.
+    let quiet = ["-c", "core.hooksPath=/dev/null", "-c", "protocol.ext.allow=never"];
+    git(&[&quiet[..], &["clone", "--quiet", "--no-checkout", "--", url, &place]].concat(), url)?;
+    let wanted = revision.unwrap_or("HEAD");
+    let commit = [format!("refs/remotes/origin/{wanted}"), wanted.to_owned()]
+        .iter()
+        .find_map(|name| {
+            let name = format!("{name}^{{commit}}");
+            git(&["-C", &place, "rev-parse", "--quiet", "--verify", "--end-of-options", &name], url)
+                .ok()
+        })
+        .ok_or_else(|| CommandError::user(format!("{} has no {wanted:?}", without_login(url))))?;
+    let commit = commit.lines().last().unwrap_or_default().to_owned();
+    git(&[&quiet[..], &["-C", &place, "checkout", "--quiet", "--detach", &commit]].concat(), url)?;
+    Ok((folder, commit))
+}
+
+/// Runs git and returns its output.
+fn git(arguments: &[&str], url: &str) -> Result<String, CommandError> {
+    let failed = |why: &str| CommandError::user(format!("git, {}: {why}", without_login(url)));
+    let mut command = Command::new("git");
+    command.args(arguments).env("GIT_TERMINAL_PROMPT", "0");
+    let output = command
+        .output()
+        .map_err(|error| failed(&error.to_string()).with_hint("install git, or name a folder"))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(failed(stderr.trim().lines().last().unwrap_or("it failed")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn module_argument_is_recognised_as_a_folder_or_git_repository() {
+        let folder = tempfile::tempdir().unwrap();
+        let home = Home::new(folder.path());
+        let own = home.modules_folder().join("provisioning/web");
+        std::fs::create_dir_all(&own).unwrap();
+        let git = |url: &str, revision: Option<&str>| ModuleSource::Git {
+            url: url.to_owned(),
+            revision: revision.map(str::to_owned),
+        };
+        for (module, meant) in [
+            ("web", ModuleSource::Folder(own.clone())),
+            ("/tmp", ModuleSource::Folder("/tmp".into())),
+            ("a/b", git("https://github.com/a/b.git", None)),
+            ("a/b@v1.2", git("https://github.com/a/b.git", Some("v1.2"))),
+            ("https://u:p@h/x/y.git@4f2", git("https://u:p@h/x/y.git", Some("4f2"))),
+            ("git@h:x/y.git@main", git("git@h:x/y.git", Some("main"))),
+            ("file:///srv/y", git("file:///srv/y", None)),
+        ] {
+            assert_eq!(origin(module, &home).ok(), Some(meant), "{module}");
+        }
+        for module in ["nothing", "./nothing", "a/b/c", "a/", "a/b@", "a/--upload-pack=x", "-a/b"] {
+            assert!(origin(module, &home).is_err(), "{module}");
+        }
+    }
+
+    #[test]
+    fn install_plan_lists_new_and_replaced_modules() {
+        let pack = |text: &str| {
+            let files = [("a".to_owned(), text.as_bytes().to_vec().into())].into_iter().collect();
+            InlineModule::pack("server_type", "/m", None, &files).unwrap()
+        };
+        let new = [("web".to_owned(), pack("1"))];
+        let none = serde_json::Map::new();
+        assert!(plan(&new, &none)[0].starts_with("install web: 1 file, sha256 "));
+        let mut there = none;
+        there.insert("web".to_owned(), json!(pack("1")));
+        assert!(plan(&new, &there).is_empty());
+        there.insert("web".to_owned(), json!(pack("2")));
+        assert!(plan(&new, &there)[0].starts_with("replace web: "));
+    }
+
+    #[test]
+    fn passwords_are_removed_from_git_addresses() {
+        assert_eq!(without_login("https://u:p@h/x.git"), "https://h/x.git");
+        assert_eq!(without_login("git@h:x.git"), "git@h:x.git");
+    }
+}

@@ -1,0 +1,215 @@
+//! Changes the rules that say how many machines the cluster keeps running.
+
+use raptor_api::fields::{self, settings};
+use raptor_api::{ApiClient, WriteRequest};
+use raptor_machines::compute::cloud::DRIVERS as CLOUDS;
+use raptor_machines::config::{Config, LoadedConfig};
+use raptor_model::pool::{NO_WORKERS, POOL};
+use raptor_model::scaling_rule::AUTO;
+use raptor_model::{FieldChange, Name, ScalingRule, ScalingRules};
+use raptor_sys::clock::wall_clock;
+use serde_json::json;
+
+use crate::configuration;
+use crate::error::CommandError;
+use crate::machines::compute_types::check_available;
+use crate::machines::needs::check_pair;
+use crate::machines::replacements::ask_for_privileges;
+use crate::session::Session;
+use crate::settings::source::{CONFIG_SECTIONS, ConfigSource};
+use crate::settings::write::{self, ConfigEdit, ConfigWrite};
+
+/// Returns the rules that have not ended.
+///
+/// # Errors
+///
+/// Fails if no member responds.
+pub async fn list(session: &Session) -> Result<ScalingRules, CommandError> {
+    let source = ConfigSource::of_cluster(session).await?;
+    let mut rules = configuration::as_written(session, source.document.as_ref())?.config.rules;
+    rules.retain(|_, rule| !rule.has_ended(wall_clock()));
+    Ok(rules)
+}
+
+/// Plans to add the rule `name`, or to replace it.
+///
+/// # Errors
+///
+/// Fails if a compute type cannot provide the rule's machines, or if the rule is invalid.
+pub async fn add<'a>(
+    session: &'a Session,
+    source: ConfigSource,
+    name: &Name,
+    mut rule: ScalingRule,
+) -> Result<ConfigWrite<'a>, CommandError> {
+    let loaded = configuration::as_written(session, source.document.as_ref())?;
+    rule.compute_types = stored_list(rule.compute_types);
+    check_sources(session, &loaded, &rule).await?;
+    warn_of_unusable_clouds(session, &loaded.config, &rule).await;
+    rule.privileged = ask_for_privileges(session, &source.client()?, &loaded, &rule).await?;
+
+    let change =
+        FieldChange::Set { path: settings::rule(name.as_str()), value: without_nulls(json!(rule)) };
+    write::plan_with(
+        session,
+        source,
+        ConfigEdit::new(vec![change], Some(format!("add rule {name}"))),
+    )
+}
+
+/// Plans to remove the rule `name`. Its machines stay.
+///
+/// # Errors
+///
+/// Fails if there is no such rule.
+pub async fn remove<'a>(
+    session: &'a Session,
+    name: &Name,
+) -> Result<ConfigWrite<'a>, CommandError> {
+    let source = ConfigSource::of_cluster(session).await?;
+    let rules = configuration::as_written(session, source.document.as_ref())?.config.rules;
+    let path = settings::rule(name.as_str());
+
+    // Invalid rules, which the cluster ignores, can be removed, too.
+    let is_written =
+        source.document.as_ref().is_some_and(|document| fields::setting(&path).exists(document));
+    if !is_written && !rules.contains_key(name.as_str()) {
+        let known = rules.keys().map(String::as_str);
+        return Err(CommandError::unknown(
+            "rule",
+            name.as_str(),
+            known,
+            "`raptor rule ls` lists them",
+        ));
+    }
+
+    let edit =
+        ConfigEdit::new(vec![FieldChange::Unset { path }], Some(format!("remove rule {name}")));
+    write::plan_with(session, source, edit)
+}
+
+/// Plans to set both limits of the rule `name` to `count`. An empty list keeps the rule's compute types.
+///
+/// # Errors
+///
+/// Fails like [`add`].
+pub async fn scale<'a>(
+    session: &'a Session,
+    source: ConfigSource,
+    name: &Name,
+    count: u32,
+    compute_types: Vec<String>,
+) -> Result<ConfigWrite<'a>, CommandError> {
+    let loaded = configuration::as_written(session, source.document.as_ref())?;
+    let mut rule = loaded.config.rules.get(name.as_str()).cloned().unwrap_or_default();
+
+    let set = |key: &str, value| FieldChange::Set {
+        path: settings::rule(name.as_str()).join(key),
+        value,
+    };
+    let mut changes = vec![set("min", json!(count)), set("max", json!(count))];
+    if !compute_types.is_empty() {
+        rule.compute_types = stored_list(compute_types);
+        check_sources(session, &loaded, &rule).await?;
+        changes.push(set("compute_types", json!(rule.compute_types)));
+    }
+    warn_of_unusable_clouds(session, &loaded.config, &rule).await;
+    if let Some(privileged) = ask_for_privileges(session, &source.client()?, &loaded, &rule).await?
+    {
+        changes.push(set("privileged", json!(privileged)));
+    }
+
+    let note = format!("keep the number of members at {} (rule {name})", count);
+    // The members ignore a rule that has ended.
+    let has_ended = rule.has_ended(wall_clock());
+    if has_ended {
+        changes.push(FieldChange::Unset { path: settings::rule(name.as_str()).join("expires_at") });
+    }
+    let records = source.client()?.machines().await?;
+    let all_expire =
+        !records.is_empty() && records.values().all(|record| record.lifecycle.expires_at.is_some());
+    match rule.expires_at.filter(|_| !has_ended) {
+        Some(end) => session.note(&format!("rule {name} and the machines that it creates end at {end}")),
+        None if all_expire => session.note(&format!(
+            "warning: all machines have a lifetime, but rule {name} has none: it replaces them, and the cluster \
+             runs on. `raptor spawn --keep {count} --ttl TIME` adds a rule that ends"
+        )),
+        None => {}
+    }
+    write::plan_with(session, source, ConfigEdit::new(changes, Some(note)))
+}
+
+/// Pauses or resumes the creation and removal of machines.
+///
+/// # Errors
+///
+/// Fails if the member does not respond, or if the configuration would be invalid.
+pub async fn set_paused(
+    session: &Session,
+    client: &ApiClient,
+    is_paused: bool,
+) -> Result<(), CommandError> {
+    let change = FieldChange::Set { path: settings::fleet_paused(), value: json!(is_paused) };
+    let before = client.sections(&CONFIG_SECTIONS).await?;
+    let known = configuration::problems(session, &before)?;
+    let after = write::validate_document(session, &before, &known, std::slice::from_ref(&change))?;
+
+    if after != before {
+        let note = format!("set {}", change.path());
+        client.write(&WriteRequest { note, changes: vec![fields::config_change(&change)] }).await?;
+    }
+    Ok(())
+}
+
+/// An empty list means `auto` too, and also fits a rule that selects one compute type.
+fn stored_list(compute_types: Vec<String>) -> Vec<String> {
+    if compute_types == [AUTO] { Vec::new() } else { compute_types }
+}
+
+/// Rejects a compute type that the rule names, and that cannot provide the rule's machines.
+async fn check_sources(
+    session: &Session,
+    loaded: &LoadedConfig,
+    rule: &ScalingRule,
+) -> Result<(), CommandError> {
+    let LoadedConfig { config, modules, .. } = loaded;
+    let server_type = rule.server_type().unwrap_or(&config.default_server_type);
+    for compute_type in rule.compute_types.iter().map(String::as_str).chain(rule.compute_type()) {
+        if compute_type == POOL && rule.role.is_worker() {
+            return Err(CommandError::usage(NO_WORKERS));
+        }
+        let checked = check_pair(session, (config, modules), (compute_type, server_type)).await;
+        checked.map_err(|error| {
+            error.with_hint("choose another --compute-type, or `--select server_type=TYPE`")
+        })?;
+    }
+    Ok(())
+}
+
+/// It is only a warning, because the members create the machines, and may have a token that this computer
+/// lacks. One that cannot use a compute type requests no machine of it.
+async fn warn_of_unusable_clouds(session: &Session, config: &Config, rule: &ScalingRule) {
+    for name in rule.sources(&config.default_compute_type) {
+        if config
+            .compute_types
+            .get(name)
+            .is_some_and(|entry| CLOUDS.contains(&entry.driver.as_str()))
+            && let Err(error) = check_available(session, Some(name.to_owned())).await
+        {
+            let why = error.on_one_line();
+            session.note(&format!(
+                "the rule gets no {name} machines unless a member can create them; here: {why}"
+            ));
+        }
+    }
+}
+
+/// Removes nulls: in the configuration, null deletes a key.
+fn without_nulls(value: serde_json::Value) -> serde_json::Value {
+    match value {
+        serde_json::Value::Object(map) => {
+            map.into_iter().filter(|(_, value)| !value.is_null()).collect()
+        }
+        other => other,
+    }
+}

@@ -1,0 +1,134 @@
+//! Reads the layers of the configuration.
+
+use std::path::Path;
+
+use raptor_agent::cluster::configuration_problems;
+use raptor_api::ApiClient;
+use raptor_api::fields::CLUSTER;
+use raptor_machines::config::LayerName;
+use raptor_store::document::CONFIG;
+use serde_json::Value;
+
+use crate::configuration::{self, pending_edits};
+use crate::connect::agent::{self, Connection};
+use crate::error::CommandError;
+use crate::input_file::InputFile;
+use crate::session::Session;
+
+/// The sections of the document that loading the configuration needs.
+pub(crate) const CONFIG_SECTIONS: [&str; 2] = [CLUSTER, CONFIG];
+
+/// The place where the configuration is stored: the cluster's document, or this computer's file if there is no cluster.
+pub struct ConfigSource {
+    pub(crate) connection: Option<Connection>,
+    /// Contains only [`CONFIG_SECTIONS`].
+    pub(crate) document: Option<Value>,
+}
+
+impl ConfigSource {
+    /// Reads the configuration of the selected cluster, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is a cluster, but no member responds.
+    pub async fn open(session: &Session) -> Result<Self, CommandError> {
+        // A login needs the SSH settings, so a broken file looks like an unreachable cluster.
+        let connection = agent::open_if_any(session)
+            .await
+            .map_err(|error| configuration::load(session, None).err().unwrap_or(error))?;
+        match connection {
+            Some(connection) => Self::read(connection).await,
+            None => Ok(Self { connection: None, document: None }),
+        }
+    }
+
+    /// Like [`Self::open`], for a change that only members can act on.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if there is no cluster.
+    pub async fn of_cluster(session: &Session) -> Result<Self, CommandError> {
+        Self::read(agent::open(session).await?).await
+    }
+
+    async fn read(connection: Connection) -> Result<Self, CommandError> {
+        let document = connection.client.sections(&CONFIG_SECTIONS).await?;
+        Ok(Self { connection: Some(connection), document: Some(document) })
+    }
+
+    /// Returns the client of the member that has responded.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no cluster.
+    pub fn client(&self) -> Result<ApiClient, CommandError> {
+        let connection = self.connection.as_ref().ok_or(agent::ConnectError::NoCluster(None))?;
+        Ok(connection.client.clone())
+    }
+
+    /// Returns the layer that changes are written to.
+    pub(crate) fn own_layer(&self, session: &Session) -> Result<Value, CommandError> {
+        let name = if self.document.is_some() { LayerName::Document } else { LayerName::File };
+        configuration::layer(session, name, self.document.as_ref())
+    }
+}
+
+/// Returns one layer, or all layers merged if `layer` is `None`.
+///
+/// # Errors
+///
+/// Fails if a file is invalid, or if the cluster is needed and does not respond.
+pub async fn read(session: &Session, layer: Option<LayerName>) -> Result<Value, CommandError> {
+    let document = match layer {
+        None | Some(LayerName::Document) => ConfigSource::open(session).await?.document,
+        Some(_) => None,
+    };
+    match (layer, &document) {
+        (Some(name), _) => configuration::layer(session, name, document.as_ref()),
+        (None, Some(document)) => pending_edits::in_force(session, document),
+        (None, None) => configuration::load(session, None),
+    }
+}
+
+/// Returns the user's own settings without invalid values, so that any cluster accepts them.
+///
+/// # Errors
+///
+/// Fails like [`read`].
+pub async fn export(session: &Session) -> Result<Value, CommandError> {
+    let source = ConfigSource::open(session).await?;
+    let Some(document) = &source.document else { return source.own_layer(session) };
+
+    let (layer, problems) = configuration::sound_layer(session, document)?;
+    for problem in &problems {
+        session.note(&format!(
+            "corrected in the output: {}",
+            configuration_problems::to_text(problem)
+        ));
+    }
+    Ok(layer)
+}
+
+/// Validates `file`, or this computer's own file.
+///
+/// # Errors
+///
+/// Returns the problems of the file.
+pub fn check(session: &Session, file: Option<&Path>) -> Result<(), CommandError> {
+    let Some(file) = file else { return configuration::load(session, None).map(drop) };
+
+    let file = InputFile::open(session, file)?;
+    match configuration::check_file(session, file.path()) {
+        Ok(_) => Ok(()),
+        Err(error) if file.path().exists() => Err(error),
+        Err(error) => {
+            Err(error.with_hint("without FILE, mutable_config.json of the home folder is checked"))
+        }
+    }
+}
+
+/// Returns whether `file` is this computer's `mutable_config.json`.
+pub fn is_own_file(session: &Session, file: &Path) -> bool {
+    let own = session.mutable_config().canonicalize();
+    own.is_ok_and(|own| file.canonicalize().is_ok_and(|file| file == own))
+}

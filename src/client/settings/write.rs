@@ -1,0 +1,340 @@
+//! Validates changes of the configuration, and writes them through an agent. Without a cluster, it writes them into
+//! this computer's file.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use raptor_agent::cluster::configuration_problems;
+use raptor_api::{WriteRequest, fields};
+use raptor_machines::config::{LayerName, Problem, jsonc};
+use raptor_model::display::abridged_list;
+use raptor_model::shell::hint_argument;
+use raptor_model::{FieldChange, FieldPath};
+use raptor_store::document::CONFIG;
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+use crate::change::{PlannedChange, Prepared};
+use crate::configuration::{self, trust};
+use crate::error::{CommandError, ErrorKind};
+use crate::session::Session;
+use crate::settings::source::ConfigSource;
+
+/// Number of problems in the document that a write reports; `raptor status` lists all.
+const FAULTS_SHOWN: usize = 5;
+
+pub type ConfigWrite<'a> = Prepared<'a, WritePlan, Written>;
+
+/// Changes of the configuration that have not been validated yet.
+pub(crate) struct ConfigEdit {
+    pub(crate) changes: Vec<FieldChange>,
+    /// The note for the log.
+    pub(crate) note: String,
+    /// The plan for people. Each line ends with a line break.
+    pub(crate) lines: Vec<String>,
+    /// Whether this user has chosen the values, so that this computer trusts them.
+    pub(crate) is_own: bool,
+}
+
+impl ConfigEdit {
+    pub(crate) fn new(changes: Vec<FieldChange>, note: Option<String>) -> Self {
+        let note = note.unwrap_or_else(|| summary(&changes));
+        Self { lines: describe(&changes), changes, note, is_own: true }
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub struct WritePlan {
+    #[serde(flatten)]
+    pub request: WriteRequest,
+    #[serde(skip)]
+    pub lines: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Written {
+    /// The note in the log; null if nothing had to be changed.
+    pub written: Option<String>,
+    #[serde(skip)]
+    pub message: String,
+}
+
+pub(crate) fn unchanged<'a>() -> ConfigWrite<'a> {
+    Prepared::Unneeded(Written { written: None, message: "no changes".to_owned() })
+}
+
+/// Plans to write `changes`. `note` is for the log.
+///
+/// # Errors
+///
+/// Fails if the resulting configuration would be invalid, or if the cluster does not respond.
+pub async fn plan(
+    session: &Session,
+    changes: Vec<FieldChange>,
+    note: Option<String>,
+) -> Result<ConfigWrite<'_>, CommandError> {
+    if changes.is_empty() {
+        return Ok(unchanged());
+    }
+
+    let edit = ConfigEdit::new(changes, note);
+    if edit.changes.iter().all(is_needed_to_connect) {
+        return plan_file(session, &configuration::file_text(session)?, edit);
+    }
+    plan_with(session, ConfigSource::open(session).await?, edit)
+}
+
+/// Whether `change` sets a value that this computer needs before it can read the cluster's document.
+fn is_needed_to_connect(change: &FieldChange) -> bool {
+    match change {
+        FieldChange::Set { path, .. } | FieldChange::SetExact { path, .. } => {
+            path.keys() == ["ssh", "connect_timeout_ms"]
+        }
+        FieldChange::Unset { .. } => false,
+    }
+}
+
+/// Like [`plan`], with a `source` that the caller has read.
+pub(crate) fn plan_with(
+    session: &Session,
+    source: ConfigSource,
+    edit: ConfigEdit,
+) -> Result<ConfigWrite<'_>, CommandError> {
+    let (Some(connection), Some(document)) = (source.connection, source.document) else {
+        return plan_file(session, &configuration::file_text(session)?, edit);
+    };
+    let ConfigEdit { changes: requested, note, lines, is_own } = edit;
+
+    let layer = &document[CONFIG];
+    let known = configuration::problems(session, &document)?;
+    let changes = unblocked(requested.clone(), layer, &known);
+    let after = validate_document(session, &document, &known, &changes)?;
+    if is_own {
+        trust::remember_changes(session, layer, &changes)?;
+    }
+    if after == document {
+        return Ok(unchanged());
+    }
+
+    let request =
+        WriteRequest { note, changes: changes.iter().map(fields::config_change).collect() };
+    Ok(Prepared::Change(PlannedChange::new(
+        WritePlan { request: request.clone(), lines },
+        async move {
+            connection.client.write(&request).await?;
+            for problem in configuration::problems(session, &after)?.iter().take(FAULTS_SHOWN) {
+                session
+                    .note(&format!("still invalid: {}", configuration_problems::to_text(problem)));
+            }
+            remind(session, &requested)?;
+
+            let message = format!("saved for the whole cluster: {}", request.note);
+            Ok(Written { written: Some(request.note), message })
+        },
+    )))
+}
+
+/// Warns if a removed setting is also in this computer's file.
+fn remind(session: &Session, changes: &[FieldChange]) -> Result<(), CommandError> {
+    let file = configuration::layer(session, LayerName::File, None)?;
+    let removed = changes.iter().filter(|change| matches!(change, FieldChange::Unset { .. }));
+    for path in removed.map(FieldChange::path).filter(|path| path.find(&file).is_some()) {
+        let file = session.mutable_config();
+        let message = format!("{path} is still set in {}; remove it there, too", file.display());
+        session.note(&message);
+    }
+    Ok(())
+}
+
+/// Removes an invalid value first if a change needs an object in its place.
+fn unblocked(changes: Vec<FieldChange>, layer: &Value, known: &[Problem]) -> Vec<FieldChange> {
+    let mut blocked = BTreeSet::new();
+    for change in changes.iter().filter(|change| !matches!(change, FieldChange::Unset { .. })) {
+        let above = std::iter::successors(Some(change.path().parent()), |path| Some(path.parent()));
+        blocked.extend(above.take_while(|path| !path.is_root()).filter(|path| {
+            let stands = path.find(layer).is_some_and(|value| !value.is_object());
+            stands && known.iter().any(|problem| problem.path == *path)
+        }));
+    }
+    let removals = blocked.into_iter().map(|path| FieldChange::Unset { path });
+    removals.chain(changes).collect()
+}
+
+/// Validates the configuration with `changes` in the document, and returns the changed document.
+/// Problems in `known` exist already and are no error.
+pub(crate) fn validate_document(
+    session: &Session,
+    document: &Value,
+    known: &[Problem],
+    changes: &[FieldChange],
+) -> Result<Value, CommandError> {
+    let mut after = document.clone();
+    for change in changes {
+        if let FieldChange::Set { path, value: Value::Null } = change
+            && path.keys().len() == 1
+        {
+            let message = format!("{path} cannot be null");
+            return Err(CommandError::config(message)
+                .with_hint(format!("`raptor config unset {}` removes it", hint_argument(path))));
+        }
+        let moved = at(change.clone(), fields::setting(change.path()).path().clone());
+        change.check().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+        moved.apply(&mut after).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
+    }
+    configuration::check_document(session, document, known, &after)?;
+    Ok(after)
+}
+
+/// Returns the same change for another path.
+pub(crate) fn at(change: FieldChange, path: FieldPath) -> FieldChange {
+    match change {
+        FieldChange::Set { value, .. } => FieldChange::Set { path, value },
+        FieldChange::SetExact { value, .. } => FieldChange::SetExact { path, value },
+        FieldChange::Unset { .. } => FieldChange::Unset { path },
+    }
+}
+
+/// The note for the log if the user gives none.
+fn summary(changes: &[FieldChange]) -> String {
+    const SHOWN: usize = 3;
+    let described = changes.iter().map(|change| match change {
+        FieldChange::Set { path, .. } | FieldChange::SetExact { path, .. } => format!("set {path}"),
+        FieldChange::Unset { path } => format!("unset {path}"),
+    });
+    abridged_list(described, SHOWN)
+}
+
+fn describe(changes: &[FieldChange]) -> Vec<String> {
+    let line = |change: &FieldChange| match change {
+        FieldChange::Set { path, value } => format!("set {path} to {value}\n"),
+        FieldChange::SetExact { path, value } => format!("set {path} to {}\n", value.as_str()),
+        FieldChange::Unset { path } => format!("unset {path}\n"),
+    };
+    changes.iter().map(line).collect()
+}
+
+/// Plans to write to this computer's file. `text` is the file's current or new text, whose comments and layout stay.
+pub(crate) fn plan_file<'a>(
+    session: &'a Session,
+    text: &str,
+    edit: ConfigEdit,
+) -> Result<ConfigWrite<'a>, CommandError> {
+    let ConfigEdit { changes, note, lines, .. } = edit;
+    let mut tree = configuration::layer(session, LayerName::File, None)?;
+    let mut request = WriteRequest { note: note.clone(), changes: Vec::new() };
+    for change in &changes {
+        change.apply(&mut tree).map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+        request.changes.push(fields::change_at(change, change.path()));
+    }
+
+    let text = jsonc::update(text, tree.as_object().unwrap_or(&Map::new()));
+    Ok(Prepared::Change(PlannedChange::new(WritePlan { request, lines }, async move {
+        let path = session.mutable_config();
+        let draft = path.with_extension(format!("json.{}", std::process::id()));
+        if let Err(error) = replace_file(session, &path, &draft, &text) {
+            let _ = std::fs::remove_file(&draft);
+            return Err(error);
+        }
+        Ok(Written { written: Some(note), message: format!("written to {}", path.display()) })
+    })))
+}
+
+fn replace_file(
+    session: &Session,
+    path: &Path,
+    draft: &Path,
+    text: &str,
+) -> Result<(), CommandError> {
+    let failed = |error| CommandError::file("write", path, &error);
+    write_draft(draft, text).map_err(failed)?;
+
+    // The text is validated as a file, so that an error names its line.
+    let checked = Session { config_file: Some(draft.to_owned()), ..session.clone() };
+    configuration::load(&checked, None).map_err(|error| error.naming(path, draft))?;
+
+    std::fs::rename(draft, path).map_err(failed)?;
+    let directory = path.parent().unwrap_or(path);
+    raptor_sys::files::sync_folder(directory).map_err(|error| failed(error.source))
+}
+
+fn write_draft(draft: &Path, text: &str) -> io::Result<()> {
+    if let Some(folder) = draft.parent() {
+        std::fs::create_dir_all(folder)?;
+    }
+    let mut file =
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(draft)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_api::DocumentChange;
+
+    use serde_json::json;
+
+    use super::*;
+
+    async fn run(
+        session: &Session,
+        changes: Vec<FieldChange>,
+        note: Option<String>,
+    ) -> Result<(), CommandError> {
+        plan(session, changes, note).await?.perform().await.map(drop)
+    }
+
+    fn set(path: &str, value: Value) -> FieldChange {
+        FieldChange::Set { path: path.parse().unwrap(), value }
+    }
+
+    #[tokio::test]
+    async fn config_changes_without_a_cluster_are_written_to_a_private_file() {
+        use std::os::unix::fs::PermissionsExt;
+
+        let home = tempfile::tempdir().unwrap();
+        let session = Session::new(home.path());
+        run(&session, vec![set("mesh.rings", json!(4))], None).await.unwrap();
+        run(&session, vec![set("mesh.ping_interval_ms", json!(900))], None).await.unwrap();
+        let typo = vec![set("mesh.ring", json!(1))];
+        let error = run(&session, typo, None).await.unwrap_err().render(false);
+        assert!(error.contains("did you mean \"rings\"?"), "{error}");
+
+        let path = session.mutable_config();
+        let written: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        assert_eq!(written, json!({"mesh": {"rings": 4, "ping_interval_ms": 900}}));
+        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(std::fs::read_dir(home.path()).unwrap().count(), 1, "a temporary file is left");
+
+        let unset = |path: &str| vec![FieldChange::Unset { path: path.parse().unwrap() }];
+        for (path, left) in [
+            ("mesh.rings", json!({"mesh": {"ping_interval_ms": 900}})),
+            ("mesh.ping_interval_ms", json!({})),
+        ] {
+            run(&session, unset(path), None).await.unwrap();
+            let written: Value =
+                serde_json::from_slice(&std::fs::read(session.mutable_config()).unwrap()).unwrap();
+            assert_eq!(written, left);
+        }
+
+        std::fs::write(&path, "{\n  // Three are enough.\n  \"mesh\": {\"rings\": 3,},\n}\n")
+            .unwrap();
+        run(&session, vec![set("user.a", json!(1))], None).await.unwrap();
+        let written = std::fs::read_to_string(&path).unwrap();
+        assert!(written.contains("// Three are enough.\n  \"mesh\": {\"rings\": 3,}"), "{written}");
+        assert!(written.contains("\"a\": 1"), "{written}");
+    }
+
+    #[test]
+    fn config_changes_are_written_below_the_config_key_and_summarised() {
+        let changes: Vec<FieldChange> =
+            ["a", "b", "c.d", "e"].map(|path| set(path, json!(1))).into();
+        let DocumentChange::Set { path, .. } = fields::config_change(&changes[2]) else {
+            panic!("a set stays a set");
+        };
+        assert_eq!(path, "config.c.d");
+        assert_eq!(summary(&changes), "set a, set b, set c.d and 1 more");
+    }
+}

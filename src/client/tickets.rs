@@ -1,0 +1,37 @@
+//! Creates and revokes the tickets with which machines join.
+
+use raptor_api::request::RevokeTicket;
+use raptor_api::{ApiClient, IssuedTicket, TicketRequest};
+
+use crate::error::CommandError;
+use crate::machines::first_remote;
+use crate::session::Session;
+
+/// Creates a ticket.
+///
+/// # Errors
+///
+/// Fails if the member rejects the request, or does not respond.
+pub async fn create(
+    session: &Session,
+    client: &ApiClient,
+    request: &TicketRequest,
+) -> Result<IssuedTicket, CommandError> {
+    let ticket = client.call(request).await?;
+    if !request.role.is_worker() {
+        first_remote::announce(session, &client.members().await.unwrap_or_default());
+    }
+    Ok(ticket)
+}
+
+/// Revokes the ticket `id`.
+///
+/// # Errors
+///
+/// Fails if there is no such ticket.
+pub async fn revoke(client: &ApiClient, id: &str) -> Result<(), CommandError> {
+    let revoked = client.call(&RevokeTicket { id: id.to_owned() }).await;
+    revoked.map_err(|error| {
+        CommandError::from(error).with_hint("`raptor ticket ls` lists the valid tickets")
+    })
+}
