@@ -25,6 +25,7 @@ pub mod rollout;
 mod secret_file;
 mod survey;
 pub mod unreachable;
+pub(crate) mod waiting;
 
 use std::str::FromStr;
 

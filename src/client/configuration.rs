@@ -1,5 +1,6 @@
 //! Loads the configuration for commands: its layers, merged and validated.
 
+mod baseline;
 pub(crate) mod initial_settings;
 pub mod pending_edits;
 pub mod trust;

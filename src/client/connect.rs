@@ -14,3 +14,4 @@ pub mod known_clusters;
 pub mod login;
 pub mod reconnect_members;
 pub mod reconnecting_client;
+pub(crate) mod ssh_login;

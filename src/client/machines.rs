@@ -17,6 +17,7 @@ pub mod join;
 pub mod keep;
 pub mod machine_shell;
 pub mod needs;
+pub mod plugins;
 pub mod pool;
 pub mod protection;
 pub mod removal;

@@ -7,6 +7,7 @@ pub mod offsite;
 mod project;
 pub mod recovery;
 pub mod restore;
+pub mod restore_options;
 pub mod snapshots;
 
 use std::collections::BTreeSet;
@@ -26,6 +27,7 @@ use raptor_model::{AppRecords, EventKind, MachineRecords, Member, Name, NodeId};
 use raptor_planner::services::copies::VolumeGroup;
 use raptor_planner::services::deletions::pending_deletions;
 use raptor_planner::services::volumes::{AppVolume, app_data, app_volumes, project_volume};
+use raptor_store::document::{APPS, MACHINES, VOLUMES};
 use raptor_sys::wait::announced;
 use serde::Serialize;
 use serde_json::Value;
@@ -203,8 +205,12 @@ pub(crate) async fn remove_volume(
     }
 
     let members = client.members().await?;
-    let changes =
-        forget_absent(&client.document().await?, &members, name, |holder| holder == node.as_ref());
+    let changes = forget_absent(
+        &client.sections(&[APPS, MACHINES, VOLUMES]).await?,
+        &members,
+        name,
+        |holder| holder == node.as_ref(),
+    );
     write_forgetting(session, client, name, changes).await
 }
 

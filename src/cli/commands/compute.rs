@@ -2,17 +2,12 @@
 
 mod conformance;
 
-use std::path::PathBuf;
-
 use clap::{Args, Subcommand};
-use futures_util::future::join_all;
-use raptor_client::error::{CommandError, with_causes};
+use raptor_client::error::CommandError;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::machines::compute_types::{self, ComputeTypeSummary, ImageBuild};
-use raptor_machines::compute::plugin::process::{self, FoundPlugin};
-use raptor_machines::compute::plugin::{PluginDriver, PluginSettings};
+use raptor_client::machines::plugins::{PluginStatus, installed_plugins};
 use raptor_machines::compute::{Catalog, CatalogEntry, MachineSize};
-use raptor_machines::config::Home;
 use raptor_model::shell::hint_argument;
 use serde::Serialize;
 
@@ -173,39 +168,6 @@ fn render(catalog: &Catalog) -> String {
     };
     let (regions, images) = (offers("REGION", &catalog.regions), offers("IMAGE", &catalog.images));
     format!("{regions}\n{images}\n{}", sizes.render())
-}
-
-const DESCRIBE_TIMEOUT_MS: u64 = 10_000;
-
-/// An installed plug-in, as `-o json` prints it.
-#[derive(Debug, Serialize)]
-struct PluginStatus {
-    name: String,
-    /// Its own version; empty if it does not work.
-    version: String,
-    path: PathBuf,
-    /// None if the program cannot be read.
-    sha256: Option<String>,
-    /// Its own description; empty if it does not work.
-    description: String,
-    /// Why it does not work.
-    problem: Option<String>,
-}
-
-async fn installed_plugins(globals: &GlobalOptions) -> Vec<PluginStatus> {
-    let folders = process::plugin_folders(None, &Home::new(&globals.home).drivers_folder());
-    join_all(process::find_all(&folders).into_iter().map(describe_plugin)).await
-}
-
-async fn describe_plugin(found: FoundPlugin) -> PluginStatus {
-    let settings = PluginSettings { timeout_ms: DESCRIBE_TIMEOUT_MS, ..PluginSettings::default() };
-    let plugin = PluginDriver::at(&found.name, settings, &found.path);
-    let (version, description, problem) = match plugin.describe().await {
-        Ok(it) => (it.version.clone(), it.description.clone(), None),
-        Err(error) => (String::new(), String::new(), Some(with_causes(&error))),
-    };
-    let sha256 = process::digest(&found.path).ok();
-    PluginStatus { name: found.name, version, path: found.path, sha256, description, problem }
 }
 
 fn plugin_table(plugins: &[PluginStatus]) -> String {

@@ -1,7 +1,7 @@
 //! `raptor agent start`: starts agents, and stopped machines through their compute types.
 
 use clap::Args;
-use raptor_client::connect::agent;
+use raptor_client::connect::contexts::read_contexts;
 use raptor_client::error::ExitStatus;
 use raptor_client::machines::start::{StartPlan, Started, perform, plan};
 use raptor_model::Name;
@@ -60,7 +60,7 @@ impl Report for Started {
 }
 
 pub fn run(globals: &GlobalOptions, _: StartArguments) -> CommandResult<'_> {
-    let contexts = agent::read_contexts(globals)?;
+    let contexts = read_contexts(globals)?;
     let name = globals.cluster.as_ref().or(contexts.current.as_ref());
     let context = name.and_then(|name| contexts.contexts.get(name)).cloned();
     let plan = plan(globals, context.clone());

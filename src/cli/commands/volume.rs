@@ -12,7 +12,7 @@ use raptor_client::interrupt::Interrupt;
 use raptor_client::machines::protection::warn_of_unprotected_snapshots;
 use raptor_client::volumes::lifecycle::{VolumeChanged, create, forget, remove};
 use raptor_client::volumes::list::{VolumeRow, list};
-use raptor_client::volumes::restore::RestoreOptions;
+use raptor_client::volumes::restore_options::RestoreOptions;
 use raptor_client::volumes::{VolumePlan, history, offsite, recovery, snapshots};
 use raptor_model::Name;
 use raptor_model::lease::FailoverStatus;

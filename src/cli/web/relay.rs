@@ -9,6 +9,7 @@ use futures_util::{Stream, StreamExt as _};
 use raptor_api::{AgentStatus, AppStatus, ClientError, Update, WatchRequest, WatchRing};
 use raptor_client::connect::agent::{self, ConnectError, Connection};
 use raptor_client::connect::cluster_watch::{ClusterWatch, WatchItem};
+use raptor_client::connect::contexts::read_contexts;
 use raptor_client::display::printable;
 use raptor_client::error::{CommandError, ErrorKind};
 use raptor_client::journal::operator;
@@ -274,7 +275,7 @@ fn changes<T: Send + Sync>(
 async fn destroyed(globals: &GlobalOptions, status: &AgentStatus) {
     loop {
         sleep(LOOK_INTERVAL).await;
-        let Ok(contexts) = agent::read_contexts(globals) else { continue };
+        let Ok(contexts) = read_contexts(globals) else { continue };
         let is_known = match contexts.contexts.get(&status.cluster) {
             Some(context) => context.genesis.as_ref().is_none_or(|known| *known == status.genesis),
             None => matches!(agent::none(globals), ConnectError::AgentNotRunning(_)),

@@ -16,8 +16,9 @@ use raptor_model::{
 use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
 
-use crate::apps::deploy::{CHANGE_TIMEOUT, Waited, follow, wait_until};
+use crate::apps::deploy::follow;
 use crate::apps::unreachable::Unconfirmed;
+use crate::apps::waiting::{CHANGE_TIMEOUT, Waited, interrupted, wait_until};
 use crate::apps::{check_tasks_known, exposure, jobs};
 use crate::error::{CommandError, ErrorKind};
 use crate::interrupt::Interrupt;
@@ -391,11 +392,6 @@ impl Rollback {
         let unconfirmed = Unconfirmed::after_update(client, &app, &services).await?;
         Ok(RolledBack { app, result: outcome.result, revision, unconfirmed })
     }
-}
-
-pub fn interrupted() -> CommandError {
-    CommandError::interrupted()
-        .with_hint("the members go on with the change: `raptor services` shows it")
 }
 
 /// The revision that ran before the desired one, or runs until that is ready.

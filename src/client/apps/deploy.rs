@@ -27,7 +27,6 @@ use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::{ChangeKind, ServiceChange, Step, changes, changes_with_order};
 use raptor_planner::workers::Grant;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::wait::announced;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -41,6 +40,7 @@ use crate::apps::jobs::{unknown_outcomes, wait_for_jobs};
 use crate::apps::project_folder::{FileChanges, ProjectFolder};
 use crate::apps::survey::{find_data, wait_for_compose};
 use crate::apps::unreachable::Unconfirmed;
+use crate::apps::waiting::{Waited, wait_until};
 use crate::connect::agent::Connection;
 use crate::error::{CommandError, user};
 use crate::interrupt::Interrupt;
@@ -495,36 +495,6 @@ impl Deployment {
 /// Folders of the machine are on the member that the first deploy talked to.
 fn home_member(record: Option<&AppRecord>, members: &[Member]) -> Option<NodeId> {
     record?.node.filter(|node| members.iter().any(|member| member.id == *node))
-}
-
-/// How long the agent may be away, such as during its upgrade.
-const ABSENCE_MAX: Duration = Duration::from_secs(30);
-
-/// How long a change of a service may take. A deploy has the limits of its own file.
-pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
-
-pub enum Waited<T> {
-    Done(T),
-    Interrupted,
-    TimedOut,
-}
-
-/// Calls `check` with the state of all apps after each change, until it returns something. Fails if the agent
-/// refuses, or stays away.
-pub(crate) async fn wait_until<T>(
-    client: &ApiClient,
-    interrupt: &Interrupt,
-    timeout: Duration,
-    mut check: impl FnMut(&[AppStatus]) -> Option<T>,
-) -> Result<Waited<T>, CommandError> {
-    let mut interrupt = interrupt.clone();
-    let waiting = client.wait_until(ABSENCE_MAX, |apps| check(&apps));
-    let waiting = announced("tasks to start or stop; `raptor services` shows them", waiting);
-    tokio::select! {
-        done = waiting => Ok(Waited::Done(done?)),
-        () = interrupt.raised() => Ok(Waited::Interrupted),
-        () = tokio::time::sleep(timeout) => Ok(Waited::TimedOut),
-    }
 }
 
 /// Waits until `attempt` is ready, has failed or is superseded. `has_earlier` says whether another revision

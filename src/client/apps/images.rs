@@ -394,7 +394,7 @@ async fn build_platforms(
     let survey = Survey { app: app.name.clone(), ..Survey::default() };
     let docker = DockerClient::new(DOCKER);
     let own = docker.text(&["version", "--format", "{{.Server.Arch}}"]);
-    let (members, document, own) = tokio::join!(client.call(&survey), client.document(), own);
+    let (members, document, own) = tokio::join!(client.call(&survey), client.app_sections(), own);
     let (members, record) = (members?, records(&document?).remove(&app.name));
     // The build says what is wrong with Docker.
     let own = own.unwrap_or_default();

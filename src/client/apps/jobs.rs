@@ -7,8 +7,7 @@ use raptor_api::deploy::{DeployOutcome, DeployResult};
 use raptor_api::{ApiClient, ServiceReport};
 use raptor_model::{AppRecord, JobState, Timestamp};
 
-use crate::apps::change::interrupted;
-use crate::apps::deploy::{Waited, wait_until};
+use crate::apps::waiting::{Waited, interrupted, wait_until};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 

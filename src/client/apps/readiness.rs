@@ -6,7 +6,7 @@ use raptor_api::{ApiClient, AppStatus, ReportedState, ServiceReport, TaskReport}
 use raptor_model::{Name, Status};
 use tokio::time::sleep;
 
-use crate::apps::deploy::{Waited, wait_until};
+use crate::apps::waiting::{Waited, wait_until};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 

@@ -10,10 +10,9 @@ use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
-use crate::apps::change::interrupted;
 use crate::apps::check_app;
-use crate::apps::deploy::{CHANGE_TIMEOUT, Waited, wait_until};
 use crate::apps::unreachable::{Unconfirmed, suspend_failover};
+use crate::apps::waiting::{CHANGE_TIMEOUT, Waited, interrupted, wait_until};
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::display;

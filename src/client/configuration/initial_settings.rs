@@ -10,7 +10,8 @@ use raptor_machines::config::trust::settings;
 use raptor_model::{Plan, PlanAction};
 use serde_json::{Map, Value, json};
 
-use crate::configuration::{self, DOCUMENT_KEY, pending_edits, trust};
+use crate::configuration::baseline::record_first_settings;
+use crate::configuration::{self, DOCUMENT_KEY, trust};
 use crate::error::CommandError;
 use crate::session::Session;
 
@@ -79,7 +80,7 @@ pub async fn write(session: &Session, client: Option<&ApiClient>) {
             return;
         }
     }
-    pending_edits::record_first_settings(session, client, &layer).await;
+    record_first_settings(session, client, &layer).await;
 }
 
 /// The settings in this computer's file that belong into a cluster.

@@ -1,18 +1,17 @@
 //! Compares this computer's `mutable_config.json` with a cluster, and keeps the baseline of that comparison.
 
-use raptor_api::ApiClient;
 use raptor_machines::config::Home;
 use raptor_machines::config::load::strip;
 use raptor_machines::config::pending::{PendingEdit, leaves, pending_edits};
 use raptor_machines::initialise;
 use raptor_model::{ClusterId, FieldChange};
-use raptor_sys::files::{create_folder, write_atomic};
 use serde_json::{Value, json};
 
+use crate::configuration::baseline::write_baseline;
 use crate::configuration::initial_settings::shared_settings;
 use crate::configuration::{self, DOCUMENT_KEY};
-use crate::connect::agent;
-use crate::error::{CommandError, with_causes};
+use crate::connect::contexts::read_contexts;
+use crate::error::CommandError;
 use crate::session::Session;
 
 /// In the home of a member, these sections configure that member's own agent.
@@ -41,7 +40,7 @@ fn remove_agent_sections(session: &Session, layer: &mut Value) {
 pub fn may_have_edits(session: &Session) -> Result<bool, CommandError> {
     let Some(shared) = shared_keys(session)? else { return Ok(false) };
 
-    let mut contexts = agent::read_contexts(session)?;
+    let mut contexts = read_contexts(session)?;
     let genesis = match session.cluster.as_ref().or(contexts.current.as_ref()) {
         Some(name) => contexts.contexts.remove(name).and_then(|context| context.genesis),
         None => initialise::load(&Home::new(&session.home))
@@ -96,15 +95,6 @@ pub fn in_force(session: &Session, document: &Value) -> Result<Value, CommandErr
     Ok(merged)
 }
 
-/// Records that the new cluster behind `client` has copied `layer` from the file.
-pub(crate) async fn record_first_settings(session: &Session, client: &ApiClient, layer: &Value) {
-    if !leaves(layer).is_empty()
-        && let Ok(status) = client.status().await
-    {
-        write_baseline(session, status.cluster_id, layer);
-    }
-}
-
 /// An empty baseline is safe, because it deletes nothing, and makes each differing key a conflict. A file that
 /// `--config` names always has an empty baseline.
 fn read_baseline(session: &Session, cluster: ClusterId) -> Value {
@@ -116,17 +106,4 @@ fn read_baseline(session: &Session, cluster: ClusterId) -> Value {
         return baseline;
     }
     json!({})
-}
-
-fn write_baseline(session: &Session, cluster: ClusterId, baseline: &Value) {
-    if session.dry_run || session.config_file.is_some() {
-        return;
-    }
-
-    let path = Home::new(&session.home).config_baseline_file(cluster);
-    let written = create_folder(path.parent().unwrap_or(&session.home))
-        .and_then(|()| write_atomic(&path, baseline.to_string().as_bytes()));
-    if let Err(error) = written {
-        session.detail(&with_causes(&error));
-    }
 }

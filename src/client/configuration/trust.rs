@@ -18,8 +18,7 @@ use serde_json::{Value, json};
 
 use crate::configuration::{self, DOCUMENT_KEY};
 use crate::confirm::confirm;
-use crate::connect::agent;
-use crate::connect::contexts::Contexts;
+use crate::connect::contexts::{Contexts, read_contexts};
 use crate::connect::endpoint::Endpoint;
 use crate::error::{CommandError, ErrorKind, with_causes};
 use crate::session::Session;
@@ -62,7 +61,7 @@ pub(crate) fn is_obeyed(session: &Session, document: &Value) -> bool {
     let knows_no_other = |known: Contexts| known.contexts.keys().all(|name| *name == genesis.name);
     fields::cluster_id().get(document) == Some(genesis.cluster_id())
         && session.connect.is_none()
-        && agent::read_contexts(session).is_ok_and(knows_no_other)
+        && read_contexts(session).is_ok_and(knows_no_other)
         && accept(&home).and(accept(&sibling_home(&home))) == AcceptConfig::default()
 }
 
@@ -208,7 +207,7 @@ pub fn ssh_key(file: &Path) -> Setting {
 /// The SSH keys with which this computer has reached members.
 pub fn known_keys(session: &Session) -> impl Iterator<Item = PathBuf> {
     // If the list cannot be read, the search for the agent has reported it.
-    let contexts = agent::read_contexts(session).unwrap_or_default();
+    let contexts = read_contexts(session).unwrap_or_default();
     let endpoints = contexts.contexts.into_values().flat_map(|context| context.connections);
     endpoints.filter_map(|endpoint| match endpoint {
         Endpoint::Ssh(ssh) => ssh.identity_file,

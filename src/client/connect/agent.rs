@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,11 +21,11 @@ use raptor_model::{Member, Name, NodeId};
 use raptor_sys::wait::announced;
 use tokio::time::Instant;
 
-use crate::connect::ci_job;
-use crate::connect::contexts::{self, Context, Contexts, ContextsError};
-use crate::connect::endpoint::{self, Endpoint};
+use crate::connect::contexts::{Context, Contexts, read_contexts};
+use crate::connect::endpoint::Endpoint;
 use crate::connect::endpoint_cache::{self, endpoints_from_drivers};
 use crate::connect::reconnect_members::best_connected;
+use crate::connect::{ci_job, ssh_login};
 use crate::error::{CommandError, with_causes};
 use crate::session::Session;
 
@@ -375,43 +374,6 @@ pub(crate) async fn prefer_another(
     Some(other)
 }
 
-/// Reads the contexts, with errors for the user. If the file is missing or damaged, the `local` machines
-/// of this home tell which clusters exist.
-pub fn read_contexts(session: &Session) -> Result<Contexts, CommandError> {
-    let home = &session.home;
-    let error = match Contexts::load(home) {
-        Ok(_) if !Contexts::path(home).exists() => return Ok(contexts::find_local_clusters(home)),
-        Ok(contexts) => return Ok(contexts),
-        Err(error) => error,
-    };
-    if matches!(error, ContextsError::File { .. }) {
-        return Err(error.into());
-    }
-    if let ContextsError::Malformed { path, .. } = &error {
-        let found = contexts::find_local_clusters(home);
-        if !found.contexts.is_empty() || session.connect.is_some() {
-            set_aside(session, path);
-            return Ok(found);
-        }
-    }
-    Err(CommandError::from(error).with_hint(
-        "repair the file, or run `raptor --connect USER@HOST members` with a member of your cluster",
-    ))
-}
-
-/// Renames a damaged file, and warns the user.
-fn set_aside(session: &Session, path: &Path) {
-    let kept = Contexts::damaged_path(&session.home);
-    if !session.dry_run && std::fs::rename(path, &kept).is_ok() {
-        session.note(&format!(
-            "{} is damaged; moved it to {}. If a cluster is missing in `raptor context ls`, run `raptor \
-             --connect USER@HOST members` with one of its members",
-            path.display(),
-            kept.display()
-        ));
-    }
-}
-
 /// The endpoints to try, in order, without duplicates.
 pub fn candidates(session: &Session, context: Option<&Context>) -> Vec<Endpoint> {
     if let Some(endpoint) = &session.connect {
@@ -509,11 +471,12 @@ async fn dial(
             None => (ApiClient::new(path), None),
         },
         Endpoint::Ssh(ssh) => {
-            let tunnel = endpoint::open_tunnel(session, ssh, members).await?;
+            let tunnel = ssh_login::open_tunnel(session, ssh, members).await?;
             (tunnel.client(), Some(tunnel))
         }
         Endpoint::Spawned { request_id, destination } => {
-            let tunnel = endpoint::open_spawned(session, *request_id, destination, members).await?;
+            let tunnel =
+                ssh_login::open_spawned(session, *request_id, destination, members).await?;
             (tunnel.client(), Some(tunnel))
         }
     };

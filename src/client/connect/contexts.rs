@@ -18,6 +18,7 @@ use serde_json::{Map, Value};
 
 use crate::connect::endpoint::Endpoint;
 use crate::error::{CommandError, ErrorKind};
+use crate::session::Session;
 
 const VERSION: u32 = 1;
 
@@ -298,6 +299,43 @@ fn folders(path: &Path) -> Vec<PathBuf> {
         entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
     folders.sort();
     folders
+}
+
+/// Reads the contexts, with errors for the user. If the file is missing or damaged, the `local` machines
+/// of this home tell which clusters exist.
+pub fn read_contexts(session: &Session) -> Result<Contexts, CommandError> {
+    let home = &session.home;
+    let error = match Contexts::load(home) {
+        Ok(_) if !Contexts::path(home).exists() => return Ok(find_local_clusters(home)),
+        Ok(contexts) => return Ok(contexts),
+        Err(error) => error,
+    };
+    if matches!(error, ContextsError::File { .. }) {
+        return Err(error.into());
+    }
+    if let ContextsError::Malformed { path, .. } = &error {
+        let found = find_local_clusters(home);
+        if !found.contexts.is_empty() || session.connect.is_some() {
+            set_aside(session, path);
+            return Ok(found);
+        }
+    }
+    Err(CommandError::from(error).with_hint(
+        "repair the file, or run `raptor --connect USER@HOST members` with a member of your cluster",
+    ))
+}
+
+/// Renames a damaged file, and warns the user.
+fn set_aside(session: &Session, path: &Path) {
+    let kept = Contexts::damaged_path(&session.home);
+    if !session.dry_run && std::fs::rename(path, &kept).is_ok() {
+        session.note(&format!(
+            "{} is damaged; moved it to {}. If a cluster is missing in `raptor context ls`, run `raptor \
+             --connect USER@HOST members` with one of its members",
+            path.display(),
+            kept.display()
+        ));
+    }
 }
 
 #[cfg(test)]

@@ -4,8 +4,7 @@ use raptor_model::{ClusterId, Genesis, Name};
 use serde::Serialize;
 
 use crate::change::PlannedChange;
-use crate::connect::agent::read_contexts;
-use crate::connect::contexts::{self, Contexts};
+use crate::connect::contexts::{self, Contexts, read_contexts};
 use crate::connect::endpoint::Endpoint;
 use crate::error::CommandError;
 use crate::session::Session;

@@ -12,7 +12,7 @@ use raptor_store::document::MEMBERS;
 use tokio::time::Instant;
 
 use crate::connect::agent::{self, Connection};
-use crate::connect::contexts::Context;
+use crate::connect::contexts::{Context, read_contexts};
 use crate::connect::endpoint::Endpoint;
 use crate::connect::endpoint_cache::endpoints_from_drivers;
 use crate::error::with_causes;
@@ -203,7 +203,7 @@ fn alive(members: &[Member]) -> usize {
 /// Saves the endpoint of a member if this home knows its cluster. Returns true if it is saved.
 fn keep(session: &Session, connection: &Connection) -> bool {
     let status = &connection.status;
-    let Ok(mut contexts) = agent::read_contexts(session) else { return false };
+    let Ok(mut contexts) = read_contexts(session) else { return false };
     let genesis = contexts.contexts.get(&status.cluster).and_then(|known| known.genesis.as_ref());
     if genesis != Some(&status.genesis) {
         return false;
@@ -219,7 +219,7 @@ pub async fn others(session: &Session, connection: &Connection) -> Vec<Connectio
 }
 
 async fn search(session: &Session, connection: &Connection, skips_known: bool) -> Vec<Connection> {
-    let Ok(contexts) = agent::read_contexts(session) else { return Vec::new() };
+    let Ok(contexts) = read_contexts(session) else { return Vec::new() };
     let context = contexts.contexts.get(&connection.status.cluster);
     // `--connect` names only one member.
     let everywhere = Session { connect: None, ..session.clone() };

@@ -38,10 +38,10 @@ use serde_json::json;
 use crate::configuration::pending_edits::in_force;
 use crate::configuration::{DOCUMENT_KEY, initial_settings, trust};
 use crate::connect::agent::{self, Connection};
-use crate::connect::contexts::Contexts;
-use crate::connect::endpoint::{self, Endpoint, SshEndpoint};
-use crate::connect::endpoint_cache;
+use crate::connect::contexts::{Contexts, read_contexts};
+use crate::connect::endpoint::{Endpoint, SshEndpoint};
 use crate::connect::reconnect_members::avoid_evicted;
+use crate::connect::{endpoint_cache, ssh_login};
 use crate::error::{CommandError, check_known, user};
 use crate::interrupt::Interrupt;
 use crate::machines::cluster_snapshot::{self, ClusterSnapshot};
@@ -66,7 +66,7 @@ pub struct Addition {
 impl Addition {
     pub async fn for_spawn(session: &Session) -> Result<Self, CommandError> {
         // An expired cluster of this name must not be continued.
-        let name = session.cluster.clone().or(agent::read_contexts(session)?.current);
+        let name = session.cluster.clone().or(read_contexts(session)?.current);
         let name =
             name.map_or_else(|| ClusterSnapshot::nothing(session).map(|it| it.cluster), Ok)?;
         if let Err(error) = expiry::end_until(session, &name, wall_clock()).await {
@@ -397,7 +397,7 @@ async fn founding_lock(session: &Session) -> Result<Option<FileLock>, CommandErr
     if session.dry_run {
         return Ok(None);
     }
-    let contexts = agent::read_contexts(session)?;
+    let contexts = read_contexts(session)?;
     let wanted = session.cluster.as_ref().or(contexts.current.as_ref());
     if session.connect.is_some() || wanted.is_some_and(|name| contexts.contexts.contains_key(name))
     {
@@ -506,7 +506,7 @@ fn save_endpoints(session: &Session, built: &BatchReport, asked: Option<&Connect
     let accesses = built.outcomes.iter().filter(|it| it.node.is_some() && !it.role.is_worker());
     let accesses = accesses.filter_map(|outcome| outcome.access.as_ref());
     endpoint_cache::keep_keys(session, genesis.cluster_id(), accesses, true);
-    let kept = agent::read_contexts(session).and_then(|mut contexts| {
+    let kept = read_contexts(session).and_then(|mut contexts| {
         remember_endpoints(&mut contexts, genesis, &built.outcomes, asked);
         contexts.forget_gone();
         contexts.save_cluster(&session.home, &genesis.name).map_err(CommandError::from)
@@ -671,7 +671,7 @@ async fn at_named_places(
     targets: &[SlaveTarget],
     identity_file: Option<&Path>,
 ) -> Result<Option<Connection>, CommandError> {
-    let contexts = agent::read_contexts(session)?;
+    let contexts = read_contexts(session)?;
     let Some(cluster) = session.cluster.clone().or(contexts.current) else { return Ok(None) };
     for target in targets.iter().take(NAMED_TRIES_MAX) {
         let ssh = Endpoint::Ssh(SshEndpoint {
@@ -692,7 +692,7 @@ fn known_endpoints(
     session: &Session,
     targets: &[SlaveTarget],
 ) -> Result<Vec<SshEndpoint>, CommandError> {
-    let contexts = agent::read_contexts(session)?;
+    let contexts = read_contexts(session)?;
     let name = session.cluster.clone().or_else(|| contexts.current.clone());
     let context = name.and_then(|name| contexts.contexts.get(&name).cloned());
     let known = context.into_iter().flat_map(|context| context.connections);
@@ -706,7 +706,7 @@ fn known_endpoints(
 }
 
 async fn repair(session: &Session, ssh: &SshEndpoint) -> anyhow::Result<Repair> {
-    let (host, sudo) = endpoint::open_host(session, ssh).await.map_err(anyhow::Error::msg)?;
+    let (host, sudo) = ssh_login::open_host(session, ssh).await.map_err(anyhow::Error::msg)?;
     Box::pin(repair_agent(host.as_ref(), sudo)).await
 }
 

@@ -23,7 +23,7 @@ use serde_json::Value;
 
 use crate::configuration::{self, trust};
 use crate::connect::agent::{self, Connection};
-use crate::connect::contexts::{Context, Contexts};
+use crate::connect::contexts::{Context, Contexts, read_contexts};
 use crate::connect::endpoint::Endpoint;
 use crate::connect::endpoint_cache::endpoint_for;
 use crate::error::CommandError;
@@ -98,7 +98,7 @@ impl ClusterSnapshot {
 
     /// The cluster's machines as the compute types list them, for use when no agent runs.
     pub async fn from_drivers(session: &Session) -> Result<Option<Self>, CommandError> {
-        let contexts = agent::read_contexts(session)?;
+        let contexts = read_contexts(session)?;
         let LoadedConfig { config, modules, .. } = configuration::loaded(session, None)?;
         let name = session.cluster.clone().or_else(|| contexts.current.clone());
         let name = name.unwrap_or_else(|| config.cluster.name.clone());
@@ -218,7 +218,7 @@ impl ClusterSnapshot {
             }
         }
         let mut unreached = Vec::new();
-        let forgotten = agent::read_contexts(session).and_then(|mut contexts| {
+        let forgotten = read_contexts(session).and_then(|mut contexts| {
             for request_id in &gone {
                 let Some(record) = self.world.machines.get(request_id) else { continue };
                 let Some(access) = &record.access else { continue };

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use raptor_api::fields::CLUSTER;
 use raptor_machines::compute::{self, Catalog, ComputeError, Driver, SecretLookup};
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
@@ -11,6 +12,7 @@ use raptor_machines::executor::{
 use raptor_machines::ssh::SudoAuth;
 use raptor_model::Progress;
 use raptor_planner::machines::ClusterState;
+use raptor_store::document::{CONFIG, SECRETS};
 use serde::Serialize;
 
 use crate::configuration::{self, trust};
@@ -32,7 +34,7 @@ pub struct ComputeTypeSummary {
 
 pub async fn configured(session: &Session) -> Result<Vec<ComputeTypeSummary>, CommandError> {
     let document = match agent::open_if_any(session).await? {
-        Some(connection) => Some(connection.client.document().await?),
+        Some(connection) => Some(connection.client.sections(&[CONFIG]).await?),
         None => None,
     };
     let config = configuration::as_written(session, document.as_ref())?.config;
@@ -91,7 +93,7 @@ async fn config_and_secrets(
     let Some(connection) = agent::open_if_any(session).await? else {
         return Ok((configuration::loaded(session, None)?, compute::no_secrets()));
     };
-    let document = connection.client.document().await?;
+    let document = connection.client.sections(&[CLUSTER, CONFIG, SECRETS]).await?;
     let secrets = secrets::open(session, &document, connection.status.cluster_id)?;
     Ok((trust::confirmed(session, Some(&document), is_used).await?, secrets))
 }

@@ -7,6 +7,7 @@ use serde::Serialize;
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::connect::agent;
+use crate::connect::contexts::read_contexts;
 use crate::connect::reconnect_members::warn_if_cut_off;
 use crate::error::{CommandError, ErrorKind};
 use crate::interrupt::Interrupt;
@@ -133,7 +134,7 @@ pub async fn prune(
     if left > 0 {
         let done = if session.dry_run { "would destroy" } else { "destroyed" };
         session.note(&format!("{done} {left} machines that interrupted image builds left behind"));
-        if agent::read_contexts(session)?.contexts.is_empty() {
+        if read_contexts(session)?.contexts.is_empty() {
             return Ok(None);
         }
     }

@@ -16,10 +16,10 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::apps::check_tasks_known;
-use crate::apps::deploy::{CHANGE_TIMEOUT, Waited, wait_until};
 use crate::apps::moves::{DataMoves, SizedMove, list};
 use crate::apps::readiness::keeps_crashing;
 use crate::apps::unreachable::await_stop;
+use crate::apps::waiting::{CHANGE_TIMEOUT, Waited, wait_until};
 use crate::change::PlannedChange;
 use crate::connect::agent;
 use crate::display::printable;

@@ -23,7 +23,7 @@ use raptor_sys::files::{create_folder, write_atomic};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::connect::agent;
+use crate::connect::contexts::read_contexts;
 use crate::connect::endpoint::Endpoint;
 use crate::error::{CommandError, user};
 use crate::interrupt::interrupt;
@@ -172,7 +172,7 @@ impl Expiry {
     /// Also forgets the cluster, if this home knows no other machine of it.
     fn forget_machines(&self, session: &Session, is_throwaway: bool) -> Result<(), CommandError> {
         let home = Home::new(&session.home);
-        let mut contexts = agent::read_contexts(session)?;
+        let mut contexts = read_contexts(session)?;
         let pending = PendingCluster::load(&home, &self.cluster)?;
         if let Some(mut pending) = pending.filter(|it| !it.machines.is_empty()) {
             pending.machines.retain(|request_id, _| !self.machines.contains(request_id));

@@ -30,7 +30,7 @@ use raptor_sys::clock::wall_clock;
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
-use crate::connect::endpoint;
+use crate::connect::ssh_login;
 use crate::error::{CommandError, ErrorKind, user};
 use crate::machines::MachineResult;
 use crate::session::Session;
@@ -262,7 +262,7 @@ async fn ask_for_ticket(
             .with_hint("check that it is a member: `raptor --connect HOST members`")
     };
     let (host, sudo) =
-        endpoint::open_host(session, &destination.clone().into()).await.map_err(failed)?;
+        ssh_login::open_host(session, &destination.clone().into()).await.map_err(failed)?;
     let layout = InstallPaths::default();
     let (program, home) = (layout.program(), layout.home());
     let words = ["-o", "json", "ticket", "create", "--uses", "1", "--ttl", "10m"];

@@ -18,9 +18,11 @@ use tokio::time::timeout;
 
 use crate::configuration::{self, trust};
 use crate::connect::agent::{self, Connection, FailureCause};
-use crate::connect::endpoint::{self, Endpoint};
+use crate::connect::contexts::read_contexts;
+use crate::connect::endpoint::Endpoint;
 use crate::connect::endpoint_cache::endpoint_for;
 use crate::connect::login::find_member;
+use crate::connect::ssh_login;
 use crate::error::CommandError;
 use crate::remote_program;
 use crate::session::Session;
@@ -78,7 +80,7 @@ pub struct Targets {
 
 impl Targets {
     pub async fn find(session: &Session) -> Result<Self, CommandError> {
-        let contexts = agent::read_contexts(session)?;
+        let contexts = read_contexts(session)?;
         let search = async {
             let connection = agent::open(session).await?;
             let members = connection.client.members().await?;
@@ -192,7 +194,7 @@ impl Target {
 
     /// The `ssh` command for a person. None if no login is known.
     pub fn login_command(&self, session: &Session) -> Option<Vec<String>> {
-        endpoint::login_command(session, self.endpoint.as_ref()?, self.recorded())
+        ssh_login::login_command(session, self.endpoint.as_ref()?, self.recorded())
     }
 
     /// A shell that needs no agent. None if no login is known.
@@ -208,7 +210,7 @@ impl Target {
             }
             // A running agent can do the same without a password.
             let session = if self.is_alive() { &session.without_sudo_prompt() } else { session };
-            let (host, sudo) = endpoint::open_machine(session, endpoint, self.recorded()).await?;
+            let (host, sudo) = ssh_login::open_machine(session, endpoint, self.recorded()).await?;
 
             // sudo may reject the login only when something is run.
             let loaded =

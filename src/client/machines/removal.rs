@@ -32,9 +32,10 @@ use crate::change::PlannedChange;
 use crate::configuration::{self, trust};
 use crate::confirm::confirm;
 use crate::connect::agent::{self, Connection};
-use crate::connect::contexts::Context;
-use crate::connect::endpoint::{self, Endpoint, SshEndpoint};
+use crate::connect::contexts::{Context, read_contexts};
+use crate::connect::endpoint::{Endpoint, SshEndpoint};
 use crate::connect::reconnect_members::{others, warn_if_cut_off};
+use crate::connect::ssh_login;
 use crate::error::{CommandError, ErrorKind, user};
 use crate::interrupt::Interrupt;
 use crate::machines::cluster_snapshot::{ClusterSnapshot, forget_names};
@@ -509,7 +510,7 @@ pub async fn uninstall_remains(
     failure: CommandError,
     force: bool,
 ) -> Result<PlannedChange<'_, machines::TextPlan, RunReport>, CommandError> {
-    let contexts = agent::read_contexts(session)?;
+    let contexts = read_contexts(session)?;
     let Some(name) = session.cluster.clone().or_else(|| contexts.current.clone()) else {
         return Err(failure);
     };
@@ -562,7 +563,7 @@ pub async fn is_nothing_left(session: &Session) -> Result<bool, CommandError> {
         return Ok(false);
     }
     let config = configuration::loaded(session, None)?.config;
-    let name = session.cluster.clone().or(agent::read_contexts(session)?.current);
+    let name = session.cluster.clone().or(read_contexts(session)?.current);
     let name = name.unwrap_or_else(|| config.cluster.name.clone());
     if session.yes {
         expiry::end_until(session, &name, Timestamp::from_millis(u64::MAX)).await?;
@@ -576,7 +577,7 @@ pub async fn is_nothing_left(session: &Session) -> Result<bool, CommandError> {
             return Ok(false);
         }
     }
-    Ok(!agent::read_contexts(session)?.contexts.contains_key(&name))
+    Ok(!read_contexts(session)?.contexts.contains_key(&name))
 }
 
 /// The cluster, and the SSH endpoints of its members.
@@ -590,7 +591,7 @@ fn ssh_endpoints(context: &Context) -> Option<(Genesis, Vec<SshEndpoint>)> {
 }
 
 async fn check_host(session: &Session, endpoint: &SshEndpoint, genesis: &Genesis) -> HostState {
-    let (host, sudo) = match endpoint::open_host(session, endpoint).await {
+    let (host, sudo) = match ssh_login::open_host(session, endpoint).await {
         Ok(host) => host,
         Err(why) => return HostState::Unknown(why),
     };
@@ -641,7 +642,7 @@ async fn uninstall_host(
     let why = match found {
         HostState::Nothing => None,
         HostState::Unknown(why) => Some(why),
-        HostState::Member(_) => match endpoint::open_host(session, &endpoint).await {
+        HostState::Member(_) => match ssh_login::open_host(session, &endpoint).await {
             Ok((host, sudo)) => match uninstall_on(host.as_ref(), sudo, &BTreeSet::new()).await {
                 Ok(report) => {
                     details = report.notes();
@@ -666,7 +667,7 @@ async fn uninstall_host(
 }
 
 fn forget_cluster(session: &Session, cluster: &Name) -> Result<(), CommandError> {
-    let mut contexts = agent::read_contexts(session)?;
+    let mut contexts = read_contexts(session)?;
     contexts.remove(cluster);
     PendingCluster::forget(&Home::new(&session.home), cluster);
     contexts.save_cluster(&session.home, cluster).map_err(CommandError::from)

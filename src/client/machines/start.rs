@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use raptor_api::error::chain;
+use raptor_api::fields::CLUSTER;
 use raptor_api::{ApiClient, ClientError};
 use raptor_machines::compute::{self, ComputeError, Driver, SecretLookup, local};
 use raptor_machines::config::{Home, LoadedConfig};
@@ -17,6 +18,7 @@ use raptor_machines::initialise;
 use raptor_machines::provision::service::restart_script;
 use raptor_machines::ssh::{HostError, InstallPaths, Script};
 use raptor_model::{ClusterId, Genesis, Machine, MachineRecords, Member, Name, Status};
+use raptor_store::document::{CONFIG, MACHINES, SECRETS};
 use raptor_sys::files::subdirectories;
 use raptor_sys::wait::announced;
 use serde::Serialize;
@@ -25,7 +27,8 @@ use tokio::time::timeout;
 use crate::configuration::{self, trust};
 use crate::connect::agent::{self, Connection, FailureCause};
 use crate::connect::contexts::Context;
-use crate::connect::endpoint::{self, Endpoint, SshEndpoint};
+use crate::connect::endpoint::{Endpoint, SshEndpoint};
+use crate::connect::ssh_login;
 use crate::error::{CommandError, with_causes};
 use crate::secrets;
 use crate::session::Session;
@@ -277,7 +280,7 @@ async fn start_service() -> Result<(), StartError> {
 }
 
 async fn start_remote(session: &Session, ssh: &SshEndpoint) -> Result<(), StartError> {
-    let (host, sudo) = endpoint::open_host(session, ssh).await.map_err(StartError::Login)?;
+    let (host, sudo) = ssh_login::open_host(session, ssh).await.map_err(StartError::Login)?;
     let mut script = Script::new("starting the agent", restart_script(&InstallPaths::default()));
     script.sudo = sudo;
 
@@ -353,7 +356,7 @@ async fn stopped_machines(
     };
     let (mut records, mut secrets, mut document) = (None, compute::no_secrets(), None);
     if let Some(connection) = connection {
-        let current = connection.client.document().await?;
+        let current = connection.client.sections(&[CLUSTER, CONFIG, MACHINES, SECRETS]).await?;
         // Also those of members that count as alive: the others notice a stop only after some seconds.
         let mut wanted = machines(&current);
         wanted.retain(|_, record| record.lifecycle.ending().is_none() && record.node.is_some());

@@ -7,7 +7,7 @@ use raptor_machines::ssh::{Command, Host, InstallPaths, Script};
 use raptor_model::MachineAccess;
 
 use crate::confirm::agrees;
-use crate::connect::endpoint;
+use crate::connect::ssh_login;
 use crate::error::{CommandError, ExitStatus};
 use crate::machines::cluster_snapshot;
 use crate::session::Session;
@@ -47,7 +47,7 @@ async fn offer_to(session: &Session, outcome: &MachineOutcome) -> Result<(), Com
     }
 
     let recorded = outcome.request_id.map(|id| (id, host_keys.as_slice()));
-    let (host, _) = endpoint::open_machine(session, &endpoint, recorded)
+    let (host, _) = ssh_login::open_machine(session, &endpoint, recorded)
         .await
         .map_err(|cause| CommandError::remote(cause.why))?;
     if has_agent_access(host.as_ref()).await {

@@ -18,7 +18,7 @@ use raptor_model::pool::POOL;
 use raptor_model::shell::hint_argument;
 use raptor_model::{ClusterId, Machine, Member, Name, Status, Timestamp};
 use raptor_store::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, catalog, store};
-use raptor_store::document::CONFIG;
+use raptor_store::document::{CONFIG, RESTORING};
 use raptor_store::secrets::AgeIdentity;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::file_lock::FileLock;
@@ -29,6 +29,7 @@ use crate::change::PlannedChange;
 use crate::configuration::{self, trust};
 use crate::confirm::confirm;
 use crate::connect::agent::{self, Connection};
+use crate::connect::contexts::read_contexts;
 use crate::display;
 use crate::error::{CommandError, ErrorKind, ExitStatus, with_causes};
 use crate::interrupt::Interrupt;
@@ -211,7 +212,7 @@ async fn perform(
 }
 
 async fn mark_finished(client: &ApiClient) -> Result<(), CommandError> {
-    if UnfinishedRestore::of(&client.document().await?).is_some() {
+    if UnfinishedRestore::of(&client.sections(&[RESTORING]).await?).is_some() {
         let changes = vec![fields::restoring().unset()];
         client.write(&WriteRequest { note: "finish the restore".to_owned(), changes }).await?;
     }
@@ -496,7 +497,7 @@ impl RestoreDestination {
                 .await?;
         }
         if self.is_known {
-            let mut contexts = agent::read_contexts(session)?;
+            let mut contexts = read_contexts(session)?;
             contexts.remove(cluster);
             contexts.save(&session.home)?;
         }

@@ -12,7 +12,8 @@ use raptor_store::secrets::Decryptor;
 use serde::Serialize;
 
 use crate::change::PlannedChange;
-use crate::connect::agent::{self, Connection};
+use crate::connect::agent::Connection;
+use crate::connect::contexts::read_contexts;
 use crate::error::{CommandError, ErrorKind};
 use crate::secrets::values::SecretChanged;
 use crate::secrets::{self, recipients};
@@ -54,7 +55,7 @@ pub fn kept_recovery_keys(
     error: CommandError,
 ) -> Result<KeptKeys, CommandError> {
     let home = Home::new(&session.home);
-    let contexts = agent::read_contexts(session)?;
+    let contexts = read_contexts(session)?;
     let name = session.cluster.as_ref().or(contexts.current.as_ref());
     let genesis = name.and_then(|name| contexts.contexts.get(name)?.genesis.as_ref());
     let own = genesis.map(|genesis| home.recovery_file(genesis.cluster_id()));

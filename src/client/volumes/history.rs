@@ -7,7 +7,7 @@ use raptor_api::deploy::records;
 use raptor_api::snapshots::{ListBackedUpSnapshots, ListSnapshots};
 use raptor_model::display::abridged_list;
 use raptor_model::shell::hint_argument;
-use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId};
+use raptor_model::snapshot::{BEFORE_RESTORE, REPLACED, Snapshot, SnapshotKind, StoreId};
 use raptor_model::{Name, NodeId, Timestamp};
 use raptor_planner::services::volumes::{app_volumes, project_volume};
 use raptor_sys::clock::wall_clock;
@@ -18,7 +18,9 @@ use crate::connect::agent::Connection;
 use crate::display::parse_duration;
 use crate::error::CommandError;
 use crate::session::Session;
-use crate::volumes::snapshots::OWN_NAMES;
+
+/// The names that raptor gives begin so. Each also stands for the latest of its kind.
+pub(crate) const OWN_NAMES: [&str; 4] = ["before-deploy", BEFORE_RESTORE, REPLACED, FORK];
 
 pub(crate) const NAMES_MAX: usize = 5;
 

@@ -7,6 +7,7 @@ use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{Name, Status};
 use raptor_planner::services::volumes::{AppVolume, UnusedData, is_working_volume};
+use raptor_store::document::{APPS, MACHINES, VOLUMES};
 use serde::Serialize;
 
 use crate::apps::check_readable;
@@ -66,7 +67,12 @@ pub async fn remove(
                 && !volumes.iter().any(|row| row.name.is_empty() && row.node.as_ref() == holder)
         };
         let members = client.members().await?;
-        let changes = forget_absent(&client.document().await?, &members, &name, is_absent);
+        let changes = forget_absent(
+            &client.sections(&[APPS, MACHINES, VOLUMES]).await?,
+            &members,
+            &name,
+            is_absent,
+        );
         if !changes.is_empty() {
             let plan = VolumePlan { plan: "forget missing volume", volume: name.clone() };
             return Ok(PlannedChange::new(plan, async move {
@@ -139,7 +145,7 @@ pub async fn create(
     driver: Option<VolumeDriver>,
     node: Option<Name>,
 ) -> Result<PlannedChange<'_, VolumePlan, VolumeChanged>, CommandError> {
-    let document = connection.client.document().await?;
+    let document = connection.client.sections(&[APPS, MACHINES, VOLUMES]).await?;
     check_readable(&document, |_| true)?;
     let mut uses = uses(&records(&document), &name);
     let driver = match driver {
@@ -243,8 +249,10 @@ async fn record_member(
     uses: &[AppVolume],
     staying: &[Name],
 ) -> Result<(), CommandError> {
-    let (members, document) =
-        (connection.client.members().await?, connection.client.document().await?);
+    let (members, document) = (
+        connection.client.members().await?,
+        connection.client.sections(&[APPS, MACHINES, VOLUMES]).await?,
+    );
     let Some(new) = members.iter().find(|member| member.name == *node) else { return Ok(()) };
     let (apps, mut summary, mut changes) = (records(&document), String::new(), Vec::new());
     let stays = |volume: &AppVolume| {

@@ -126,7 +126,7 @@ pub struct Recoveries {
 async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
     let members: BTreeSet<NodeId> = client.members().await?.iter().map(|it| it.id).collect();
     let lost =
-        groups(&client.document().await?).into_iter().filter(|it| !members.contains(&it.owner));
+        groups(&client.app_sections().await?).into_iter().filter(|it| !members.contains(&it.owner));
     // The project folder may have other parts on other members.
     let first = |it: VolumeGroup| {
         it.volumes.into_iter().map(|it| it.name).min_by_key(|it| it.ends_with(".project"))

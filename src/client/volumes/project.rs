@@ -10,7 +10,7 @@ use raptor_planner::services::volumes::{histories_of, project_volume, volumes_of
 
 use crate::error::CommandError;
 use crate::volumes::history::{HistoryRow, choose};
-use crate::volumes::restore::RestoreOptions;
+use crate::volumes::restore_options::RestoreOptions;
 
 /// A project directory whose paths have recorded owners.
 pub struct Project<'a> {

@@ -31,17 +31,6 @@ use crate::volumes::lifecycle::check_new_name;
 use crate::volumes::project::Project;
 use crate::volumes::{VolumePlan, find_member, name_with_paths, until_interrupted, uses};
 
-/// What `volume restore --at` is asked for.
-pub struct RestoreOptions {
-    pub volume: String,
-    pub at: String,
-    pub new_name: Option<String>,
-    pub driver: Option<VolumeDriver>,
-    pub all: bool,
-    pub node: Option<Name>,
-    pub from: Option<String>,
-}
-
 impl RestoreOptions {
     pub async fn plan(
         self,

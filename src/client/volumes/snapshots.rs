@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use raptor_api::deploy::records_with_removed;
 use raptor_api::snapshots::{CheckStore, ForgetSnapshot, GetComputers, StoreCheck, TakeSnapshot};
-use raptor_model::snapshot::{BEFORE_RESTORE, REPLACED, SnapshotKind, is_plain_name};
+use raptor_model::snapshot::{SnapshotKind, is_plain_name};
 use raptor_model::{EventKind, Name, NodeId};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
@@ -18,15 +18,12 @@ use crate::error::CommandError;
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 use crate::volumes::history::{
-    FORK, History, HistoryRow, LATEST, check_unique_name, history, is_named, no_snapshot,
+    History, HistoryRow, LATEST, OWN_NAMES, check_unique_name, history, is_named, no_snapshot,
     parse_time, read_history,
 };
 use crate::volumes::{VolumePlan, groups_with};
 
 const NAME_LENGTH_MAX: usize = 64;
-
-/// The names that raptor gives begin so. Each also stands for the latest of its kind.
-pub(crate) const OWN_NAMES: [&str; 4] = ["before-deploy", BEFORE_RESTORE, REPLACED, FORK];
 
 #[derive(Debug, Serialize)]
 pub struct SnapshotTaken {
@@ -56,7 +53,7 @@ pub async fn take(
         return Err(CommandError::user(format!("{volume} has a snapshot {name} already"))
             .with_hint(format!("`raptor volume forget {volume} {name}` deletes it")));
     }
-    let groups = groups_with(&connection.client.document().await?, &volume)?;
+    let groups = groups_with(&connection.client.app_sections().await?, &volume)?;
     Ok(PlannedChange::new(
         VolumePlan { plan: "take a snapshot of", volume: volume.clone() },
         async move {

@@ -61,3 +61,14 @@ async fn service_appears_in_the_view_and_in_dns_exactly_when_it_is_on_disk() {
     assert!(agent.context.cluster().apps().contains_key("shop"));
     assert!(agent.core.has_dns_name("shop", "web"));
 }
+
+#[tokio::test]
+async fn request_for_sections_returns_only_those_sections() {
+    let machine = lone_member().await;
+    machine.set("config.user.note", 1).await.unwrap();
+    let agent = machine.context.as_ref().unwrap();
+
+    let sections = Some("config,unknown,a\"b".to_owned());
+    let part = agent.api().call(machine.node, &raptor_api::request::GetDocument { sections }).await;
+    assert_eq!(part.unwrap(), json!({"config": machine.document().await["config"]}));
+}

@@ -1,0 +1,33 @@
+//! Stores the settings of `mutable_config.json` that a cluster is known to have, to tell later edits from them.
+
+use raptor_api::ApiClient;
+use raptor_machines::config::Home;
+use raptor_machines::config::pending::leaves;
+use raptor_model::ClusterId;
+use raptor_sys::files::{create_folder, write_atomic};
+use serde_json::Value;
+
+use crate::error::with_causes;
+use crate::session::Session;
+
+/// Records that the new cluster behind `client` has copied `layer` from the file.
+pub(crate) async fn record_first_settings(session: &Session, client: &ApiClient, layer: &Value) {
+    if !leaves(layer).is_empty()
+        && let Ok(status) = client.status().await
+    {
+        write_baseline(session, status.cluster_id, layer);
+    }
+}
+
+pub(crate) fn write_baseline(session: &Session, cluster: ClusterId, baseline: &Value) {
+    if session.dry_run || session.config_file.is_some() {
+        return;
+    }
+
+    let path = Home::new(&session.home).config_baseline_file(cluster);
+    let written = create_folder(path.parent().unwrap_or(&session.home))
+        .and_then(|()| write_atomic(&path, baseline.to_string().as_bytes()));
+    if let Err(error) = written {
+        session.detail(&with_causes(&error));
+    }
+}

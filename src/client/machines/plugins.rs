@@ -1,0 +1,46 @@
+//! Lists the installed driver plug-ins.
+
+use std::path::PathBuf;
+
+use futures_util::future::join_all;
+use raptor_machines::compute::plugin::process::{self, FoundPlugin};
+use raptor_machines::compute::plugin::{PluginDriver, PluginSettings};
+use raptor_machines::config::Home;
+use serde::Serialize;
+
+use crate::error::with_causes;
+use crate::session::Session;
+
+const DESCRIBE_TIMEOUT_MS: u64 = 10_000;
+
+/// An installed plug-in, as `-o json` prints it.
+#[derive(Debug, Serialize)]
+pub struct PluginStatus {
+    pub name: String,
+    /// Its own version; empty if it does not work.
+    pub version: String,
+    pub path: PathBuf,
+    /// None if the program cannot be read.
+    pub sha256: Option<String>,
+    /// Its own description; empty if it does not work.
+    pub description: String,
+    /// Why it does not work.
+    pub problem: Option<String>,
+}
+
+/// Runs each installed plug-in to get its description.
+pub async fn installed_plugins(session: &Session) -> Vec<PluginStatus> {
+    let folders = process::plugin_folders(None, &Home::new(&session.home).drivers_folder());
+    join_all(process::find_all(&folders).into_iter().map(describe_plugin)).await
+}
+
+async fn describe_plugin(found: FoundPlugin) -> PluginStatus {
+    let settings = PluginSettings { timeout_ms: DESCRIBE_TIMEOUT_MS, ..PluginSettings::default() };
+    let plugin = PluginDriver::at(&found.name, settings, &found.path);
+    let (version, description, problem) = match plugin.describe().await {
+        Ok(about) => (about.version.clone(), about.description.clone(), None),
+        Err(error) => (String::new(), String::new(), Some(with_causes(&error))),
+    };
+    let sha256 = process::digest(&found.path).ok();
+    PluginStatus { name: found.name, version, path: found.path, sha256, description, problem }
+}
