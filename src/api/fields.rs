@@ -20,7 +20,7 @@ use raptor_store::document::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::DocumentChange;
 

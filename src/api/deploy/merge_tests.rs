@@ -6,6 +6,7 @@ use raptor_model::{FieldChange, SecretKey};
 use raptor_planner::services::forks::leftovers;
 use raptor_store::document::testing::{self, at, key};
 use raptor_store::document::{Document, Records};
+use serde_json::json;
 
 use super::*;
 use crate::app_fields::{DesiredFields, ObservedFields};

@@ -7,7 +7,6 @@ use raptor_agent::process::hooks::{HookOutcome, HookRun};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::settings::hooks::{self, PlannedHook};
 use raptor_client::settings::modules::{self, ModuleRow};
-use raptor_model::Hook;
 use serde_json::Value;
 
 use crate::cli::global_options::GlobalOptions;

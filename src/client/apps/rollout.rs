@@ -1,7 +1,7 @@
 //! The steps of a deploy around [`Deployment`]: builds, the user's consent, and the check of the published ports.
 
 use raptor_api::deploy::records;
-use raptor_compose::{ProjectFiles, Reading};
+use raptor_compose::Reading;
 
 use crate::apps::current::with_dependencies;
 use crate::apps::deploy::{Deployed, Deployment};

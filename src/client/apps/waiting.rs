@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use raptor_api::{ApiClient, AppStatus};
-use raptor_compose::ProjectFiles;
 use raptor_sys::wait::announced;
 
 use crate::error::CommandError;

@@ -1,6 +1,5 @@
 //! Lists, reads, sets, rotates and removes secrets, at the user's request.
 
-use raptor_agent::secrets::unreadable;
 use raptor_api::request::GetAppSecrets;
 use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::cluster_key::{self, CLUSTER_KEY};

@@ -119,7 +119,7 @@ pub async fn scale<'a>(
         changes.push(set("privileged", json!(privileged)));
     }
 
-    let note = format!("keep the number of members at {} (rule {name})", count);
+    let note = format!("keep the number of members at {count} (rule {name})");
     // The members ignore a rule that has ended.
     let has_ended = rule.has_ended(wall_clock());
     if has_ended {

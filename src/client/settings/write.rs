@@ -273,7 +273,6 @@ fn write_draft(draft: &Path, text: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use raptor_api::DocumentChange;
-
     use serde_json::json;
 
     use super::*;

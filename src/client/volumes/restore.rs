@@ -29,6 +29,7 @@ use crate::volumes::history::{
 };
 use crate::volumes::lifecycle::check_new_name;
 use crate::volumes::project::Project;
+use crate::volumes::restore_options::RestoreOptions;
 use crate::volumes::{VolumePlan, find_member, name_with_paths, until_interrupted, uses};
 
 impl RestoreOptions {

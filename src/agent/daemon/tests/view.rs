@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use raptor_api::request::GetDocument;
+
 use super::*;
 
 async fn lone_member() -> Machine {
@@ -69,6 +71,6 @@ async fn request_for_sections_returns_only_those_sections() {
     let agent = machine.context.as_ref().unwrap();
 
     let sections = Some("config,unknown,a\"b".to_owned());
-    let part = agent.api().call(machine.node, &raptor_api::request::GetDocument { sections }).await;
+    let part = agent.api().call(machine.node, &GetDocument { sections }).await;
     assert_eq!(part.unwrap(), json!({"config": machine.document().await["config"]}));
 }
