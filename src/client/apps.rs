@@ -11,6 +11,7 @@ pub mod deploy;
 mod effects;
 mod exposure;
 mod failover;
+pub mod history;
 pub mod images;
 mod jobs;
 pub mod moves;
@@ -18,10 +19,13 @@ mod project_folder;
 mod project_scan;
 mod project_upload;
 pub(crate) mod readiness;
+pub mod relocation;
 pub mod removal;
+pub mod rollout;
 mod secret_file;
 mod survey;
 pub mod unreachable;
+pub(crate) mod waiting;
 
 use std::str::FromStr;
 

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
 use raptor_client::apps::current;
 use raptor_client::apps::deploy::Project;
-use raptor_client::error::CommandError;
+use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::input_file::InputFile;
-use raptor_compose::{Request, read, to_yaml};
+use raptor_client::session::Session;
+use raptor_compose::{Reading, Request, read, to_yaml};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cli::commands::deploy::Refusal;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Text};
@@ -96,7 +96,11 @@ fn as_service_name(file: &Path) -> Option<&str> {
 
 impl ComposeArguments {
     /// What to read, with the profiles of these `services`. It can be read as long as the files are kept.
-    pub fn open(&self, services: &[String]) -> Result<(Request, Vec<InputFile>), CommandError> {
+    pub fn open(
+        &self,
+        session: &Session,
+        services: &[String],
+    ) -> Result<(Request, Vec<InputFile>), CommandError> {
         let absolute = |path: &Path| {
             let path = std::path::absolute(path)
                 .map_err(|error| CommandError::file("find", path, &error))?;
@@ -109,7 +113,7 @@ impl ComposeArguments {
             );
         }
 
-        let inputs = self.files.0.iter().map(|file| InputFile::open(file));
+        let inputs = self.files.0.iter().map(|file| InputFile::open(session, file));
         let inputs = inputs.collect::<Result<Vec<_>, CommandError>>()?;
         // Relative paths in the file begin at its folder.
         let folder = match self.files.0.first().and_then(|file| file.parent()) {
@@ -164,7 +168,7 @@ impl Report for Config {
 }
 
 pub fn config<'a>(globals: &GlobalOptions, arguments: &ConfigArguments) -> CommandResult<'a> {
-    let (request, _files) = arguments.compose.open(&[])?;
+    let (request, _files) = arguments.compose.open(globals, &[])?;
     let reading = read(&request, &Project);
     globals.warn_all(&reading.warnings);
     Ok(if !reading.refusals.is_empty() {
@@ -174,6 +178,46 @@ pub fn config<'a>(globals: &GlobalOptions, arguments: &ConfigArguments) -> Comma
     } else {
         Config::File(reading.config).into()
     })
+}
+
+/// Everything that is wrong with the files.
+#[derive(Debug, Serialize)]
+pub(super) struct Refusal {
+    app: String,
+    error: FormatError,
+    /// Null, in the place of a deploy's result.
+    result: (),
+}
+
+#[derive(Debug, Serialize)]
+struct FormatError {
+    details: Vec<String>,
+    kind: &'static str,
+    message: String,
+}
+
+impl Refusal {
+    pub(super) fn of(reading: &Reading) -> Self {
+        let (app, count) = (reading.app.name.clone(), reading.refusals.len());
+        let reasons = if count == 1 { "reason" } else { "reasons" };
+        let error = FormatError {
+            details: reading.refusals.iter().map(ToString::to_string).collect(),
+            kind: "format_error",
+            message: format!("the app {app} cannot be deployed: {count} {reasons}"),
+        };
+        Self { app, error, result: () }
+    }
+}
+
+impl Report for Refusal {
+    fn text(&self, text: &mut Text) {
+        let error = CommandError::usage(&self.error.message);
+        text.fail(self.error.details.iter().fold(error, CommandError::with_detail));
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::USAGE
+    }
 }
 
 #[cfg(test)]

@@ -16,8 +16,9 @@ use raptor_model::{
 use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
 
-use crate::apps::deploy::{CHANGE_TIMEOUT, Waited, follow, wait_until};
+use crate::apps::deploy::follow;
 use crate::apps::unreachable::Unconfirmed;
+use crate::apps::waiting::{CHANGE_TIMEOUT, Waited, interrupted, wait_until};
 use crate::apps::{check_tasks_known, exposure, jobs};
 use crate::error::{CommandError, ErrorKind};
 use crate::interrupt::Interrupt;
@@ -114,7 +115,7 @@ impl ServiceWrite {
         loop {
             tokio::time::sleep(MOVE_POLL_INTERVAL).await;
             // `wait` deals with an agent that is away, and with an app that is removed.
-            let Ok(document) = client.document().await else { continue };
+            let Ok(document) = client.app_sections().await else { continue };
             let Some(record) = deploy::records(&document).remove(&self.app) else { continue };
 
             // A deploy clears `moved`, but lets a move in progress continue.
@@ -248,8 +249,17 @@ pub fn start(target @ (app, service): AppService<'_>) -> ServiceWrite {
     ServiceWrite::new(target, words, change, |now| now.replicas > 0 && now.ready >= now.replicas)
 }
 
-pub fn checked_replicas(count: u32) -> Result<u32, String> {
-    if count > REPLICAS_MAX { Err(format!("at most {REPLICAS_MAX} tasks")) } else { Ok(count) }
+#[derive(Debug, thiserror::Error)]
+#[error("at most {REPLICAS_MAX} tasks")]
+pub struct TooManyReplicas;
+
+/// Checks the number of tasks that a user asks for.
+///
+/// # Errors
+///
+/// Fails if `count` is above the limit.
+pub fn checked_replicas(count: u32) -> Result<u32, TooManyReplicas> {
+    if count > REPLICAS_MAX { Err(TooManyReplicas) } else { Ok(count) }
 }
 
 pub fn scale(target @ (app, service): AppService<'_>, count: u32) -> ServiceWrite {
@@ -297,7 +307,7 @@ impl Rollback {
         app: String,
         prefix: Option<String>,
     ) -> Result<Self, CommandError> {
-        let apps = deploy::records(&client.document().await?);
+        let apps = deploy::records(&client.app_sections().await?);
         let record =
             apps.get(&app).ok_or_else(|| CommandError::user(format!("{app} was removed")))?;
         let revision = match prefix {
@@ -382,11 +392,6 @@ impl Rollback {
         let unconfirmed = Unconfirmed::after_update(client, &app, &services).await?;
         Ok(RolledBack { app, result: outcome.result, revision, unconfirmed })
     }
-}
-
-pub fn interrupted() -> CommandError {
-    CommandError::interrupted()
-        .with_hint("the members go on with the change: `raptor services` shows it")
 }
 
 /// The revision that ran before the desired one, or runs until that is ready.

@@ -1,7 +1,6 @@
 //! The images of an app: builds them here, pins them to their digests, and copies them to the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::Stdio;
 
 use futures_util::future::try_join_all;
 use raptor_api::blobs::{BlobKind, PutBlob};
@@ -31,7 +30,6 @@ use crate::display::bytes;
 use crate::error::{CommandError, ErrorKind};
 use crate::session::Session;
 use crate::transfer::Transfer;
-use crate::ui::MessageKind;
 
 const DOCKER: &str = "docker";
 
@@ -397,7 +395,7 @@ async fn build_platforms(
     let survey = Survey { app: app.name.clone(), ..Survey::default() };
     let docker = DockerClient::new(DOCKER);
     let own = docker.text(&["version", "--format", "{{.Server.Arch}}"]);
-    let (members, document, own) = tokio::join!(client.call(&survey), client.document(), own);
+    let (members, document, own) = tokio::join!(client.call(&survey), client.app_sections(), own);
     let (members, record) = (members?, records(&document?).remove(&app.name));
     // The build says what is wrong with Docker.
     let own = own.unwrap_or_default();
@@ -435,9 +433,9 @@ async fn build_one(
     arguments.extend(["--", &build.context]);
     let dockerfile = build.dockerfile.as_deref().unwrap_or_default();
     let call = DockerCommand::new(&arguments).input(dockerfile.as_bytes());
-    // The progress of the build is no answer of this command.
-    let stderr = if session.ui.shows(MessageKind::Note) { Stdio::inherit() } else { Stdio::null() };
-    let status = DockerClient::new(DOCKER).run_in_foreground(call, stderr).await;
+
+    let status =
+        DockerClient::new(DOCKER).run_in_foreground(call, session.ui.program_output()).await;
     let status = status.map_err(|error| no_docker(&error))?;
     if !status.success() {
         if let Err(cause) = DockerClient::new(DOCKER).engine_version().await {
@@ -471,6 +469,24 @@ async fn docker_text(service: &str, arguments: &[&str]) -> Result<String, Comman
 fn no_docker(error: &DockerError) -> CommandError {
     CommandError::user(format!("cannot run docker: {}", chain(error)))
         .with_hint("install Docker here, or build the image elsewhere and write `image:`")
+}
+
+impl LocalImage {
+    /// Looks `reference` up in this computer's Docker.
+    ///
+    /// # Errors
+    ///
+    /// Fails if Docker does not respond, or does not have the image.
+    pub async fn find(reference: String) -> Result<Self, CommandError> {
+        let found = DockerImages::new(DOCKER).inspect(&reference).await;
+        let found =
+            found.map_err(|cause| CommandError::user(cause.to_string()).with_hint(cause.hint()))?;
+        let Some(image) = found else {
+            return Err(CommandError::user(format!("this computer has no image {reference}"))
+                .with_hint("`docker image ls` lists those that it has"));
+        };
+        Ok(Self { reference, image })
+    }
 }
 
 #[cfg(test)]

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,11 +21,11 @@ use raptor_model::{Member, Name, NodeId};
 use raptor_sys::wait::announced;
 use tokio::time::Instant;
 
-use crate::connect::ci_job;
-use crate::connect::contexts::{self, Context, Contexts, ContextsError};
-use crate::connect::endpoint::{self, Endpoint};
+use crate::connect::contexts::{Context, Contexts, read_contexts};
+use crate::connect::endpoint::Endpoint;
 use crate::connect::endpoint_cache::{self, endpoints_from_drivers};
 use crate::connect::reconnect_members::best_connected;
+use crate::connect::{ci_job, ssh_login};
 use crate::error::{CommandError, with_causes};
 use crate::session::Session;
 
@@ -197,7 +196,7 @@ pub async fn reopen(session: &Session, lost: &Connection) -> Result<Connection, 
     }
     let is_meant = |found: &Connection| match &found.status {
         status if status.cluster_id == *cluster_id => Ok(()),
-        status => Err(format!("it belongs to another cluster, named {}", status.cluster)),
+        status => Err(WrongAgent::OtherCluster(status.cluster.clone())),
     };
     let wanted = WantedAgent { members: context, is_meant: &is_meant };
     let mut attempts = Vec::new();
@@ -226,8 +225,29 @@ pub async fn reopen(session: &Session, lost: &Connection) -> Result<Connection, 
 struct WantedAgent<'a> {
     /// What this home knows about the members of the cluster.
     members: Option<&'a Context>,
-    /// Rejects an agent that has responded. The error is for people.
-    is_meant: &'a (dyn Fn(&Connection) -> Result<(), String> + Sync),
+    /// Rejects an agent that has responded.
+    is_meant: &'a (dyn Fn(&Connection) -> Result<(), WrongAgent> + Sync),
+}
+
+/// Why a search rejects an agent that has responded.
+#[derive(Debug, thiserror::Error)]
+enum WrongAgent {
+    #[error("it belongs to another cluster, named {0}")]
+    OtherCluster(Name),
+    #[error("it belongs to cluster {found}, not to {wanted}")]
+    OtherName { found: Name, wanted: Name },
+    #[error("it belongs to another cluster that is also named {0}")]
+    Namesake(Name),
+    #[error("it is being removed")]
+    BeingRemoved,
+    #[error("it is a stolen member")]
+    Stolen,
+}
+
+impl From<WrongAgent> for FailureCause {
+    fn from(error: WrongAgent) -> Self {
+        error.to_string().into()
+    }
 }
 
 /// Like [`race`], but asks for a sudo password only if no member is reachable without one.
@@ -282,7 +302,7 @@ async fn race(
         let reached = reached.and_then(|connection: Connection| match is_meant(&connection) {
             // It does not know that it is evicted, and would take new secrets.
             Ok(()) if members.is_some_and(|it| it.stolen.contains(&connection.status.node)) => {
-                Err(FailureCause::from("it is a stolen member".to_owned()))
+                Err(WrongAgent::Stolen.into())
             }
             Ok(()) => Ok(connection),
             Err(why) => Err(FailureCause::from(why)),
@@ -330,13 +350,9 @@ pub async fn open_excluding(
     let context = contexts.contexts.get(cluster);
     let mut known = candidates(session, context);
     known.truncate(SPARED_TRIES_MAX);
-    let stays = |found: &Connection| -> Result<(), String> {
+    let stays = |found: &Connection| -> Result<(), WrongAgent> {
         matches(&found.status, Some(cluster), context)?;
-        if removed.contains(&found.status.node) {
-            Err("it is being removed".to_owned())
-        } else {
-            Ok(())
-        }
+        if removed.contains(&found.status.node) { Err(WrongAgent::BeingRemoved) } else { Ok(()) }
     };
     let wanted = WantedAgent { members: None, is_meant: &stays };
     first_of(session, &known, HEAD_START, wanted, &mut Vec::new()).await
@@ -356,43 +372,6 @@ pub(crate) async fn prefer_another(
         save(session, &contexts, cluster);
     }
     Some(other)
-}
-
-/// Reads the contexts, with errors for the user. If the file is missing or damaged, the `local` machines
-/// of this home tell which clusters exist.
-pub fn read_contexts(session: &Session) -> Result<Contexts, CommandError> {
-    let home = &session.home;
-    let error = match Contexts::load(home) {
-        Ok(_) if !Contexts::path(home).exists() => return Ok(contexts::find_local_clusters(home)),
-        Ok(contexts) => return Ok(contexts),
-        Err(error) => error,
-    };
-    if matches!(error, ContextsError::File { .. }) {
-        return Err(error.into());
-    }
-    if let ContextsError::Malformed { path, .. } = &error {
-        let found = contexts::find_local_clusters(home);
-        if !found.contexts.is_empty() || session.connect.is_some() {
-            set_aside(session, path);
-            return Ok(found);
-        }
-    }
-    Err(CommandError::from(error).with_hint(
-        "repair the file, or run `raptor --connect USER@HOST members` with a member of your cluster",
-    ))
-}
-
-/// Renames a damaged file, and warns the user.
-fn set_aside(session: &Session, path: &Path) {
-    let kept = Contexts::damaged_path(&session.home);
-    if !session.dry_run && std::fs::rename(path, &kept).is_ok() {
-        session.note(&format!(
-            "{} is damaged; moved it to {}. If a cluster is missing in `raptor context ls`, run `raptor \
-             --connect USER@HOST members` with one of its members",
-            path.display(),
-            kept.display()
-        ));
-    }
 }
 
 /// The endpoints to try, in order, without duplicates.
@@ -433,16 +412,19 @@ fn matches(
     status: &AgentStatus,
     wanted: Option<&Name>,
     context: Option<&Context>,
-) -> Result<(), String> {
+) -> Result<(), WrongAgent> {
     if let Some(wanted) = wanted.filter(|wanted| **wanted != status.cluster) {
-        return Err(format!("it belongs to cluster {}, not to {wanted}", status.cluster));
+        return Err(WrongAgent::OtherName {
+            found: status.cluster.clone(),
+            wanted: wanted.clone(),
+        });
     }
     let genesis = context.and_then(|context| context.genesis.as_ref());
     match genesis {
         Some(genesis)
             if genesis.name == status.cluster && genesis.cluster_id() != status.cluster_id =>
         {
-            Err(format!("it belongs to another cluster that is also named {}", status.cluster))
+            Err(WrongAgent::Namesake(status.cluster.clone()))
         }
         _ => Ok(()),
     }
@@ -489,11 +471,12 @@ async fn dial(
             None => (ApiClient::new(path), None),
         },
         Endpoint::Ssh(ssh) => {
-            let tunnel = endpoint::open_tunnel(session, ssh, members).await?;
+            let tunnel = ssh_login::open_tunnel(session, ssh, members).await?;
             (tunnel.client(), Some(tunnel))
         }
         Endpoint::Spawned { request_id, destination } => {
-            let tunnel = endpoint::open_spawned(session, *request_id, destination, members).await?;
+            let tunnel =
+                ssh_login::open_spawned(session, *request_id, destination, members).await?;
             (tunnel.client(), Some(tunnel))
         }
     };

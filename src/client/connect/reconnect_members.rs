@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use raptor_api::request::DeliverEviction;
-use raptor_api::{AgentStatus, BootstrapInfo, BootstrapPeer};
+use raptor_api::{AgentStatus, BootstrapInfo, BootstrapPeer, fields};
 use raptor_model::{Member, Status};
 use raptor_store::document::MEMBERS;
 use tokio::time::Instant;
 
 use crate::connect::agent::{self, Connection};
-use crate::connect::contexts::Context;
+use crate::connect::contexts::{Context, read_contexts};
 use crate::connect::endpoint::Endpoint;
 use crate::connect::endpoint_cache::endpoints_from_drivers;
 use crate::error::with_causes;
@@ -74,7 +74,7 @@ async fn deliver_eviction(isolated: &Connection, others: &[Connection]) -> bool 
     }
 
     for other in others {
-        let Ok(document) = other.client.document().await else { continue };
+        let Ok(document) = other.client.sections(&[MEMBERS]).await else { continue };
         let record = document[MEMBERS][isolated.status.node.to_string()].clone();
         let Ok(proof) = serde_json::from_value::<DeliverEviction>(record) else { continue };
         // The agent verifies the signature, so `other` need not be trusted.
@@ -109,8 +109,7 @@ pub(crate) async fn avoid_evicted(session: &Session, connection: Connection) -> 
     }
 
     for other in others {
-        let document = other.client.document().await;
-        if document.is_ok_and(|document| document[MEMBERS][node.to_string()]["evicted"] == true) {
+        if matches!(other.client.field(&fields::member(*node).evicted()).await, Ok(Some(true))) {
             session.note(&format!("{name} was evicted; using {} instead", other.status.name));
             return other;
         }
@@ -204,7 +203,7 @@ fn alive(members: &[Member]) -> usize {
 /// Saves the endpoint of a member if this home knows its cluster. Returns true if it is saved.
 fn keep(session: &Session, connection: &Connection) -> bool {
     let status = &connection.status;
-    let Ok(mut contexts) = agent::read_contexts(session) else { return false };
+    let Ok(mut contexts) = read_contexts(session) else { return false };
     let genesis = contexts.contexts.get(&status.cluster).and_then(|known| known.genesis.as_ref());
     if genesis != Some(&status.genesis) {
         return false;
@@ -220,7 +219,7 @@ pub async fn others(session: &Session, connection: &Connection) -> Vec<Connectio
 }
 
 async fn search(session: &Session, connection: &Connection, skips_known: bool) -> Vec<Connection> {
-    let Ok(contexts) = agent::read_contexts(session) else { return Vec::new() };
+    let Ok(contexts) = read_contexts(session) else { return Vec::new() };
     let context = contexts.contexts.get(&connection.status.cluster);
     // `--connect` names only one member.
     let everywhere = Session { connect: None, ..session.clone() };

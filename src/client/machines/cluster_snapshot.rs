@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_api::deploy::records_with_removed;
+use raptor_api::fields;
 use raptor_machines::compute::{self, SecretLookup};
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
@@ -22,7 +23,7 @@ use serde_json::Value;
 
 use crate::configuration::{self, trust};
 use crate::connect::agent::{self, Connection};
-use crate::connect::contexts::{Context, Contexts};
+use crate::connect::contexts::{Context, Contexts, read_contexts};
 use crate::connect::endpoint::Endpoint;
 use crate::connect::endpoint_cache::endpoint_for;
 use crate::error::CommandError;
@@ -75,7 +76,7 @@ impl ClusterSnapshot {
     /// Opens the cluster's secrets that a key in this home can decrypt.
     pub fn secrets(&self, session: &Session) -> Result<SecretLookup, CommandError> {
         let Some(document) = &self.document else { return Ok(compute::no_secrets()) };
-        let documented = document.pointer("/cluster/id").and_then(|id| id.as_str()?.parse().ok());
+        let documented = fields::cluster_id().get(document);
         match self.cluster_id.or(documented) {
             Some(cluster) => secrets::open(session, document, cluster),
             None => Ok(compute::no_secrets()),
@@ -97,7 +98,7 @@ impl ClusterSnapshot {
 
     /// The cluster's machines as the compute types list them, for use when no agent runs.
     pub async fn from_drivers(session: &Session) -> Result<Option<Self>, CommandError> {
-        let contexts = agent::read_contexts(session)?;
+        let contexts = read_contexts(session)?;
         let LoadedConfig { config, modules, .. } = configuration::loaded(session, None)?;
         let name = session.cluster.clone().or_else(|| contexts.current.clone());
         let name = name.unwrap_or_else(|| config.cluster.name.clone());
@@ -217,7 +218,7 @@ impl ClusterSnapshot {
             }
         }
         let mut unreached = Vec::new();
-        let forgotten = agent::read_contexts(session).and_then(|mut contexts| {
+        let forgotten = read_contexts(session).and_then(|mut contexts| {
             for request_id in &gone {
                 let Some(record) = self.world.machines.get(request_id) else { continue };
                 let Some(access) = &record.access else { continue };

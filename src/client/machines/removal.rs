@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use raptor_api::error::chain;
+use raptor_api::fields::{self, settings};
 use raptor_api::snapshots::PlanEvacuation;
-use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::{SecretLookup, no_secrets};
 use raptor_machines::config::Home;
 use raptor_machines::executor::destroy::uninstall_on;
@@ -17,21 +18,24 @@ use raptor_machines::needs::BASIC_MODULE;
 use raptor_machines::ssh::{Command, InstallPaths, SshTarget};
 use raptor_model::pool::POOL;
 use raptor_model::{
-    ClusterId, Genesis, MachineRecord, Name, NodeId, Plan, PlanAction, RequestId, Status, Timestamp,
+    ClusterId, FieldPath, Genesis, MachineRecord, Name, NodeId, Plan, PlanAction, RequestId,
+    Status, Timestamp,
 };
 use raptor_planner::machines::Checked;
 use raptor_planner::machines::remove::{self, DestroyRequest};
 use raptor_planner::services::evacuation::EvacuationPlan;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
+use serde_json::Value;
 
 use crate::change::PlannedChange;
 use crate::configuration::{self, trust};
 use crate::confirm::confirm;
 use crate::connect::agent::{self, Connection};
-use crate::connect::contexts::Context;
-use crate::connect::endpoint::{self, Endpoint, SshEndpoint};
+use crate::connect::contexts::{Context, read_contexts};
+use crate::connect::endpoint::{Endpoint, SshEndpoint};
 use crate::connect::reconnect_members::{others, warn_if_cut_off};
+use crate::connect::ssh_login;
 use crate::error::{CommandError, ErrorKind, user};
 use crate::interrupt::Interrupt;
 use crate::machines::cluster_snapshot::{ClusterSnapshot, forget_names};
@@ -390,16 +394,16 @@ impl MachineResult {
 /// Removes the rules, so that no member replaces what `destroy --all` removes. The fleet is paused, too: a
 /// member that returns later may have changed a rule meanwhile.
 async fn end_rules(client: &ApiClient) -> Result<(), CommandError> {
-    let unset = |path: &str| DocumentChange::Unset { path: path.to_owned() };
-    let pause = DocumentChange::Set { path: "config.fleet.paused".to_owned(), value: true.into() };
+    let unset = |path: FieldPath| fields::setting(&path).unset();
+    let pause = fields::setting(&settings::fleet_paused()).set(&Value::Bool(true));
     let write = |changes| async move {
         let note = "destroy --all: remove the rules".to_owned();
         client.write(&WriteRequest { note, changes }).await
     };
-    let mut written = write(vec![unset("config.rules"), pause.clone()]).await;
+    let mut written = write(vec![unset(settings::rules()), pause.clone()]).await;
     if written.as_ref().is_err_and(|error| !error.is_agent_gone()) {
         // A value that is not an object would be in the way, and has no meaning.
-        written = write(vec![unset("config.rules"), unset("config.fleet"), pause]).await;
+        written = write(vec![unset(settings::rules()), unset(settings::fleet()), pause]).await;
     }
     match written {
         Err(error) if !error.is_agent_gone() => Err(user(&error)),
@@ -506,7 +510,7 @@ pub async fn uninstall_remains(
     failure: CommandError,
     force: bool,
 ) -> Result<PlannedChange<'_, machines::TextPlan, RunReport>, CommandError> {
-    let contexts = agent::read_contexts(session)?;
+    let contexts = read_contexts(session)?;
     let Some(name) = session.cluster.clone().or_else(|| contexts.current.clone()) else {
         return Err(failure);
     };
@@ -559,7 +563,7 @@ pub async fn is_nothing_left(session: &Session) -> Result<bool, CommandError> {
         return Ok(false);
     }
     let config = configuration::loaded(session, None)?.config;
-    let name = session.cluster.clone().or(agent::read_contexts(session)?.current);
+    let name = session.cluster.clone().or(read_contexts(session)?.current);
     let name = name.unwrap_or_else(|| config.cluster.name.clone());
     if session.yes {
         expiry::end_until(session, &name, Timestamp::from_millis(u64::MAX)).await?;
@@ -573,7 +577,7 @@ pub async fn is_nothing_left(session: &Session) -> Result<bool, CommandError> {
             return Ok(false);
         }
     }
-    Ok(!agent::read_contexts(session)?.contexts.contains_key(&name))
+    Ok(!read_contexts(session)?.contexts.contains_key(&name))
 }
 
 /// The cluster, and the SSH endpoints of its members.
@@ -587,7 +591,7 @@ fn ssh_endpoints(context: &Context) -> Option<(Genesis, Vec<SshEndpoint>)> {
 }
 
 async fn check_host(session: &Session, endpoint: &SshEndpoint, genesis: &Genesis) -> HostState {
-    let (host, sudo) = match endpoint::open_host(session, endpoint).await {
+    let (host, sudo) = match ssh_login::open_host(session, endpoint).await {
         Ok(host) => host,
         Err(why) => return HostState::Unknown(why),
     };
@@ -638,7 +642,7 @@ async fn uninstall_host(
     let why = match found {
         HostState::Nothing => None,
         HostState::Unknown(why) => Some(why),
-        HostState::Member(_) => match endpoint::open_host(session, &endpoint).await {
+        HostState::Member(_) => match ssh_login::open_host(session, &endpoint).await {
             Ok((host, sudo)) => match uninstall_on(host.as_ref(), sudo, &BTreeSet::new()).await {
                 Ok(report) => {
                     details = report.notes();
@@ -663,7 +667,7 @@ async fn uninstall_host(
 }
 
 fn forget_cluster(session: &Session, cluster: &Name) -> Result<(), CommandError> {
-    let mut contexts = agent::read_contexts(session)?;
+    let mut contexts = read_contexts(session)?;
     contexts.remove(cluster);
     PendingCluster::forget(&Home::new(&session.home), cluster);
     contexts.save_cluster(&session.home, cluster).map_err(CommandError::from)

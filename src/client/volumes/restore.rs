@@ -29,18 +29,8 @@ use crate::volumes::history::{
 };
 use crate::volumes::lifecycle::check_new_name;
 use crate::volumes::project::Project;
+use crate::volumes::restore_options::RestoreOptions;
 use crate::volumes::{VolumePlan, find_member, name_with_paths, until_interrupted, uses};
-
-/// What `volume restore --at` is asked for.
-pub struct RestoreOptions {
-    pub volume: String,
-    pub at: String,
-    pub new_name: Option<String>,
-    pub driver: Option<VolumeDriver>,
-    pub all: bool,
-    pub node: Option<Name>,
-    pub from: Option<String>,
-}
 
 impl RestoreOptions {
     pub async fn plan(
@@ -53,7 +43,7 @@ impl RestoreOptions {
             check_new_name(new_name)?;
         }
 
-        let apps = records_with_removed(&connection.client.document().await?);
+        let apps = records_with_removed(&connection.client.app_sections().await?);
         let members = connection.client.members().await?;
         let rows = history(session, &connection, &self.volume, self.from.as_ref()).await?;
 

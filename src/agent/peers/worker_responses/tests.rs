@@ -61,7 +61,7 @@ fn request_that_is_not_listed_is_never_sent_to_a_worker() {
         RawRequest::new(&ListOwnSnapshots),
         RawRequest::new(&OpenStore { store, may_create: true }),
         RawRequest::new(&GetAppReports::default()),
-        RawRequest::new(&GetDocument),
+        RawRequest::new(&GetDocument::default()),
         RawRequest::new(&GetBlob::new(BlobKind::Artefact, String::new())),
         RawRequest::new(&GetMesh { node: None }),
         RawRequest::new(&OpenPort { node: "a".to_owned(), port: 22 }),
