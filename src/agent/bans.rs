@@ -3,6 +3,7 @@
 //! [`raptor_store::bans`] makes the decisions. While the list is not in use, everything here sleeps.
 
 mod exchange;
+mod filter;
 pub mod logins;
 pub(crate) mod requests;
 
@@ -18,7 +19,6 @@ use raptor_api::error::chain;
 use raptor_machines::config::Home;
 use raptor_machines::initialise;
 use raptor_mesh::interfaces;
-use raptor_mesh::tun::ban_filter::BanFilter;
 use raptor_model::display::abridged_list;
 use raptor_model::{ClusterId, Name, NodeId, Timestamp};
 use raptor_store::bans::{BanEntry, BanList, ENTRIES_MAX};
@@ -30,6 +30,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
+use crate::bans::filter::BanFilter;
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{
     Backoff, Controller, ControllerDriver, ReconcileResult, Requeue,

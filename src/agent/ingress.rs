@@ -5,6 +5,7 @@ pub(crate) mod cloud_metadata;
 pub(crate) mod firewall;
 pub(crate) mod gateway;
 pub(crate) mod hosts_file;
+pub(crate) mod metadata_filter;
 pub(crate) mod publish;
 pub(crate) mod published_ports;
 pub(crate) mod service_names;

@@ -1,6 +1,7 @@
 //! The machine in the network: its interface, DNS, forwarded connections, and the port mapping on its router.
 
 pub mod dns;
+pub(crate) mod dns_redirect;
 pub mod interface;
 pub mod link_policy;
 pub(crate) mod port_mapping;

@@ -10,7 +10,6 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use raptor_mesh::interfaces;
-use raptor_mesh::tun::gateway_rules::{self, DUMMY_ADDRESSES};
 use raptor_model::exposure::is_public;
 use raptor_sys::os::allow_foreign_address;
 use raptor_sys::sync::lock;
@@ -19,6 +18,7 @@ use socket2::{Domain, Socket, Type};
 use tokio::time::Instant;
 
 use crate::hashing::hash;
+use crate::network_rules::{self, DUMMY_ADDRESSES};
 
 /// How long what was found out about the machine's network is used.
 const VALIDITY: Duration = Duration::from_secs(1);
@@ -190,7 +190,7 @@ impl Machine {
     }
 
     fn set_rules(&mut self) -> bool {
-        let set = gateway_rules::catch_answers();
+        let set = network_rules::catch_replies();
         if let (Err(error), true) = (&set, self.has_rules != Some(false)) {
             tracing::warn!(%error, "containers see this machine's address in place of their clients'");
         }
@@ -237,7 +237,7 @@ impl TaskSockets {
 
     pub(crate) fn release(&self) {
         if lock(&self.0).has_changed_network {
-            gateway_rules::release();
+            network_rules::release();
         }
     }
 
@@ -265,7 +265,7 @@ impl TaskSockets {
             }
             Some(Source::Dummy(address)) => {
                 machine.has_changed_network = true;
-                gateway_rules::add_dummy_address(address).is_ok()
+                network_rules::add_dummy_address(address).is_ok()
             }
             _ => true,
         };

@@ -9,12 +9,12 @@ use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use raptor_mesh::tun::gateway_rules::{DOCKER_RESOLVER, divert_queries};
 use raptor_model::gateway::ContainerNames;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
 use crate::helper::Step;
+use crate::network_rules::{DOCKER_RESOLVER, divert_queries};
 
 /// Seconds for which an answer may be kept, as in Docker's. The address of a service does not change.
 const TTL: u32 = 600;

@@ -18,8 +18,8 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raptor_mesh::tun::gateway_rules::{divert_new_flows, diverted_packet};
 use raptor_model::gateway::{ContainerNetwork, EVERY_PORT};
+use raptor_netlink::nflog;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use socket2::{Domain, Socket, Type};
@@ -33,6 +33,7 @@ use crate::connections::{ConnectionGuard, Connections, Transport};
 use crate::diverted_packet::DivertedPacket;
 use crate::helper::{Step, inside};
 use crate::listener::accept;
+use crate::network_rules::{Router, divert_new_flows};
 use crate::route::Routes;
 use crate::stream::Stream;
 use crate::tcp::{self, with_buffer};
@@ -135,7 +136,7 @@ impl Shared {
             tokio::task::coop::consume_budget().await;
             let packet = with_buffer(|buffer| {
                 let length = receiver.try_recv(buffer).ok()?;
-                DivertedPacket::parse(diverted_packet(&buffer[..length])?)
+                DivertedPacket::parse(nflog::packet_in(&buffer[..length])?)
             });
             let Some(packet) = packet else { continue };
             let client = Client::container(packet.source.into(), packet.destination.into());
@@ -250,12 +251,12 @@ pub(crate) fn is_connected(network: &ContainerNetwork) -> bool {
 }
 
 /// The MAC address of the bridge, and the IP address that Docker gives it.
-fn router(network: &ContainerNetwork) -> io::Result<([u8; 6], Ipv4Addr)> {
+fn router(network: &ContainerNetwork) -> io::Result<Router> {
     let text = std::fs::read_to_string(Path::new(DEVICES).join(&network.bridge).join("address"))?;
     let number =
         u64::from_str_radix(&text.trim().replace(':', ""), 16).map_err(io::Error::other)?;
-    let [_, _, mac @ ..] = number.to_be_bytes();
-    Ok((mac, Ipv4Addr::from(u32::from(network.subnet) | 1)))
+    let [_, _, mac_address @ ..] = number.to_be_bytes();
+    Ok(Router { mac_address, address: Ipv4Addr::from(u32::from(network.subnet) | 1) })
 }
 
 fn namespace(network: &ContainerNetwork) -> String {

@@ -18,6 +18,7 @@ mod hashing;
 mod helper;
 mod http;
 mod listener;
+pub mod network_rules;
 mod peer;
 mod picker;
 mod proxy_protocol;

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raptor_mesh::tun::gateway_rules::DUMMY_ADDRESSES;
 use raptor_model::gateway::{BackendAddress, EVERY_PORT};
 use raptor_model::identity::NodeId;
 use raptor_sys::sockets;
@@ -20,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::client_address::{Client, TaskSockets};
 use crate::http::BackendConnections;
+use crate::network_rules::DUMMY_ADDRESSES;
 use crate::peer::client::PeerLink;
 use crate::peer::{PeerAnswer, PeerRequest};
 use crate::stream::Stream;

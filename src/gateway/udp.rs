@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn_udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
+use raptor_mesh::allow_fragments;
 use raptor_mesh::stream::frame::{read_frame, write_frame};
-use raptor_mesh::tun::allow_fragments;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter, Interest, split};

@@ -314,11 +314,8 @@ fn overrun() -> i32 {
 }
 
 fn open() -> io::Result<UnixDatagram> {
-    /// Links, IPv4 addresses and IPv6 addresses: rtnetlink(7).
-    const GROUPS: u32 = 0x1 | 0x10 | 0x100;
-
     // The socket is only read with recv(2), which works as for any datagram socket.
-    let socket = crate::socket::os::netlink_socket(false, GROUPS)?;
+    let socket = raptor_netlink::link::subscribe_to_changes()?;
     let socket = std::os::unix::net::UnixDatagram::from(socket);
     socket.set_nonblocking(true)?;
     UnixDatagram::from_std(socket)

@@ -68,6 +68,7 @@ pub use stream::packet_channel::PacketChannelDriver;
 pub use stream::tls::TrustPolicy;
 pub use tun::address_protection::{AddressProtection, FirewallCheck, ProtectionSettings};
 pub use tun::device::Device;
+pub use tun::kernel::allow_fragments;
 pub use tun::packet::MTU_MIN;
 pub use tun::packet_transport::{PacketTransport, Seal};
 pub use tun::worker::{ControlEvent, DeviceCounts, Ipv4Members, TunWorker};

@@ -6,11 +6,7 @@
 //! is sent and not at all when it is received. `kernel.rs` contains the only unsafe code of the mesh.
 
 pub mod address_protection;
-pub mod ban_filter;
 pub mod device;
-pub mod dns_redirect;
-pub mod gateway_rules;
-pub mod metadata_filter;
 mod offload;
 pub mod packet;
 pub mod packet_transport;
@@ -18,11 +14,7 @@ mod rx;
 mod tx;
 pub mod worker;
 
-mod kernel;
-mod netfilter;
-mod netlink;
+pub(crate) mod kernel;
 
 #[cfg(test)]
 mod tests;
-
-pub use kernel::allow_fragments;

@@ -11,7 +11,6 @@ use raptor_api::bans::{
     AddBans, BanChange, BanCheck, BanOverview, BanRow, CheckBans, CompareBans, ListBans, PushBans,
     RemoveBans,
 };
-use raptor_mesh::tun::ban_filter::BanFilter;
 use raptor_model::{Name, Role, Status};
 use raptor_store::bans::{Origin, TEXT_SIZE_MAX, TTL_MAX};
 use raptor_sys::clock::wall_clock;
@@ -19,6 +18,7 @@ use raptor_sys::sync::lock;
 use raptor_sys::task::spawn_blocking;
 use tokio::time::timeout;
 
+use crate::bans::filter::BanFilter;
 use crate::bans::{BanContext, Bans, SHARED, logins, not_enforced, view, warnings};
 use crate::cluster::observations::BanView;
 

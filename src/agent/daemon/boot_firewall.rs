@@ -5,10 +5,12 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use raptor_machines::config::Home;
 use raptor_machines::initialise;
-use raptor_mesh::tun::{address_protection, dns_redirect, gateway_rules, metadata_filter};
+use raptor_mesh::tun::address_protection;
 use raptor_mesh::{AddressProtection, ProtectionSettings};
 
 use crate::daemon::AgentFailure;
+use crate::ingress::metadata_filter;
+use crate::net::dns_redirect;
 use crate::net::interface::{InterfaceChoice, InterfaceSettings, ProtectedIpv4};
 use crate::node::storage;
 
@@ -63,7 +65,7 @@ pub fn release_firewall(home: &Home) -> Result<usize, AgentFailure> {
     if open == 0 {
         address_protection::release(own, &known).map_err(AgentFailure::System)?;
         // A gateway that was killed has left them.
-        gateway_rules::release();
+        raptor_gateway::network_rules::release();
     }
     Ok(open)
 }

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_mesh::tun::metadata_filter;
 use raptor_runtime::{TaskError, TaskRuntime};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::sleep;
 
 use crate::cluster::view::ViewReader;
+use crate::ingress::metadata_filter;
 
 /// How often to look for tasks that have gone, and for rules that a firewall has flushed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -13,7 +13,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use raptor_machines::config::{DnsMode, DnsResolver};
-use raptor_mesh::tun::dns_redirect;
 use raptor_model::Name;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
@@ -22,6 +21,7 @@ use tokio::task::AbortHandle;
 use crate::net::dns::answer::{DnsZone, SharedZone};
 use crate::net::dns::server::DnsServer;
 use crate::net::dns::system_resolver::{DNS_PORT, ResolvConf, ResolverConfig, Upstreams};
+use crate::net::dns_redirect;
 
 /// How often to check that the system's resolver still uses the agent.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

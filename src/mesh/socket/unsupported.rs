@@ -5,14 +5,6 @@ use std::os::fd::OwnedFd;
 
 use rustix::io::{Errno, Result};
 
-pub(crate) fn netlink_socket(_is_netfilter: bool, _groups: u32) -> Result<OwnedFd> {
-    Err(Errno::NOSYS)
-}
-
-pub(crate) fn interface_index(_name: &str) -> Result<u32> {
-    Err(Errno::NOSYS)
-}
-
 pub(crate) fn eventfd() -> Result<OwnedFd> {
     Err(Errno::NOSYS)
 }

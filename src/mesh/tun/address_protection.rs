@@ -5,16 +5,22 @@
 //!
 //! The opposite is checked here too: that the machine's own firewall lets members in.
 
+mod filter;
+mod routes;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use raptor_model::Ipv4Range;
+use raptor_netlink::Netlink;
+use raptor_netlink::nftables::{Family, Nftables};
+use raptor_netlink::route::{self, Network};
 use rustix::io::Errno;
 
+use crate::tun::address_protection::filter::{Filter, TABLE_PREFIX};
+use crate::tun::address_protection::routes::{MESH_NETWORK, RULE_PRIORITY};
 use crate::tun::device::DeviceFile;
-use crate::tun::netfilter::{self, Table};
-use crate::tun::netlink::{self, INET, INET6, MESH, Netlink, Network, RULE_PREFERENCE};
 use crate::tun::packet::{UDP, UDP_CHECKSUM_OFFSET, UDP_HEADER, build};
 
 const RENEW_BATCH: usize = 64;
@@ -23,8 +29,6 @@ const FILTERED_MAX: usize = 5_000;
 
 /// Renewals between two attempts if the kernel has no packet filter.
 const RETRY_RENEWALS: u32 = 6;
-/// More than [`AddressProtection::lead`] creates.
-const RULES_MAX: usize = 16;
 
 /// What the protection depends on, beside the members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,7 +56,7 @@ pub struct AddressProtection {
     own: Ipv6Addr,
     settings: ProtectionSettings,
     interface: String,
-    routes: Netlink,
+    netlink: Netlink,
     /// All members since the start. Connections to an evicted member may still be open.
     members: BTreeSet<IpAddr>,
     /// The first address to check in the next renewal.
@@ -64,13 +68,11 @@ pub struct AddressProtection {
 
 impl AddressProtection {
     pub fn new(own: Ipv6Addr, interface: &str) -> io::Result<Self> {
-        let (interface, members) = (interface.to_owned(), BTreeSet::new());
-        let routes = Netlink::open()?;
         Ok(Self {
             own,
-            interface,
-            routes,
-            members,
+            interface: interface.to_owned(),
+            netlink: Netlink::open()?,
+            members: BTreeSet::new(),
             settings: ProtectionSettings::default(),
             next: own.into(),
             is_set: false,
@@ -86,19 +88,20 @@ impl AddressProtection {
         settings: ProtectionSettings,
     ) -> io::Result<()> {
         if settings != self.settings {
-            let foreign = settings.foreign.iter().copied();
-            let lifted: Vec<_> = foreign.map(netlink::remove_unreachable).collect();
-            self.routes.ask_each(&lifted, Errno::SRCH)?;
+            delete_unreachable(&mut self.netlink, settings.foreign.iter().copied())?;
             self.members.retain(|member| !settings.foreign.contains(member));
             if settings.range != self.settings.range && self.is_set {
-                let [_, old] = self.networks();
-                remove_rules(&mut self.routes, old);
+                let old_network = self.ipv4_network();
+                routes::delete_rules(&mut self.netlink, old_network);
             }
-            (self.settings, self.is_set) = (settings, false);
+            self.settings = settings;
+            self.is_set = false;
         }
-        let is_new =
-            |it: &IpAddr| !self.members.contains(it) && !self.settings.foreign.contains(it);
-        let new: Vec<_> = members.filter(is_new).collect();
+
+        let new: Vec<_> = members
+            .filter(|member| !self.members.contains(member))
+            .filter(|member| !self.settings.foreign.contains(member))
+            .collect();
         if new.is_empty() && self.is_set {
             return Ok(());
         }
@@ -121,9 +124,7 @@ impl AddressProtection {
         self.renewals = self.renewals.wrapping_add(1);
         // Each attempt can make the kernel search for a module.
         let is_due = self.problem.is_none() || self.renewals.is_multiple_of(RETRY_RENEWALS);
-        let is_intact =
-            |table: &Table| table.is_intact(&self.interface, &self.settings).unwrap_or(false);
-        if is_due && !Table::both(self.own).iter().all(is_intact) {
+        if is_due && !self.is_filter_intact() {
             self.set_filter();
         }
         Ok(())
@@ -132,9 +133,9 @@ impl AddressProtection {
     /// Moves this rule before newer rules of other networks. Returns whether packets to `member` then go to
     /// the interface `index`.
     pub fn lead(&mut self, member: IpAddr, index: u32) -> io::Result<bool> {
-        let network = self.networks()[usize::from(member.is_ipv4())];
-        remove_rules(&mut self.routes, network);
-        self.routes.ask(netlink::add_rule(network, None))?;
+        let network = if member.is_ipv4() { self.ipv4_network() } else { MESH_NETWORK };
+        routes::delete_rules(&mut self.netlink, network);
+        self.netlink.execute(routes::host_routes_rule(network, None).create())?;
         Ok(self.leads(member, index))
     }
 
@@ -145,42 +146,56 @@ impl AddressProtection {
 
     /// Whether packets to `member` go to the interface `index`.
     pub fn leads(&mut self, member: IpAddr, index: u32) -> bool {
-        let answers = self.routes.exchange(&[netlink::get_route(member)]).unwrap_or_default();
-        answers.iter().find_map(netlink::interface_of) == Some(index)
+        route::outgoing_interface(&mut self.netlink, member).is_ok_and(|found| found == Some(index))
     }
 
-    /// The members' networks of IPv6 and of IPv4.
-    fn networks(&self) -> [Network; 2] {
-        [MESH, (self.settings.range.network.into(), self.settings.range.prefix)]
+    /// Returns the network that contains the members' IPv4 addresses.
+    fn ipv4_network(&self) -> Network {
+        Network { address: self.settings.range.network.into(), prefix: self.settings.range.prefix }
     }
 
     fn set_unreachable(&mut self, members: &[IpAddr]) -> io::Result<()> {
-        let messages: Vec<_> = members.iter().copied().map(netlink::add_unreachable).collect();
-        unless_unsupported(self.routes.ask_each(&messages, Errno::EXIST))
+        let requests: Vec<_> =
+            members.iter().map(|member| routes::unreachable(*member).create()).collect();
+        unless_unsupported(self.netlink.execute_each(&requests, Errno::EXIST))
     }
 
     fn set_rule(&mut self) -> io::Result<()> {
-        let rules = self.networks().map(|it| netlink::add_rule(it, Some(RULE_PREFERENCE)));
-        unless_unsupported(self.routes.ask_each(&rules, Errno::EXIST))
+        let requests = [MESH_NETWORK, self.ipv4_network()]
+            .map(|network| routes::host_routes_rule(network, Some(RULE_PRIORITY)).create());
+        unless_unsupported(self.netlink.execute_each(&requests, Errno::EXIST))
+    }
+
+    fn is_filter_intact(&self) -> bool {
+        let Ok(mut nftables) = Nftables::open() else { return false };
+        Filter::both(self.own).iter().all(|filter| {
+            let table = filter.table(&self.interface, &self.settings, &[]);
+            nftables.is_intact(&table).unwrap_or(false)
+        })
     }
 
     /// Adds `members` to the packet filter. Returns whether that worked.
     fn add_to_filter(&self, members: &[IpAddr]) -> bool {
-        Table::both(self.own).iter().all(|table| {
-            let new: Vec<_> = members.iter().copied().filter(|it| table.is_for(*it)).collect();
-            let is_full =
-                self.members.iter().filter(|it| table.is_for(**it)).count() > FILTERED_MAX;
-            let add = |mut filter: Netlink| filter.exchange(&table.add(&new));
-            new.is_empty() || is_full || Netlink::open_filter().and_then(add).is_ok()
+        Filter::both(self.own).iter().all(|filter| {
+            let new: Vec<_> =
+                members.iter().copied().filter(|member| filter.is_for(*member)).collect();
+            let total = self.members.iter().filter(|member| filter.is_for(**member)).count();
+            if new.is_empty() || total > FILTERED_MAX {
+                return true;
+            }
+
+            let batch = filter.add_members(&new);
+            Nftables::open().and_then(|mut nftables| nftables.commit(batch)).is_ok()
         })
     }
 
     fn set_filter(&mut self) {
-        let set = Netlink::open_filter().and_then(|mut filter| {
-            let [ipv6, ipv4] = Table::both(self.own).map(|table| {
-                let members = self.members.iter().copied().filter(|it| table.is_for(*it));
+        let set = Nftables::open().and_then(|mut nftables| {
+            // Install the second table even if the kernel rejects the first.
+            let [ipv6, ipv4] = Filter::both(self.own).map(|filter| {
+                let members = self.members.iter().copied().filter(|member| filter.is_for(*member));
                 let members: Vec<_> = members.take(FILTERED_MAX).collect();
-                filter.exchange(&table.replace(&self.interface, &self.settings, &members))
+                nftables.replace(&filter.table(&self.interface, &self.settings, &members))
             });
             ipv6.and(ipv4)
         });
@@ -207,48 +222,44 @@ fn unless_unsupported(outcome: io::Result<()>) -> io::Result<()> {
 pub fn release(own: Ipv6Addr, members: &BTreeSet<IpAddr>) -> io::Result<()> {
     let mut has_others = false;
     // A kernel without nftables has no table to remove.
-    if let Ok(mut filter) = Netlink::open_filter() {
-        for table in Table::both(own) {
-            let _ = filter.exchange(&table.remove());
+    if let Ok(mut nftables) = Nftables::open() {
+        for filter in Filter::both(own) {
+            let _ = nftables.delete(&filter.table_id());
         }
-        let tables = filter.exchange(&[netfilter::all_tables()]).unwrap_or_default();
-        has_others = tables.iter().any(netfilter::is_ours);
+        let tables = nftables.table_names(Family::Ipv6);
+        has_others =
+            tables.is_ok_and(|names| names.iter().any(|name| name.starts_with(TABLE_PREFIX)));
     }
-    let mut routes = Netlink::open()?;
-    let mut gone = unreachable(&mut routes)?;
-    gone.retain(|address| !has_others || members.contains(address));
-    let gone: Vec<_> = gone.into_iter().map(netlink::remove_unreachable).collect();
-    routes.ask_each(&gone, Errno::SRCH)?;
+
+    let mut netlink = Netlink::open()?;
+    let mut released = routes::unreachable_addresses(&mut netlink)?;
+    released.retain(|address| !has_others || members.contains(address));
+    delete_unreachable(&mut netlink, released.into_iter())?;
+
     if !has_others {
-        remove_rules(&mut routes, MESH);
-        remove_rules(&mut routes, (Ipv4Addr::UNSPECIFIED.into(), 0));
+        routes::delete_rules(&mut netlink, MESH_NETWORK);
+        routes::delete_rules(&mut netlink, Network::ALL_IPV4);
     }
     Ok(())
 }
 
 /// Whether the packet filter protects the member at `own`.
 pub fn is_filtered(own: Ipv6Addr) -> bool {
-    let is_there = |table: &Table| Netlink::open_filter()?.ask(table.get());
-    Table::both(own).iter().any(|table| is_there(table).is_ok())
-}
-
-/// The kernel removes one matching rule at a time, and fails when there is none.
-fn remove_rules(routes: &mut Netlink, network: Network) {
-    let mut left = RULES_MAX;
-    while left > 0 && routes.ask(netlink::remove_rule(network)).is_ok() {
-        left -= 1;
-    }
+    let Ok(mut nftables) = Nftables::open() else { return false };
+    Filter::both(own).iter().any(|filter| nftables.exists(&filter.table_id()).unwrap_or(false))
 }
 
 /// The addresses that are unreachable without the interface.
 pub fn protected() -> io::Result<Vec<IpAddr>> {
-    unreachable(&mut Netlink::open()?)
+    routes::unreachable_addresses(&mut Netlink::open()?)
 }
 
-fn unreachable(routes: &mut Netlink) -> io::Result<Vec<IpAddr>> {
-    let mut answers = routes.exchange(&[netlink::all_routes(INET6)])?;
-    answers.extend(routes.exchange(&[netlink::all_routes(INET)])?);
-    Ok(answers.iter().filter_map(netlink::unreachable_by).collect())
+fn delete_unreachable(
+    netlink: &mut Netlink,
+    addresses: impl Iterator<Item = IpAddr>,
+) -> io::Result<()> {
+    let requests: Vec<_> = addresses.map(|address| routes::unreachable(address).delete()).collect();
+    netlink.execute_each(&requests, Errno::SRCH)
 }
 
 /// The datagram's content, for people who see it in a log.

@@ -7,12 +7,12 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use raptor_model::Ipv4Range;
+use raptor_netlink::route::{self, AddressFamily, Network, Route, RouteEntry, RouteType};
+use raptor_netlink::{Netlink, link};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::socket::os::interface_index;
 use crate::tun::kernel;
-use crate::tun::netlink::{self, Netlink};
 use crate::tun::offload::VirtioHeader;
 use crate::tun::packet::MTU_MIN;
 
@@ -113,21 +113,24 @@ impl Device {
         kernel::set_offload(file.as_fd())
             .map_err(|error| refused("set its offloads")(error.into()))?;
         let mut netlink = Netlink::open().map_err(refused("open a netlink socket"))?;
-        let index =
-            interface_index(name).map_err(|error| refused("find its index")(error.into()))?;
+        let index = link::index_of(name).map_err(refused("find its index"))?;
+
         allow_ipv6(name);
-        let (mtu_field, segments_field) = (as_u32(mtu), as_u32(segments));
         netlink
-            .ask(netlink::prepare_link(index, mtu_field, segments_field, QUEUE_LENGTH))
+            .execute(link::set_packet_sizes(index, as_u32(mtu), as_u32(segments)))
+            .and_then(|()| netlink.execute(link::set_queue_length(index, QUEUE_LENGTH)))
             .map_err(refused("set its properties"))?;
-        let set =
-            [netlink::no_automatic_address(index), netlink::add_address(index, address.into())];
-        let ipv6 = match netlink.exchange(&set) {
-            Ok(_) => Some(address),
+
+        let added = netlink
+            .execute(link::disable_link_local_address(index))
+            .and_then(|()| netlink.execute(link::add_address(index, address.into())));
+        let ipv6 = match added {
+            Ok(()) => Some(address),
             Err(error) if is_switched_off(&error) => None,
             Err(error) => return Err(refused("set its address")(error)),
         };
-        netlink.ask(netlink::raise_link(index)).map_err(refused("bring it up"))?;
+        netlink.execute(link::set_up(index)).map_err(refused("bring it up"))?;
+
         let file = DeviceFile { file: Arc::new(file) };
         let (name, routes) = (name.to_owned(), BTreeMap::new());
         Ok(Self { file, name, index, ipv6, ipv4: None, netlink, routes, mtu, segments })
@@ -158,13 +161,13 @@ impl Device {
     /// Replaces its IPv4 address. The kernel removes the routes of the old one.
     pub fn set_ipv4(&mut self, address: Option<Ipv4Addr>) -> io::Result<()> {
         if let Some(old) = self.ipv4.filter(|old| Some(*old) != address) {
-            let removal = netlink::remove_address(self.index, old.into());
-            self.netlink.ask_each(&[removal], Errno::ADDRNOTAVAIL)?;
+            let removal = link::delete_address(self.index, old.into());
+            self.netlink.execute_each(&[removal], Errno::ADDRNOTAVAIL)?;
             self.routes.retain(|member, _| member.is_ipv6());
             self.ipv4 = None;
         }
         if let Some(new) = address.filter(|_| self.ipv4.is_none()) {
-            self.netlink.ask(netlink::add_address(self.index, new.into()))?;
+            self.netlink.execute(link::add_address(self.index, new.into()))?;
             self.ipv4 = address;
         }
         Ok(())
@@ -172,9 +175,9 @@ impl Device {
 
     /// The IPv4 networks and single addresses that this machine has or reaches through other interfaces.
     pub fn other_networks(&mut self) -> io::Result<Vec<Ipv4Range>> {
-        let routes = self.netlink.exchange(&[netlink::all_routes(netlink::INET)])?;
-        let others = routes.iter().filter(|route| netlink::interface_of(route) != Some(self.index));
-        Ok(others.filter_map(netlink::network_of).collect())
+        let routes = route::list(&mut self.netlink, AddressFamily::Inet)?;
+        let others = routes.iter().filter(|route| route.interface != Some(self.index));
+        Ok(others.filter_map(ipv4_network_of).collect())
     }
 
     /// Sets the routes to exactly those `members` of whose family it has an address, each with its path MTU.
@@ -182,26 +185,29 @@ impl Device {
     /// still set.
     pub fn set_members(&mut self, members: &BTreeMap<IpAddr, usize>) -> io::Result<()> {
         let (own, addresses) = (self.mtu, self.addresses());
-        let source = |member: &IpAddr| addresses.iter().find(|it| it.is_ipv4() == member.is_ipv4());
+        let source =
+            |member: &IpAddr| addresses.iter().find(|own| own.is_ipv4() == member.is_ipv4());
         let wanted: BTreeMap<_, _> = members
             .iter()
             .filter(|(member, _)| source(member).is_some())
             .map(|(member, mtu)| (*member, Some((*mtu).max(MTU_MIN)).filter(|mtu| *mtu < own)))
             .collect();
         let gone = self.routes.keys().filter(|known| !wanted.contains_key(known));
-        let gone: Vec<_> = gone.map(|gone| netlink::remove_route(self.index, *gone)).collect();
+        let gone: Vec<_> = gone.map(|gone| self.route_to(*gone).delete()).collect();
         // The route may already be gone.
-        let _ = self.netlink.ask_each(&gone, Errno::SRCH);
+        let _ = self.netlink.execute_each(&gone, Errno::SRCH);
         self.routes.retain(|known, _| wanted.contains_key(known));
         let mut new = Vec::new();
         for (member, mtu) in &wanted {
             if self.routes.get(member) != Some(mtu)
                 && let Some(source) = source(member)
             {
-                new.push(netlink::add_route(self.index, *member, *source, mtu.map(as_u32)));
+                let route =
+                    Route { source: Some(*source), mtu: mtu.map(as_u32), ..self.route_to(*member) };
+                new.push(route.replace());
             }
         }
-        self.netlink.ask_each(&new, Errno::EXIST)?;
+        self.netlink.execute_each(&new, Errno::EXIST)?;
         self.routes = wanted;
         Ok(())
     }
@@ -209,7 +215,7 @@ impl Device {
     /// Sets all addresses and routes again, because other programs may have removed some.
     pub fn renew_routes(&mut self, members: &BTreeMap<IpAddr, usize>) -> io::Result<()> {
         for own in self.addresses() {
-            match self.netlink.ask(netlink::add_address(self.index, own)) {
+            match self.netlink.execute(link::add_address(self.index, own)) {
                 Err(error) if own.is_ipv6() && is_switched_off(&error) => self.ipv6 = None,
                 outcome => outcome?,
             }
@@ -222,10 +228,25 @@ impl Device {
         if (mtu, segments) == (self.mtu, self.segments) {
             return Ok(());
         }
-        self.netlink.ask(netlink::resize_link(self.index, as_u32(mtu), as_u32(segments)))?;
-        (self.mtu, self.segments) = (mtu, segments);
+        self.netlink.execute(link::set_packet_sizes(self.index, as_u32(mtu), as_u32(segments)))?;
+        self.mtu = mtu;
+        self.segments = segments;
         Ok(())
     }
+
+    fn route_to(&self, member: IpAddr) -> Route {
+        Route { interface: Some(self.index), ..Route::new(Network::host(member)) }
+    }
+}
+
+/// Returns the IPv4 network or own address to which a route delivers packets. Returns `None` for a default
+/// route, even if a VPN has split it into parts.
+fn ipv4_network_of(route: &RouteEntry) -> Option<Ipv4Range> {
+    let Network { address: IpAddr::V4(network), prefix } = route.destination? else { return None };
+    if prefix < 8 || !matches!(route.kind, RouteType::Unicast | RouteType::Local) {
+        return None;
+    }
+    Some(Ipv4Range { network, prefix })
 }
 
 fn as_u32(number: usize) -> u32 {
