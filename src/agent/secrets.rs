@@ -23,6 +23,7 @@ use raptor_model::{
 };
 use raptor_planner::machines::Rewrap;
 use raptor_store::document::SECRETS;
+pub use raptor_store::secrets::VaultError;
 use raptor_store::secrets::{
     AgeRecipient, AppKey, Decryptor, PROOF_SECRET, SealError, seal, seal_key,
 };
@@ -40,17 +41,6 @@ const KEY_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Vault {
     openers: Vec<Decryptor>,
     records: watch::Sender<Arc<SecretRecords>>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum VaultError {
-    #[error("there is no secret with this name")]
-    Unknown,
-    /// It is encrypted for others.
-    #[error("this machine has no key to decrypt it")]
-    NotForUs,
-    #[error("it cannot be decrypted: {0}")]
-    Broken(SealError),
 }
 
 impl Vault {
@@ -172,7 +162,7 @@ impl Vault {
     /// The same as a function, for drivers.
     pub fn source(self: &Arc<Self>) -> SecretLookup {
         let vault = Arc::clone(self);
-        Arc::new(move |name| vault.open(name).map_err(|error| error.to_string()))
+        Arc::new(move |name| Ok(vault.open(name)?))
     }
 }
 

@@ -24,7 +24,8 @@ mod service;
 mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use std::path::PathBuf;
+use std::{fmt, io};
 
 use raptor_model::AppSpec;
 use zeroize::Zeroizing;
@@ -54,18 +55,37 @@ pub struct Request {
     pub services: Vec<String>,
 }
 
+/// Why a file of the project cannot be used. The caller adds the path to the message.
+#[derive(Debug, thiserror::Error)]
+pub enum ProjectFileError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("it is larger than {} MiB", limit_bytes >> 20)]
+    TooLarge { limit_bytes: u64 },
+    #[error(
+        "a link leads out of the project folder, to {}; if you mean that, name it in the Compose file, or \
+         with -f or --env-file",
+        target.display()
+    )]
+    LinkEscapes { target: PathBuf },
+}
+
 /// Access to the person's files. All paths are absolute.
 pub trait ProjectFiles {
-    /// The text of a file; none if there is no such file. The error is for people.
-    fn read(&self, path: &str) -> Result<Option<String>, String>;
+    /// Returns the text of a file, or `None` if there is no such file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read, is not UTF-8, or is too large.
+    fn read(&self, path: &str) -> Result<Option<String>, ProjectFileError>;
 
     /// The same for the file of a secret. Only real files have an owner, and may be binary.
-    fn read_secret(&self, path: &str) -> Result<Option<SecretFile>, String> {
+    fn read_secret(&self, path: &str) -> Result<Option<SecretFile>, ProjectFileError> {
         Ok(self.read(path)?.map(SecretFile::from))
     }
 
     /// Fails if a link that came with the project leads `path` out of its `folder`.
-    fn check_links(&self, _folder: &str, _path: &str) -> Result<(), String> {
+    fn check_links(&self, _folder: &str, _path: &str) -> Result<(), ProjectFileError> {
         Ok(())
     }
 }

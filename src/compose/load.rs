@@ -82,8 +82,8 @@ impl<'r> Loader<'r> {
                     self.notes.refuse(place, "there is no such file", "");
                     continue;
                 }
-                Err(reason) => {
-                    self.notes.refuse(place, reason, "");
+                Err(error) => {
+                    self.notes.refuse(place, error.to_string(), "");
                     continue;
                 }
             };
@@ -161,8 +161,8 @@ impl<'r> Loader<'r> {
                 self.notes.refuse(place, "there is no such file", "");
                 return None;
             }
-            Err(reason) => {
-                self.notes.refuse(place, reason, "");
+            Err(error) => {
+                self.notes.refuse(place, error.to_string(), "");
                 return None;
             }
         };

@@ -337,8 +337,9 @@ fn with_options(
     let notes = &mut reader.notes;
     if let Some(node) = map.get("allow") {
         for text in notes.strings(node) {
-            let range =
-                text.parse::<AddressRange>().map_err(|why| notes.refuse(node.place, why, ""));
+            let range = text
+                .parse::<AddressRange>()
+                .map_err(|error| notes.refuse(node.place, error.to_string(), ""));
             http.options.allow.extend(range);
         }
         if node.items().is_empty() {

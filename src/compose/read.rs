@@ -12,8 +12,8 @@ use crate::fields::{self, Notes};
 use crate::load::{Loader, join, locate};
 use crate::yaml::{Map, Node, Place};
 use crate::{
-    ProjectFiles, Reading, Request, SecretFile, config, differences, mounts, project_paths,
-    resources, service,
+    ProjectFileError, ProjectFiles, Reading, Request, SecretFile, config, differences, mounts,
+    project_paths, resources, service,
 };
 
 /// How to start services that have a profile.
@@ -41,17 +41,17 @@ struct Confined<'f> {
 }
 
 impl ProjectFiles for Confined<'_> {
-    fn read(&self, path: &str) -> Result<Option<String>, String> {
+    fn read(&self, path: &str) -> Result<Option<String>, ProjectFileError> {
         self.check_links(&self.folder, path)?;
         self.files.read(path)
     }
 
-    fn read_secret(&self, path: &str) -> Result<Option<SecretFile>, String> {
+    fn read_secret(&self, path: &str) -> Result<Option<SecretFile>, ProjectFileError> {
         self.check_links(&self.folder, path)?;
         self.files.read_secret(path)
     }
 
-    fn check_links(&self, folder: &str, path: &str) -> Result<(), String> {
+    fn check_links(&self, folder: &str, path: &str) -> Result<(), ProjectFileError> {
         if self.named.iter().any(|it| it == path) {
             Ok(())
         } else {

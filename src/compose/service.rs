@@ -624,10 +624,10 @@ fn schedule(map: &Map, notes: &mut Notes) -> Option<Schedule> {
     };
     let schedule =
         Schedule { cron: notes.text(node)?, timezone: zone.and_then(|zone| notes.text(zone)) };
-    if let Err(reason) = schedule.check() {
+    if let Err(error) = schedule.check() {
         let advice = "Write minute, hour, day, month and weekday, such as \"0 3 * * *\", and a \
                       zone such as Europe/Berlin";
-        notes.refuse(node.place, reason, advice);
+        notes.refuse(node.place, error.to_string(), advice);
     }
     Some(schedule)
 }

@@ -101,11 +101,11 @@ async fn answer(gateway: &Gateway, request: GatewayRequest) -> GatewayAnswer {
     match request {
         GatewayRequest::Put { owner, part } => match gateway.put(owner, part).await {
             Ok(listeners) => GatewayAnswer::Held { listeners },
-            Err(why) => GatewayAnswer::Refused { why },
+            Err(error) => GatewayAnswer::Refused { why: error.to_string() },
         },
         GatewayRequest::PutTls { owner, tls } => match gateway.put_tls(owner, tls).await {
             Ok(listeners) => GatewayAnswer::Held { listeners },
-            Err(why) => GatewayAnswer::Refused { why },
+            Err(error) => GatewayAnswer::Refused { why: error.to_string() },
         },
         GatewayRequest::Status => GatewayAnswer::Status(gateway.status().await),
         GatewayRequest::Peer { .. }

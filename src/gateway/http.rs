@@ -7,6 +7,7 @@ mod framing;
 mod headers;
 mod http2;
 pub(crate) mod path;
+mod refused;
 
 use std::convert::Infallible;
 use std::io;

@@ -51,7 +51,7 @@ use crate::helper::Step;
 use crate::running::{Gateway, TABLE_NAME, TABLE_SIZE_MAX};
 
 pub use helper::serve_helper;
-pub use tls::check_certificate;
+pub use tls::{CertificateError, KeyPairError, check_certificate};
 
 /// The file in its folder that gets its standard error, unless systemd runs it.
 pub const LOG_NAME: &str = "gateway.log";

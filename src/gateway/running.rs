@@ -145,7 +145,7 @@ impl Gateway {
         &self,
         owner: String,
         part: GatewayPart,
-    ) -> Result<Vec<ListenerReport>, String> {
+    ) -> Result<Vec<ListenerReport>, table::PartError> {
         table::check(&part)?;
         let mut state = self.state.lock().await;
         let reports = state.put(&owner, &part, &self.connections, !self.has_left()).await;
@@ -163,7 +163,7 @@ impl Gateway {
         &self,
         owner: String,
         part: GatewayTls,
-    ) -> Result<Vec<ListenerReport>, String> {
+    ) -> Result<Vec<ListenerReport>, table::PartError> {
         let mut state = self.state.lock().await;
         tls::put(&mut state.tls, owner, part)?;
         self.connections.certificates.replace(&state.tls);

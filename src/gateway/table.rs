@@ -138,36 +138,76 @@ pub(crate) fn normal_host(host: &str) -> String {
     host.trim_end_matches('.').to_ascii_lowercase()
 }
 
-pub(crate) fn check(part: &GatewayPart) -> Result<(), String> {
-    let mut names = BTreeSet::new();
+/// Why the gateway rejects what a member has handed in.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PartError {
+    #[error("more than {GATEWAY_ENTRIES_MAX} listeners")]
+    TooManyListeners,
+    #[error("more than {GATEWAY_ENTRIES_MAX} hosts with TLS")]
+    TooManyTlsHosts,
+    #[error("two listeners are called {name:?}")]
+    DuplicateListener { name: String },
+    #[error("{name}: {fault}")]
+    Listener { name: String, fault: ListenerFault },
+}
+
+/// What is wrong with one listener of a part.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ListenerFault {
+    #[error("a tcp or udp listener has one route")]
+    NeedsOneRoute,
+    #[error("its network is not valid")]
+    InvalidNetwork,
+    #[error("more than {GATEWAY_ENTRIES_MAX} routes")]
+    TooManyRoutes,
+    #[error("more than {GATEWAY_ENTRIES_MAX} backends")]
+    TooManyBackends,
+    #[error("the path {path:?} does not begin with /")]
+    RelativePath { path: String },
+    #[error("{host:?} is not a host name")]
+    InvalidHost { host: String },
+}
+
+pub(crate) fn check(part: &GatewayPart) -> Result<(), PartError> {
     if part.listeners.len() > GATEWAY_ENTRIES_MAX {
-        return Err(format!("more than {GATEWAY_ENTRIES_MAX} listeners"));
+        return Err(PartError::TooManyListeners);
     }
+
+    let mut names = BTreeSet::new();
     for listener in &part.listeners {
         let name = &listener.name;
         if !names.insert(name) {
-            return Err(format!("two listeners are called {name:?}"));
+            return Err(PartError::DuplicateListener { name: name.clone() });
         }
-        if !listener.protocol.has_routes() && listener.routes.len() != 1 {
-            return Err(format!("{name}: a tcp or udp listener has one route"));
+        check_listener(listener)
+            .map_err(|fault| PartError::Listener { name: name.clone(), fault })?;
+    }
+    Ok(())
+}
+
+fn check_listener(listener: &Listener) -> Result<(), ListenerFault> {
+    if !listener.protocol.has_routes() && listener.routes.len() != 1 {
+        return Err(ListenerFault::NeedsOneRoute);
+    }
+    if listener.network.as_ref().is_some_and(|network| !network.is_valid()) {
+        return Err(ListenerFault::InvalidNetwork);
+    }
+    if listener.routes.len() > GATEWAY_ENTRIES_MAX {
+        return Err(ListenerFault::TooManyRoutes);
+    }
+
+    for route in &listener.routes {
+        if !route.path.starts_with('/') {
+            return Err(ListenerFault::RelativePath { path: route.path.clone() });
         }
-        if listener.network.as_ref().is_some_and(|network| !network.is_valid()) {
-            return Err(format!("{name}: its network is not valid"));
+        if let Some(host) = &route.host
+            && !is_host(host)
+        {
+            return Err(ListenerFault::InvalidHost { host: host.clone() });
         }
-        if listener.routes.len() > GATEWAY_ENTRIES_MAX {
-            return Err(format!("{name}: more than {GATEWAY_ENTRIES_MAX} routes"));
-        }
-        for route in &listener.routes {
-            if !route.path.starts_with('/') {
-                return Err(format!("{name}: the path {:?} does not begin with /", route.path));
-            }
-            if route.host.as_deref().is_some_and(|host| !is_host(host)) {
-                return Err(format!("{name}: {:?} is not a host name", route.host));
-            }
-            let replicas = route.hashing.as_ref().map_or(0, |hashing| hashing.replicas.len());
-            if route.backends.len().max(replicas) > GATEWAY_ENTRIES_MAX {
-                return Err(format!("{name}: more than {GATEWAY_ENTRIES_MAX} backends"));
-            }
+        let replicas = route.hashing.as_ref().map_or(0, |hashing| hashing.replicas.len());
+        if route.backends.len().max(replicas) > GATEWAY_ENTRIES_MAX {
+            return Err(ListenerFault::TooManyBackends);
         }
     }
     Ok(())
@@ -386,7 +426,7 @@ mod tests {
         let broken = |change: fn(&mut Listener)| {
             let mut part = good.clone();
             change(&mut part.listeners[0]);
-            check(&part).unwrap_err()
+            check(&part).unwrap_err().to_string()
         };
         assert!(broken(|listener| listener.routes[0].path = "api".into()).contains("begin with /"));
         assert!(
@@ -404,6 +444,6 @@ mod tests {
         );
         let mut twice = good;
         twice.listeners.push(twice.listeners[0].clone());
-        assert!(check(&twice).unwrap_err().contains("two listeners"));
+        assert!(check(&twice).unwrap_err().to_string().contains("two listeners"));
     }
 }

@@ -16,8 +16,10 @@ use rcgen::{CertificateParams, KeyPair};
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{
+    CertificateDer, InvalidDnsNameError, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName,
+};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio::net::TcpStream;
@@ -25,7 +27,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::table::{Merged, MergedSocket, PortKey, SocketKey, normal_host};
+use crate::table::{Merged, MergedSocket, PartError, PortKey, SocketKey, normal_host};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -41,9 +43,9 @@ const HTTP2: &[u8] = b"h2";
 /// wins.
 pub(crate) type TlsParts = Vec<(String, GatewayTls)>;
 
-pub(crate) fn put(parts: &mut TlsParts, owner: String, tls: GatewayTls) -> Result<(), String> {
+pub(crate) fn put(parts: &mut TlsParts, owner: String, tls: GatewayTls) -> Result<(), PartError> {
     if tls.hosts.len().max(tls.certificates.len()) > GATEWAY_ENTRIES_MAX {
-        return Err(format!("more than {GATEWAY_ENTRIES_MAX} hosts with TLS"));
+        return Err(PartError::TooManyTlsHosts);
     }
     parts.retain(|(other, _)| *other != owner);
     if !tls.hosts.is_empty() {
@@ -228,27 +230,55 @@ impl ResolvesServerCert for CertificateStore {
     }
 }
 
-/// Whether a gateway can use the certificate, and whether it is for this host.
-pub fn check_certificate(host: &str, certificate: &TlsCertificate) -> Result<(), String> {
+/// Why a certificate cannot be used for a host.
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateError {
+    #[error("it is no certificate with its private key, as PEM ({0})")]
+    Unreadable(KeyPairError),
+    #[error(transparent)]
+    InvalidHost(#[from] InvalidDnsNameError),
+    /// The certificate is malformed, or is for other hosts.
+    #[error(transparent)]
+    Rejected(#[from] rustls::Error),
+}
+
+/// Why a certificate chain and its private key cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyPairError {
+    #[error(transparent)]
+    Pem(#[from] pem::Error),
+    #[error("the chain is empty")]
+    EmptyChain,
+    /// The key has an unsupported type, or does not belong to the certificate.
+    #[error(transparent)]
+    Key(#[from] rustls::Error),
+}
+
+/// Checks that a gateway can use the certificate for `host`.
+///
+/// # Errors
+///
+/// Fails if the certificate or its key cannot be loaded, or if the certificate is for other hosts.
+pub fn check_certificate(host: &str, certificate: &TlsCertificate) -> Result<(), CertificateError> {
     let certified = certified_key(certificate, &ring::default_provider())
-        .map_err(|why| format!("it is no certificate with its private key, as PEM ({why})"))?;
-    let name = ServerName::try_from(host.replace('*', "any")).map_err(|error| error.to_string())?;
-    let parsed = certified.end_entity_cert().and_then(ParsedCertificate::try_from);
-    parsed.and_then(|parsed| verify_server_name(&parsed, &name)).map_err(|error| error.to_string())
+        .map_err(CertificateError::Unreadable)?;
+    let name = ServerName::try_from(host.replace('*', "any"))?;
+    let parsed = ParsedCertificate::try_from(certified.end_entity_cert()?)?;
+    Ok(verify_server_name(&parsed, &name)?)
 }
 
 fn certified_key(
     certificate: &TlsCertificate,
     provider: &CryptoProvider,
-) -> Result<CertifiedKey, String> {
+) -> Result<CertifiedKey, KeyPairError> {
     let chain = CertificateDer::pem_slice_iter(certificate.chain.as_bytes());
-    let chain = chain.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
+    let chain = chain.collect::<Result<Vec<_>, _>>()?;
     if chain.is_empty() {
-        return Err("the chain is empty".to_owned());
+        return Err(KeyPairError::EmptyChain);
     }
-    let key = PrivateKeyDer::from_pem_slice(certificate.key.reveal().as_bytes());
-    let key = key.map_err(|error| error.to_string())?;
-    CertifiedKey::from_der(chain, key, provider).map_err(|error| error.to_string())
+
+    let key = PrivateKeyDer::from_pem_slice(certificate.key.reveal().as_bytes())?;
+    Ok(CertifiedKey::from_der(chain, key, provider)?)
 }
 
 fn self_signed(host: &str) -> Option<Arc<CertifiedKey>> {

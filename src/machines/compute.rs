@@ -25,6 +25,7 @@ use async_trait::async_trait;
 use raptor_model::data_note::DataNote;
 use raptor_model::pool::POOL;
 use raptor_model::{ClusterId, Machine, MachineSpec, Name, Platform, RequestId};
+use raptor_store::secrets::VaultError;
 use raptor_sys::docker::DockerError;
 use raptor_sys::error::SystemError;
 use raptor_sys::files::FileError;
@@ -44,6 +45,7 @@ use crate::compute::vagrant::{VagrantDriver, VagrantSettings};
 pub use cloud::BOOT_TIMEOUT_DEFAULT;
 pub use conformance::{CheckResult, ConformanceOptions};
 pub use local::SupervisorRecord;
+pub use private_file::PrivateFileError;
 
 /// A compute type: creates, finds and destroys machines.
 ///
@@ -170,12 +172,22 @@ pub fn check_platform(
     Err(ComputeError::new(compute_type, None, "create machines", ComputeCause::NeedsLinux))
 }
 
-/// Decrypts secrets of the cluster by name, or returns why it cannot.
-pub type SecretLookup = Arc<dyn Fn(&str) -> Result<Zeroizing<String>, String> + Send + Sync>;
+/// Decrypts secrets of the cluster by name.
+pub type SecretLookup =
+    Arc<dyn Fn(&str) -> Result<Zeroizing<String>, SecretLookupError> + Send + Sync>;
+
+/// Why a [`SecretLookup`] does not return a secret.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretLookupError {
+    #[error("there is no cluster here that could have a secret {name:?}")]
+    NoCluster { name: String },
+    #[error(transparent)]
+    Vault(#[from] VaultError),
+}
 
 /// For callers without a cluster.
 pub fn no_secrets() -> SecretLookup {
-    Arc::new(|name| Err(format!("there is no cluster here that could have a secret {name:?}")))
+    Arc::new(|name| Err(SecretLookupError::NoCluster { name: name.to_owned() }))
 }
 
 /// Opens the compute type `compute_type`.

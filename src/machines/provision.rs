@@ -23,7 +23,7 @@ use crate::provision::probe::{HostProblem, ProbeError};
 use crate::provision::script::{ScriptError, UnsupportedHostError};
 use crate::ssh::{Host, HostError, InstallPaths, SshCause};
 
-pub use install::Rollback;
+pub use install::{Leftover, Rollback};
 pub use probe::Requirements;
 pub use runner::ProvisionRun;
 pub use service::NOT_INSTALLED;

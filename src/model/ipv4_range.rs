@@ -47,25 +47,33 @@ impl fmt::Display for Ipv4Range {
     }
 }
 
+/// Why members cannot use a range of addresses.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Ipv4RangeError {
+    #[error("{text:?} is not an IPv4 network from /8 to /30, such as {}", Ipv4Range::default())]
+    Malformed { text: String },
+    #[error("{range} has loopback, link-local, multicast or reserved addresses")]
+    Reserved { range: Ipv4Range },
+}
+
 /// Accepts only ranges whose addresses members can have.
 impl FromStr for Ipv4Range {
-    type Err = String;
+    type Err = Ipv4RangeError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let parse = |(network, prefix): (&str, &str)| {
-            Some(Self { network: network.parse().ok()?, prefix: prefix.parse().ok()? })
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let malformed = || Ipv4RangeError::Malformed { text: text.to_owned() };
+        let (network, prefix) = text.split_once('/').ok_or_else(malformed)?;
+        let range = Self {
+            network: network.parse().map_err(|_| malformed())?,
+            prefix: prefix.parse().map_err(|_| malformed())?,
         };
-        let range = text.split_once('/').and_then(parse).filter(|range| {
-            (8..=30).contains(&range.prefix) && range.network.to_bits() & range.host_mask() == 0
-        });
-        let range = range.ok_or_else(|| {
-            format!("{text:?} is not an IPv4 network from /8 to /30, such as {}", Self::default())
-        })?;
+        if !(8..=30).contains(&range.prefix) || range.network.to_bits() & range.host_mask() != 0 {
+            return Err(malformed());
+        }
+
         let link_local = Self { network: Ipv4Addr::new(169, 254, 0, 0), prefix: 16 };
         if matches!(range.network.octets(), [0 | 127 | 224.., ..]) || range.overlaps(link_local) {
-            return Err(format!(
-                "{range} has loopback, link-local, multicast or reserved addresses"
-            ));
+            return Err(Ipv4RangeError::Reserved { range });
         }
         Ok(range)
     }

@@ -75,16 +75,32 @@ impl Entry {
     }
 }
 
+/// Why a manifest is rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum ManifestError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("{path:?} leads out of its folder")]
+    PathEscapes { path: String },
+    /// The manifest is encrypted with another key, or its ciphertext is damaged.
+    #[error("the app's key does not open it")]
+    WrongKey,
+}
+
 impl Manifest {
-    /// Refuses a manifest with an entry that could lead out of its folder. The error is for people.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let manifest: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+    /// Parses a manifest from JSON.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the JSON is invalid, or if an entry could lead out of its directory.
+    pub fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
+        let manifest: Self = serde_json::from_slice(bytes)?;
         for tree in manifest.trees() {
             for path in tree.keys() {
                 let mut above =
                     path.match_indices('/').filter_map(|(end, _)| tree.get(&path[..end]));
                 if !is_plain(path) || !above.all(Entry::is_folder) {
-                    return Err(format!("{path:?} leads out of its folder"));
+                    return Err(ManifestError::PathEscapes { path: path.clone() });
                 }
             }
         }

@@ -61,9 +61,24 @@ pub struct BasicAuth {
     pub digests: Vec<String>,
 }
 
+/// Why a secret is not a list of logins. It contains nothing of the secret.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LoginsError {
+    #[error("it has a line that is not USER:PASSWORD")]
+    MalformedLine,
+    #[error("it has a hash in place of a password")]
+    HashedPassword,
+    #[error("it names no user")]
+    NoUser,
+}
+
 impl BasicAuth {
-    /// The lines `USER:PASSWORD` of a secret. The error does not repeat its text.
-    pub fn logins(text: &str) -> Result<Vec<&str>, &'static str> {
+    /// Returns the lines `USER:PASSWORD` of a secret.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no login, or if a line has another format.
+    pub fn logins(text: &str) -> Result<Vec<&str>, LoginsError> {
         const HASHES: [&str; 8] =
             ["$2a$", "$2b$", "$2y$", "$apr1$", "$5$", "$6$", "$argon2", "{SHA}"];
         let lines = text.lines().filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
@@ -71,13 +86,13 @@ impl BasicAuth {
         for login in &logins {
             let password = login.split_once(':').map_or("", |(_, password)| password);
             if password.is_empty() {
-                return Err("it has a line that is not USER:PASSWORD");
+                return Err(LoginsError::MalformedLine);
             }
             if HASHES.iter().any(|start| password.starts_with(start)) {
-                return Err("it has a hash in place of a password");
+                return Err(LoginsError::HashedPassword);
             }
         }
-        if logins.is_empty() { Err("it names no user") } else { Ok(logins) }
+        if logins.is_empty() { Err(LoginsError::NoUser) } else { Ok(logins) }
     }
 
     pub fn digest(&self, login: &[u8]) -> String {
@@ -97,12 +112,19 @@ impl AddressRange {
     }
 }
 
-impl FromStr for AddressRange {
-    type Err = String;
+/// A text that is not an [`AddressRange`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text:?} is no address or range such as 10.0.0.0/8")]
+pub struct AddressRangeError {
+    pub text: String,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for AddressRange {
+    type Err = AddressRangeError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let range = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-        range.map(Self).map_err(|_| format!("{text:?} is no address or range such as 10.0.0.0/8"))
+        range.map(Self).map_err(|_| AddressRangeError { text: text.to_owned() })
     }
 }
 
@@ -113,9 +135,9 @@ impl fmt::Display for AddressRange {
 }
 
 impl TryFrom<String> for AddressRange {
-    type Error = String;
+    type Error = AddressRangeError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse()
     }
 }

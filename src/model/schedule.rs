@@ -1,6 +1,7 @@
 //! The times at which the clock starts a job.
 
 use croner::Cron;
+use croner::errors::CronError;
 use croner::parser::{CronParser, Seconds, Year};
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
@@ -18,9 +19,22 @@ pub struct Schedule {
     pub timezone: Option<String>,
 }
 
+/// Why a [`Schedule`] is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum ScheduleError {
+    #[error("{expression:?} is not a schedule: {cause}")]
+    Cron { expression: String, cause: CronError },
+    #[error("{name:?} is not a time zone")]
+    TimeZone { name: String },
+}
+
 impl Schedule {
-    /// The error is for people.
-    pub fn check(&self) -> Result<(), String> {
+    /// Checks that the schedule can be used.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cron expression is invalid, or if the time zone is unknown.
+    pub fn check(&self) -> Result<(), ScheduleError> {
         self.parse().map(drop)
     }
 
@@ -38,12 +52,13 @@ impl Schedule {
         is_due.then(|| Timestamp::from_millis(minute_of(now)))
     }
 
-    fn parse(&self) -> Result<(Cron, TimeZone), String> {
+    fn parse(&self) -> Result<(Cron, TimeZone), ScheduleError> {
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
         let cron = parser.build().parse(&self.cron);
-        let cron = cron.map_err(|error| format!("{:?} is not a schedule: {error}", self.cron))?;
+        let cron = cron
+            .map_err(|error| ScheduleError::Cron { expression: self.cron.clone(), cause: error })?;
         let zone = self.timezone.as_ref().map_or(Ok(TimeZone::UTC), |name| {
-            TimeZone::get(name).map_err(|_| format!("{name:?} is not a time zone"))
+            TimeZone::get(name).map_err(|_| ScheduleError::TimeZone { name: name.clone() })
         })?;
         Ok((cron, zone))
     }
@@ -83,8 +98,8 @@ mod tests {
 
     #[test]
     fn only_cron_lines_and_known_zones_are_accepted() {
-        assert_eq!(schedule("@daily", Some("UTC")).check(), Ok(()));
-        assert_eq!(schedule("*/5 1-3 * jan mon", None).check(), Ok(()));
+        schedule("@daily", Some("UTC")).check().unwrap();
+        schedule("*/5 1-3 * jan mon", None).check().unwrap();
         for cron in ["", "61 * * * *", "* * * * * *", "a b c d e", "@reboot"] {
             assert!(schedule(cron, None).check().is_err(), "{cron}");
         }

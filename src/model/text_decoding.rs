@@ -88,9 +88,30 @@ pub fn is_quoted(text: &str) -> bool {
     })
 }
 
-/// A token as its issuer wrote it: without quotes and invisible characters around it. It may consist of
-/// several words, up to `words` blanks. The error does not repeat the token.
-pub fn token(text: &str, words: usize) -> Result<&str, String> {
+/// Why a text is not a token. It does not repeat the token. Positions count characters, starting at 1.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    #[error("it is empty")]
+    Empty,
+    #[error("it starts with a variable name and `=`: give only the value")]
+    Assignment,
+    #[error("it contains a blank or a line end (character {position})")]
+    Whitespace { position: usize },
+    #[error("it contains an invisible character (U+{code:04X}, character {position})")]
+    Invisible { code: u32, position: usize },
+    #[error("it contains a quote (character {position})")]
+    Quote { position: usize },
+    #[error("it contains U+{code:04X}, which no token has (character {position})")]
+    NotAscii { code: u32, position: usize },
+}
+
+/// Returns a token as its issuer wrote it, without quotes and invisible characters around it. The token may
+/// consist of up to `words` words.
+///
+/// # Errors
+///
+/// Fails if the text is empty, is an assignment, or contains a character that no token has.
+pub fn token(text: &str, words: usize) -> Result<&str, TokenError> {
     let mut token = text.trim_matches(is_invisible);
     for (opening, closing) in QUOTES {
         let inner = token.strip_prefix(opening).and_then(|rest| rest.strip_suffix(closing));
@@ -99,12 +120,13 @@ pub fn token(text: &str, words: usize) -> Result<&str, String> {
         }
     }
     if token.is_empty() {
-        return Err("it is empty".to_owned());
+        return Err(TokenError::Empty);
     }
     if is_assignment(token) {
-        return Err("it starts with a variable name and `=`: give only the value".to_owned());
+        return Err(TokenError::Assignment);
     }
-    invalid_character(token, words).map_or(Ok(token), Err)
+    check_characters(token, words)?;
+    Ok(token)
 }
 
 /// Whether a text is `NAME=VALUE`, as in an environment file.
@@ -116,31 +138,27 @@ fn is_assignment(text: &str) -> bool {
     !name.is_empty() && name.bytes().all(is_of_name) && !value.trim_matches('=').is_empty()
 }
 
-/// The first character that no token contains.
-fn invalid_character(token: &str, words: usize) -> Option<String> {
-    let (mut found, mut is_blank) = (1, false);
-    for (index, character) in token.chars().enumerate() {
-        let place = index + 1;
+/// Reports the first character that no token contains.
+fn check_characters(token: &str, words: usize) -> Result<(), TokenError> {
+    let mut word_count = 1;
+    let mut is_blank = false;
+    for (position, character) in (1..).zip(token.chars()) {
         let code = u32::from(character);
         let was_blank = std::mem::replace(&mut is_blank, character.is_ascii_whitespace());
         if is_blank {
-            found += usize::from(!was_blank);
-            if found > words {
-                return Some(format!("it contains a blank or a line end (character {place})"));
+            word_count += usize::from(!was_blank);
+            if word_count > words {
+                return Err(TokenError::Whitespace { position });
             }
         } else if is_invisible(character) {
-            return Some(format!(
-                "it contains an invisible character (U+{code:04X}, character {place})"
-            ));
+            return Err(TokenError::Invisible { code, position });
         } else if matches!(character, '"' | '\'' | '`') {
-            return Some(format!("it contains a quote (character {place})"));
+            return Err(TokenError::Quote { position });
         } else if !character.is_ascii() {
-            return Some(format!(
-                "it contains U+{code:04X}, which no token has (character {place})"
-            ));
+            return Err(TokenError::NotAscii { code, position });
         }
     }
-    None
+    Ok(())
 }
 
 #[cfg(test)]
@@ -216,7 +234,7 @@ mod tests {
             ("tok\u{200b}3n", "an invisible character (U+200B, character 4)"),
             ("tok\u{2013}3n", "U+2013, which no token has (character 4)"),
         ] {
-            let error = token(text, 1).unwrap_err();
+            let error = token(text, 1).unwrap_err().to_string();
             assert!(error.contains(words) && !error.contains("3n"), "{text:?}: {error}");
         }
     }

@@ -45,7 +45,9 @@ use crate::docker::status::Container;
 use crate::{LOG_QUEUE, TaskCause, TaskError, TaskRuntime};
 
 pub use archive::{ImageFile, ImageFiles};
-pub use images::{DockerImages, Image, ImageRequest, ImageSource, NamedLocks, Stage};
+pub use images::{
+    DockerImages, FailedCopy, Image, ImageCopyError, ImageRequest, ImageSource, NamedLocks, Stage,
+};
 
 /// Pause before events are asked for again after the engine has gone.
 const EVENTS_PAUSE: Duration = Duration::from_millis(500);

@@ -24,8 +24,8 @@ use raptor_model::{
 use tokio::sync::{mpsc, watch};
 
 pub use docker::{
-    DockerImages, DockerRuntime, DockerRuntimeSettings, Image, ImageFile, ImageFiles, ImageRequest,
-    ImageSource, NamedLocks, Stage,
+    DockerImages, DockerRuntime, DockerRuntimeSettings, FailedCopy, Image, ImageCopyError,
+    ImageFile, ImageFiles, ImageRequest, ImageSource, NamedLocks, Stage,
 };
 pub use error::{TaskCause, TaskError};
 pub use process::{ProcessRuntime, ProcessSettings};

@@ -28,6 +28,18 @@ use crate::secrets::age::SeededBytes;
 pub use app_key::{AppKey, FileCipher};
 pub use backup_mac::{BackupMacKey, PROOF_SECRET, PROOF_SIZE};
 
+/// Why a secret of the cluster cannot be read by its name.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VaultError {
+    #[error("there is no secret with this name")]
+    Unknown,
+    /// It is encrypted for others.
+    #[error("this machine has no key to decrypt it")]
+    NotForUs,
+    #[error("it cannot be decrypted: {0}")]
+    Broken(SealError),
+}
+
 /// Why encryption or decryption failed. Contains nothing of the content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {

@@ -917,19 +917,27 @@ impl ImageSource for Images {
         request: &ImageRequest<'_>,
         members: Vec<NodeId>,
         stage: Stage<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), raptor_runtime::ImageCopyError> {
+        use raptor_runtime::{FailedCopy, ImageCopyError};
+
         let mut failures = Vec::new();
         for node in members {
             match self.copy_from(node, request.image, stage).await {
                 Ok(()) => return Ok(()),
                 // No other member could help, and the sender is not to blame.
                 Err(error @ AgentError::Conflict(_)) if mentions_full_disk(&error.to_string()) => {
-                    return Err(error.to_string());
+                    return Err(ImageCopyError::NoSpace(error.into()));
                 }
-                Err(error) => failures.push(format!("member {}: {error}", node.short())),
+                Err(error) => failures.push(FailedCopy { member: node, cause: error.into() }),
             }
         }
-        Err(failures.join("; "))
+
+        // The operating system's error may have arrived as text, for example from another member.
+        let error = ImageCopyError::Members(failures);
+        if mentions_full_disk(&error.to_string()) {
+            return Err(ImageCopyError::NoSpace(error.into()));
+        }
+        Err(error)
     }
 
     fn note(&self, image: &Image) {

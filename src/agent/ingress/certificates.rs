@@ -170,7 +170,8 @@ fn open_own(vault: &Vault, host: &str, own: &OwnCertificate) -> Result<TlsCertif
     let chain =
         blocks.filter_map(|it| Some(format!("{}\n", &it[it.find("-----BEGIN CERTIFICATE-")?..])));
     let certificate = TlsCertificate { chain: chain.collect(), key: PrivateKeyPem::new(key) };
-    check_certificate(host, &certificate).map(|()| certificate)
+    check_certificate(host, &certificate).map_err(|error| error.to_string())?;
+    Ok(certificate)
 }
 
 fn own_status(vault: &Vault, host: String, own: &OwnCertificate) -> CertificateStatus {

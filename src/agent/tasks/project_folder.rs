@@ -109,10 +109,11 @@ impl ProjectFolders {
             app.files_key.as_deref().map(|name| vault.open_for(&app.name, name)).transpose()?;
         let read = spawn_blocking(move || {
             let bytes = read_bounded(&path, MANIFEST_BYTES_MAX).map_err(|error| chain(&error))?;
-            match key.and_then(|text| AppKey::from_text(&text)) {
+            let manifest = match key.and_then(|text| AppKey::from_text(&text)) {
                 Some(key) => key.open_manifest(&bytes),
                 None => Manifest::parse(&bytes),
-            }
+            };
+            manifest.map_err(|error| error.to_string())
         });
         let read = read.await.unwrap_or_else(|error| Err(error.to_string()));
         let manifest =

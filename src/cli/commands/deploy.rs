@@ -430,7 +430,7 @@ struct Generated {
 }
 
 impl ProjectFiles for Generated {
-    fn read(&self, path: &str) -> Result<Option<String>, String> {
+    fn read(&self, path: &str) -> Result<Option<String>, raptor_compose::ProjectFileError> {
         if path == self.path { Ok(Some(self.text.clone())) } else { Project.read(path) }
     }
 }

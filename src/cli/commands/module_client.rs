@@ -184,7 +184,9 @@ async fn run_program(
     let path = folder.path().join("socket");
     let listener =
         UnixListener::bind(&path).map_err(|error| CommandError::file("open", &path, &error))?;
-    let variables = client.variables(&path.to_string_lossy()).map_err(CommandError::config)?;
+    let variables = client
+        .variables(&path.to_string_lossy())
+        .map_err(|error| CommandError::config(error.to_string()))?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hang_up = signal(SignalKind::hangup())?;
     let mut command = Command::new(&argv[0]);

@@ -14,7 +14,7 @@ use raptor_api::volume_history::adoption_changes;
 use raptor_api::{
     ApiClient, AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest,
 };
-use raptor_compose::{ProjectFiles, Reading};
+use raptor_compose::{ProjectFileError, ProjectFiles, Reading};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::nested_mounts::{mark_nested_mounts, replaceable_plugin_mount};
@@ -613,25 +613,27 @@ const TEXT_SIZE_MAX: u64 = 4 * 1024 * 1024;
 pub struct Project;
 
 impl ProjectFiles for Project {
-    fn check_links(&self, folder: &str, path: &str) -> Result<(), String> {
+    fn check_links(&self, folder: &str, path: &str) -> Result<(), ProjectFileError> {
         crate::apps::project_scan::check_links(folder.as_ref(), path.as_ref())
     }
 
-    fn read_secret(&self, path: &str) -> Result<Option<raptor_compose::SecretFile>, String> {
-        crate::apps::secret_file::read(path).map_err(|error| error.to_string())
+    fn read_secret(
+        &self,
+        path: &str,
+    ) -> Result<Option<raptor_compose::SecretFile>, ProjectFileError> {
+        Ok(crate::apps::secret_file::read(path)?)
     }
 
-    fn read(&self, path: &str) -> Result<Option<String>, String> {
+    fn read(&self, path: &str) -> Result<Option<String>, ProjectFileError> {
         let file = match fs::File::open(path) {
             Ok(file) => file,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(error.into()),
         };
         let mut text = String::new();
-        let read = file.take(TEXT_SIZE_MAX + 1).read_to_string(&mut text);
-        read.map_err(|error| error.to_string())?;
+        file.take(TEXT_SIZE_MAX + 1).read_to_string(&mut text)?;
         if text.len() as u64 > TEXT_SIZE_MAX {
-            return Err("it is larger than 4 MiB".to_owned());
+            return Err(ProjectFileError::TooLarge { limit_bytes: TEXT_SIZE_MAX });
         }
         Ok(Some(text))
     }

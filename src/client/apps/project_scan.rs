@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use raptor_compose::ProjectFileError;
 use raptor_model::manifest::{Content, Entry, PACK_BYTES_MAX, Tree, location};
 use raptor_sys::files::sha256_of_copy;
 
@@ -142,10 +143,10 @@ impl Scan {
 
 /// Fails if a link in `folder` or its Git repository leads `path` out of the folder. Other links, such as
 /// those in `/etc`, are the computer's own.
-pub(crate) fn check_links(folder: &Path, path: &Path) -> Result<(), String> {
+pub(crate) fn check_links(folder: &Path, path: &Path) -> Result<(), ProjectFileError> {
     // Nothing can be read where there is nothing.
     let Ok(real) = fs::canonicalize(path) else { return Ok(()) };
-    let folder = fs::canonicalize(folder).map_err(|error| error.to_string())?;
+    let folder = fs::canonicalize(folder)?;
     let repository = folder.ancestors().find(|it| it.join(".git").exists()).unwrap_or(&folder);
     let is_foreign = |link: &Path| {
         let place = link.parent().and_then(|parent| fs::canonicalize(parent).ok());
@@ -154,11 +155,7 @@ pub(crate) fn check_links(folder: &Path, path: &Path) -> Result<(), String> {
     if real.starts_with(&folder) || !path.ancestors().any(is_foreign) {
         return Ok(());
     }
-    Err(format!(
-        "a link leads out of the project folder, to {}; if you mean that, name it in the Compose file, or \
-         with -f or --env-file",
-        real.display()
-    ))
+    Err(ProjectFileError::LinkEscapes { target: real })
 }
 
 fn text<'p>(name: &'p Path, place: &Path) -> Result<&'p str, CommandError> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::ProjectFileError;
 use crate::load::below;
 use crate::{ProjectFiles, Reading, Request, read};
 
@@ -39,9 +40,9 @@ pub(super) fn accept(text: &str) -> Reading {
 }
 
 impl ProjectFiles for Project {
-    fn read(&self, path: &str) -> Result<Option<String>, String> {
+    fn read(&self, path: &str) -> Result<Option<String>, ProjectFileError> {
         if self.0.keys().any(|file| below(path, file).is_some()) {
-            return Err("it is a folder".to_owned());
+            return Err(std::io::Error::other("it is a folder").into());
         }
         Ok(self.0.get(path).cloned())
     }

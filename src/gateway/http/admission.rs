@@ -5,24 +5,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use data_encoding::BASE64;
+use hyper::Uri;
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use hyper::http::request::Parts;
-use hyper::{StatusCode, Uri};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use raptor_model::route_options::{BasicAuth, RouteOptions};
 use subtle::ConstantTimeEq as _;
 
-use crate::http::headers::Refused;
 use crate::http::path;
+use crate::http::refused::Refused;
 use crate::route::{ActiveRoute, Routes};
-
-const AMBIGUOUS: Refused = (StatusCode::BAD_REQUEST, "servers read this path in different ways");
-const NOT_ALLOWED: Refused = (StatusCode::FORBIDDEN, "this address is not allowed");
-const NO_LOGIN: Refused = (StatusCode::UNAUTHORIZED, "this needs a user name and a password");
-const NO_USERS: Refused = (
-    StatusCode::SERVICE_UNAVAILABLE,
-    "this member cannot read the secret of basic_auth, or its lines are not USER:PASSWORD",
-);
 
 /// What a path cannot have as it is, besides all that is not ASCII.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ');
@@ -53,7 +45,7 @@ pub(super) fn route(
             };
             if other.is_some_and(restricts) || reading.split('/').any(|it| it == ".." || it == ".")
             {
-                return Err(AMBIGUOUS);
+                return Err(Refused::AmbiguousPath);
             }
         }
     }
@@ -73,12 +65,12 @@ fn prefix(route: &ActiveRoute) -> String {
 fn with_path(uri: &Uri, path: &str) -> Result<Uri, Refused> {
     let path = if path.is_empty() { "/" } else { path };
     let target = uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
-    Uri::try_from(target).map_err(|_| AMBIGUOUS)
+    Uri::try_from(target).map_err(|_| Refused::AmbiguousPath)
 }
 
 /// Takes the route's part off the path, and returns it.
 pub(super) fn strip_prefix(route: &ActiveRoute, parts: &mut Parts) -> Result<String, Refused> {
-    let rest = path::after(&route.key.path, parts.uri.path()).ok_or(AMBIGUOUS)?;
+    let rest = path::after(&route.key.path, parts.uri.path()).ok_or(Refused::AmbiguousPath)?;
     parts.uri = with_path(&parts.uri, rest)?;
     Ok(prefix(route))
 }
@@ -89,11 +81,13 @@ pub(super) fn admit(
     headers: &HeaderMap,
 ) -> Result<(), Refused> {
     if !options.allow.is_empty() && !options.allow.iter().any(|range| range.contains(client)) {
-        return Err(NOT_ALLOWED);
+        return Err(Refused::NotAllowed);
     }
     match &options.basic_auth {
-        Some(auth) if auth.digests.is_empty() => Err(NO_USERS),
-        Some(auth) if !login(headers).is_some_and(|login| is_known(auth, &login)) => Err(NO_LOGIN),
+        Some(auth) if auth.digests.is_empty() => Err(Refused::NoUsers),
+        Some(auth) if !login(headers).is_some_and(|login| is_known(auth, &login)) => {
+            Err(Refused::NoLogin)
+        }
         _ => Ok(()),
     }
 }

@@ -27,8 +27,9 @@ use crate::client_address::Client;
 use crate::connections::ConnectionGuard;
 use crate::hashing::hash_request;
 use crate::http::framing::{frame_request, frame_response};
-use crate::http::headers::{self, Refused};
+use crate::http::headers;
 use crate::http::http2::{SHARED_WINDOW, STREAM_WINDOW, note_waiting};
+use crate::http::refused::Refused;
 use crate::http::{HEADERS_MAX, HttpConnection, admission, own_answer, redirect};
 use crate::picker::Picker;
 use crate::route::{ActiveRoute, Clients, RouteSettings, Upstream, WAITING_TIME};
@@ -44,23 +45,8 @@ const CHECKED_CALLS_MAX: u64 = 32;
 /// not do that to them all.
 const REPEATS_MAX: u32 = 2;
 
-/// Distinguishes the answer [`NOT_HERE`] of a gateway from one of a task.
+/// Distinguishes the answer [`Refused::NotHere`] of a gateway from one of a task.
 const NOT_HERE_HEADER: &str = "raptor-not-here";
-
-const NO_ROUTE: Refused = (StatusCode::NOT_FOUND, "no service answers for this address");
-const NONE_READY: Refused = (StatusCode::SERVICE_UNAVAILABLE, "no task of this service is ready");
-const NOT_HERE: Refused =
-    (StatusCode::MISDIRECTED_REQUEST, "no task of this service is ready on this member");
-const BROKEN_OFF: Refused =
-    (StatusCode::BAD_GATEWAY, "the task closed the connection without an answer");
-const MEMBER_DIED: Refused =
-    (StatusCode::BAD_GATEWAY, "the machine that had this request does not answer any more");
-const UNREADABLE: Refused =
-    (StatusCode::BAD_GATEWAY, "the answer of the task is not HTTP, or its header is too large");
-const BODY_BROKEN: Refused =
-    (StatusCode::BAD_REQUEST, "the body of the request is malformed or not complete");
-const BODY_STALLED: Refused =
-    (StatusCode::REQUEST_TIMEOUT, "the body of the request came too slowly");
 
 /// How long a client may pause in the middle of a body.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,7 +74,7 @@ pub(super) async fn answer(
             let mut entry = settings.log.as_ref().map(|log| log.begin(client, name, &parts));
             let request = Routed { route: &route, settings: &settings, host, client };
             let passed = pass_on(connection, request, parts, body).await;
-            let why = passed.as_ref().err().map_or("", |refused| refused.1);
+            let why = passed.as_ref().err().map_or("", |refused| refused.message());
             let answer = passed.unwrap_or_else(text);
             if let Some(entry) = &mut entry {
                 (entry.status, entry.why) = (Some(answer.status()), why);
@@ -105,7 +91,9 @@ pub(super) async fn answer(
     answer
 }
 
-fn text((status, why): Refused) -> Response<AnswerBody> {
+fn text(refused: Refused) -> Response<AnswerBody> {
+    let status = refused.status();
+    let why = refused.message();
     let mut answer = Response::new(AnswerBody::Text(Bytes::from(format!("{why}\n"))));
     *answer.status_mut() = status;
     let headers = answer.headers_mut();
@@ -117,7 +105,7 @@ fn text((status, why): Refused) -> Response<AnswerBody> {
         let challenge = HeaderValue::from_static("Basic realm=\"restricted\", charset=\"UTF-8\"");
         headers.insert(WWW_AUTHENTICATE, challenge);
     }
-    if status == NOT_HERE.0 {
+    if refused == Refused::NotHere {
         headers.insert(NOT_HERE_HEADER, HeaderValue::from_static("1"));
     }
     answer
@@ -139,7 +127,7 @@ fn find(connection: &HttpConnection, parts: &mut Parts) -> Result<Found, Refused
     });
     // The listener for other members goes with the last task, and their connections stay.
     let is_internal = connection.routes.clients() == Clients::Gateways;
-    Ok((route.ok_or(if is_internal { NOT_HERE } else { NO_ROUTE })?, host, client))
+    Ok((route.ok_or(if is_internal { Refused::NotHere } else { Refused::NoRoute })?, host, client))
 }
 
 /// What is known about a request once it has a route.
@@ -165,7 +153,7 @@ async fn pass_on(
     for options in &settings.options {
         if let Some(other) = &options.redirect_to {
             return redirect(&origin(&connection.visitor.scheme, &host, other), &parts)
-                .ok_or(NO_ROUTE);
+                .ok_or(Refused::NoRoute);
         }
         admission::admit(options, address, &parts.headers)?;
     }
@@ -196,14 +184,17 @@ async fn pass_on(
     let picker = Picker::new(&route.upstream, hash, deadline, reserved);
     let sent = send(picker, request, is_http2, is_repeatable).await;
     let sent = sent.map_err(|why| fault.and_then(|it| it.get().copied()).unwrap_or(why));
-    let (answer, sender, lease) =
-        sent.map_err(|why| if is_internal && why == NONE_READY { NOT_HERE } else { why })?;
+    let (answer, sender, lease) = sent.map_err(|why| {
+        if is_internal && why == Refused::NoneReady { Refused::NotHere } else { why }
+    })?;
 
     let (mut head, body) = answer.into_parts();
     head.version = Version::HTTP_11;
     if head.status == StatusCode::SWITCHING_PROTOCOLS {
         let backend = head.extensions.remove::<OnUpgrade>();
-        let (Some(client), Some(backend)) = (client, backend) else { return Err(BROKEN_OFF) };
+        let (Some(client), Some(backend)) = (client, backend) else {
+            return Err(Refused::BrokenOff);
+        };
         headers::to_client(&mut head.headers, true);
         spawn(join(client, backend, lease.into_connection(), connection.guard.clone()));
         return Ok(Response::from_parts(head, AnswerBody::Text(Bytes::new())));
@@ -225,7 +216,7 @@ async fn send(
     let upstream = picker.upstream;
     let mut repeats = 0;
     loop {
-        let lease = picker.next().await.map_err(|_| NONE_READY)?;
+        let lease = picker.next().await.map_err(|_| Refused::NoneReady)?;
         let target = lease.target();
         let copy = if is_repeatable || target.is_member() { copy(&request) } else { None };
         // A member may have no ready task any more. A new connection shows that before the request is sent.
@@ -254,13 +245,13 @@ async fn send(
             Some(Err(failure)) => failure,
             Some(Ok(_)) => {
                 picker.failed(target, false);
-                request = copy.ok_or(NONE_READY)?;
+                request = copy.ok_or(Refused::NoneReady)?;
                 continue;
             }
             // Its task may have begun with the request.
             None => {
                 picker.failed(target, true);
-                request = copy.filter(|_| may_move).ok_or(MEMBER_DIED)?;
+                request = copy.filter(|_| may_move).ok_or(Refused::MemberDied)?;
                 repeats += 1;
                 continue;
             }
@@ -277,7 +268,13 @@ async fn send(
                 repeats += 1;
                 copy
             }
-            _ => return Err(if is_answered { UNREADABLE } else { BROKEN_OFF }),
+            _ => {
+                return Err(if is_answered {
+                    Refused::UnreadableResponse
+                } else {
+                    Refused::BrokenOff
+                });
+            }
         };
         picker.broke_off(target, is_new);
     }
@@ -388,7 +385,7 @@ impl ClientBody {
             (Poll::Ready(None), _)
                 if self.version == Version::HTTP_2 && !self.body.is_end_stream() =>
             {
-                BODY_BROKEN
+                Refused::BodyBroken
             }
             (Poll::Ready(None), _) => return Poll::Ready(None),
             (Poll::Ready(Some(Ok(frame))), patience) => {
@@ -401,12 +398,12 @@ impl ClientBody {
                 }
                 return Poll::Ready(Some(Ok(frame)));
             }
-            (Poll::Ready(Some(Err(_))), _) => BODY_BROKEN,
+            (Poll::Ready(Some(Err(_))), _) => Refused::BodyBroken,
             (Poll::Pending, None) => return Poll::Pending,
             (Poll::Pending, Some(patience)) => {
                 let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(*patience)));
                 ready!(pause.as_mut().poll(context));
-                BODY_STALLED
+                Refused::BodyStalled
             }
         };
         Poll::Ready(Some(Err(*self.fault.get_or_init(|| fault))))

@@ -3,14 +3,11 @@
 //! hyper decodes a body according to the incoming headers, and encodes it according to the outgoing headers. If
 //! the two disagree, it silently truncates or drops the body.
 
+use hyper::Version;
 use hyper::header::{CONTENT_LENGTH, HeaderMap, HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
-use hyper::{StatusCode, Version};
 
-use crate::http::headers::Refused;
-
-const UNKNOWN_ENCODING: Refused =
-    (StatusCode::BAD_GATEWAY, "the task used a transfer encoding other than chunked");
+use crate::http::refused::Refused;
 
 /// Frames a request whose hop-by-hop headers have been removed. `length` is that of its body in bytes, if known.
 pub(super) fn frame_request(parts: &mut Parts, length: Option<u64>) {
@@ -37,7 +34,7 @@ pub(super) fn frame_response(headers: &mut HeaderMap) -> Result<(), Refused> {
     let is_decoded =
         encoding.eq_ignore_ascii_case(b"chunked") || encoding.eq_ignore_ascii_case(b"identity");
     if !is_decoded || encodings.next().is_some() {
-        return Err(UNKNOWN_ENCODING);
+        return Err(Refused::UnknownResponseEncoding);
     }
 
     // `Transfer-Encoding` overrides `Content-Length`, which a proxy must then remove (RFC 9112, 6.3).

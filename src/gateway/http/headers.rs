@@ -8,9 +8,10 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
-use hyper::{Method, StatusCode, Uri, Version};
+use hyper::{Method, Uri, Version};
 
 use crate::client_address::{Caller, as_public};
+use crate::http::refused::Refused;
 use crate::table::normal_host;
 
 /// Headers that belong to one connection (RFC 9110, 7.6.1), besides those that `Connection` names.
@@ -44,9 +45,6 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
-
-/// Why a request is refused before anybody else sees it.
-pub(super) type Refused = (StatusCode, &'static str);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Visitor {
@@ -82,24 +80,25 @@ impl Visitor {
 
 /// The host that a request is for, as the client wrote it, with a port if it has one.
 pub(super) fn host(parts: &Parts) -> Result<HeaderValue, Refused> {
-    const WRONG: Refused = (StatusCode::BAD_REQUEST, "the request has no valid Host header");
     let mut headers = parts.headers.get_all(HOST).iter();
     let header = headers.next();
     if headers.next().is_some() {
-        return Err(WRONG);
+        return Err(Refused::InvalidHost);
     }
     // The URI wins over the header (RFC 9112, 3.2.2).
     let value = match (parts.uri.authority(), header) {
-        (Some(authority), _) => HeaderValue::from_str(authority.as_str()).map_err(|_| WRONG)?,
+        (Some(authority), _) => {
+            HeaderValue::from_str(authority.as_str()).map_err(|_| Refused::InvalidHost)?
+        }
         (None, Some(header)) => header.clone(),
         (None, None) if parts.version == Version::HTTP_10 => {
             return Ok(HeaderValue::from_static(""));
         }
-        (None, None) => return Err(WRONG),
+        (None, None) => return Err(Refused::InvalidHost),
     };
     let is_valid = value.is_empty()
         || (!value.as_bytes().contains(&b'@') && Authority::try_from(value.as_bytes()).is_ok());
-    if is_valid { Ok(value) } else { Err(WRONG) }
+    if is_valid { Ok(value) } else { Err(Refused::InvalidHost) }
 }
 
 /// The host in the form of a route: lower case, no port.
@@ -112,7 +111,7 @@ pub(super) fn host_name(host: &HeaderValue) -> String {
 /// Refuses what a backend could read in another way than the gateway.
 pub(super) fn check(parts: &Parts) -> Result<(), Refused> {
     if parts.method == Method::CONNECT {
-        return Err((StatusCode::METHOD_NOT_ALLOWED, "this is not a forward proxy"));
+        return Err(Refused::ForwardProxy);
     }
     let mut encodings = parts.headers.get_all(TRANSFER_ENCODING).iter();
     let is_plain = encodings
@@ -121,7 +120,7 @@ pub(super) fn check(parts: &Parts) -> Result<(), Refused> {
     if is_plain && encodings.next().is_none() {
         Ok(())
     } else {
-        Err((StatusCode::NOT_IMPLEMENTED, "the only known transfer encoding is chunked"))
+        Err(Refused::UnknownRequestEncoding)
     }
 }
 
@@ -205,9 +204,7 @@ pub(super) fn to_backend(
     parts.uri = if is_http2 {
         headers.remove(HOST);
         let uri = Uri::builder().scheme(Scheme::HTTP).authority(host.as_bytes());
-        uri.path_and_query(target)
-            .build()
-            .map_err(|_| (StatusCode::BAD_REQUEST, "the request has no valid target"))?
+        uri.path_and_query(target).build().map_err(|_| Refused::InvalidTarget)?
     } else {
         headers.insert(HOST, host);
         Uri::from(target)
@@ -301,6 +298,8 @@ pub(super) fn to_client(headers: &mut HeaderMap, upgrade: bool) {
 
 #[cfg(test)]
 mod tests {
+    use hyper::StatusCode;
+
     use hyper::Request;
 
     use super::*;
@@ -377,7 +376,7 @@ mod tests {
         let host_of = |version, uri, headers: &[(&str, &str)]| {
             host(&parts(version, uri, headers))
                 .map(|host| host_name(&host))
-                .map_err(|refusal| refusal.0)
+                .map_err(Refused::status)
         };
         let version = Version::HTTP_11;
         assert_eq!(

@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use data_encoding::BASE32_NOPAD;
 use futures_util::future::BoxFuture;
+use raptor_api::error::chain;
 use raptor_model::{ClusterId, Labels, Machine, MachineSpec, Name, Needs, RequestId};
 
 use crate::compute::{ComputeError, Driver};
+use crate::ssh::HostError;
 
 /// How often a create is interrupted at a random time.
 const CRASHES: u32 = 6;
@@ -31,7 +33,7 @@ pub enum ConformanceViolation {
     Differs { what: &'static str, expected: String, found: String },
     /// Nobody can log in to a machine that it created.
     #[error("nobody can log in: {0}")]
-    Login(String),
+    Login(LoginError),
     /// The system provides no random numbers, or a name is invalid.
     #[error("the test suite failed: {0}")]
     Suite(String),
@@ -39,8 +41,20 @@ pub enum ConformanceViolation {
 
 type Verdict<T = ()> = Result<T, ConformanceViolation>;
 
-/// Logs in to a machine, or returns why that fails.
-pub type LoginCheck<'a> = dyn Fn(Machine) -> BoxFuture<'a, Result<(), String>> + Send + Sync + 'a;
+/// Why the login to a new machine has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum LoginError {
+    #[error("the plug-in does not return the machine's address (`ssh`)")]
+    NoAddress,
+    #[error("{}", chain(.0.as_ref()))]
+    Ssh(Box<HostError>),
+    #[error("`true` ended with status {status}")]
+    CommandFailed { status: i32 },
+}
+
+/// Logs in to a machine.
+pub type LoginCheck<'a> =
+    dyn Fn(Machine) -> BoxFuture<'a, Result<(), LoginError>> + Send + Sync + 'a;
 
 #[derive(Default)]
 pub struct ConformanceOptions<'a> {

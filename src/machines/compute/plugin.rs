@@ -23,11 +23,11 @@ use zeroize::Zeroizing;
 
 use crate::compute::plugin::process::{PREFIX, PluginCall};
 use crate::compute::plugin::wire::{
-    CallInput, Method, PluginDescription, PluginErrorCode, PluginMachine, VERSION,
+    CallInput, Method, PluginDescription, PluginErrorCode, PluginMachine, ProtocolError, VERSION,
 };
 use crate::compute::{
-    Availability, Catalog, ComputeCause, ComputeError, Driver, SecretLookup, no_secrets,
-    private_file,
+    Availability, Catalog, ComputeCause, ComputeError, Driver, PrivateFileError, SecretLookup,
+    SecretLookupError, no_secrets, private_file,
 };
 
 /// Most attempts when the plug-in says that a retry may work.
@@ -87,10 +87,7 @@ impl PluginDriver {
                 if description.protocols.contains(&VERSION) {
                     return Ok(description);
                 }
-                let why = format!(
-                    "it supports the protocol versions {:?}, and this raptor needs {VERSION}",
-                    description.protocols
-                );
+                let why = ProtocolError::UnsupportedVersion { supported: description.protocols };
                 Err(self.malformed_response(Method::Describe, why))
             })
             .await
@@ -117,7 +114,8 @@ impl PluginDriver {
                 answered => break answered?,
             }
         };
-        serde_json::from_value(answer).map_err(|why| self.malformed_response(verb, why.to_string()))
+        serde_json::from_value(answer)
+            .map_err(|why| self.malformed_response(verb, ProtocolError::MalformedResult(why)))
     }
 
     async fn ask_once(
@@ -147,7 +145,7 @@ impl PluginDriver {
             .await
     }
 
-    fn malformed_response(&self, verb: Method, why: String) -> ComputeCause {
+    fn malformed_response(&self, verb: Method, why: ProtocolError) -> ComputeCause {
         let name = match &self.place {
             PluginLocation::Named(name, _) => format!("{}{name}", process::PREFIX),
             PluginLocation::At(path) => path.display().to_string(),
@@ -206,10 +204,7 @@ impl PluginDriver {
         if is_asked_for {
             return Ok(machine);
         }
-        Err(self.malformed_response(
-            Method::Create,
-            "it returned a machine that was not requested".to_owned(),
-        ))
+        Err(self.malformed_response(Method::Create, ProtocolError::CreatedOtherMachine))
     }
 
     async fn get(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeCause> {
@@ -218,10 +213,9 @@ impl PluginDriver {
             .await?;
         let machine = response.map(|response| self.machine(Method::Get, response)).transpose()?;
         match machine {
-            Some(machine) if machine.request_id != request_id => Err(self.malformed_response(
-                Method::Get,
-                "it returned the machine of another request".to_owned(),
-            )),
+            Some(machine) if machine.request_id != request_id => {
+                Err(self.malformed_response(Method::Get, ProtocolError::FoundOtherMachine))
+            }
             machine => Ok(machine),
         }
     }
@@ -233,10 +227,7 @@ impl PluginDriver {
         let machines = responses.into_iter().map(|responses| self.machine(Method::List, responses));
         let mut machines: Vec<Machine> = machines.collect::<Result<_, _>>()?;
         if machines.iter().any(|machine| machine.cluster != cluster) {
-            return Err(self.malformed_response(
-                Method::List,
-                "it listed another cluster's machine".to_owned(),
-            ));
+            return Err(self.malformed_response(Method::List, ProtocolError::ListedOtherCluster));
         }
         machines.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(machines)
@@ -320,7 +311,7 @@ pub enum PluginCause {
     Secret {
         /// Its name in the settings.
         name: String,
-        why: String,
+        why: PluginSecretError,
     },
     #[error("`{call}` ended without an answer ({ending}): {message}")]
     Silent {
@@ -331,7 +322,7 @@ pub enum PluginCause {
     },
     /// Its output is not valid.
     #[error("`{call}` violated the protocol: {why}")]
-    Malformed { call: String, why: String },
+    Malformed { call: String, why: ProtocolError },
     #[error("`{call}` failed: {message}")]
     Refused {
         call: String,
@@ -340,6 +331,17 @@ pub enum PluginCause {
         /// When a retry may work; none if it will not.
         retry: Option<Duration>,
     },
+}
+
+/// Why one of a plug-in's secrets cannot be read from its source.
+#[derive(Debug, thiserror::Error)]
+pub enum PluginSecretError {
+    #[error("{variable} is not set")]
+    Unset { variable: String },
+    #[error("{SEALED_PREFIX}{name}: {cause}")]
+    Sealed { name: String, cause: SecretLookupError },
+    #[error("{}: {cause}", path.display())]
+    File { path: PathBuf, cause: PrivateFileError },
 }
 
 fn listed(folders: &[PathBuf]) -> String {
@@ -480,9 +482,12 @@ impl PluginSettings {
     fn read_secrets(&self, sealed: &SecretLookup) -> Result<Secrets, PluginCause> {
         let read = |(name, place): (&String, &String)| {
             let secret = if let Some(variable) = place.strip_prefix('$') {
-                env::var(variable).map(Zeroizing::new).map_err(|_| format!("{variable} is not set"))
+                env::var(variable)
+                    .map(Zeroizing::new)
+                    .map_err(|_| PluginSecretError::Unset { variable: variable.to_owned() })
             } else if let Some(secret) = place.strip_prefix(SEALED_PREFIX) {
-                sealed(secret).map_err(|why| format!("{place}: {why}"))
+                sealed(secret)
+                    .map_err(|cause| PluginSecretError::Sealed { name: secret.to_owned(), cause })
             } else {
                 read_secret(Path::new(place))
             };
@@ -517,8 +522,8 @@ impl Secrets {
     }
 }
 
-fn read_secret(path: &Path) -> Result<Zeroizing<String>, String> {
-    let refuse = |why| format!("{}: {why}", path.display());
+fn read_secret(path: &Path) -> Result<Zeroizing<String>, PluginSecretError> {
+    let refuse = |cause| PluginSecretError::File { path: path.to_owned(), cause };
     let text = private_file::read(path, SECRET_SIZE_MAX).map_err(refuse)?;
     Ok(Zeroizing::new(without_marks(&text).to_owned()))
 }

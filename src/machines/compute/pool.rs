@@ -28,7 +28,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::compute::pool::keyring::Keyring;
 use crate::compute::{
-    Availability, ComputeCause, ComputeError, Driver, SecretLookup, host_key_parser,
+    Availability, ComputeCause, ComputeError, Driver, SecretLookup, SecretLookupError,
+    host_key_parser,
 };
 use crate::config::Config;
 use crate::ssh::target::LOGIN_TIMEOUT_DEFAULT;
@@ -95,7 +96,7 @@ pub enum PoolError {
     #[error("the machine is not assigned to any of the spare hosts")]
     Unassigned,
     #[error("the pool's SSH key is not available here: {0}")]
-    NoKey(String),
+    NoKey(PoolKeyError),
     #[error("a stolen member may still have access to it; reinstall or check it, and add it again")]
     Quarantined,
     #[error("{host} is not free: {detail}")]
@@ -146,6 +147,18 @@ impl PoolError {
             Self::Empty | Self::Unassigned | Self::NoKey(_) | Self::Wake(_) => SpareState::Unknown,
         }
     }
+}
+
+/// Why the pool's SSH key cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum PoolKeyError {
+    #[error(transparent)]
+    Lookup(#[from] SecretLookupError),
+    #[error("the secret {POOL_KEY} is damaged")]
+    Damaged,
+    /// The key cannot be stored in a file for `ssh`.
+    #[error(transparent)]
+    File(#[from] std::io::Error),
 }
 
 /// The result of a visit to a spare host.
@@ -206,9 +219,8 @@ impl PoolDriver {
     /// # Errors
     /// Fails if the secret does not exist, or is not sealed to this computer.
     pub fn keyring(&self) -> Result<Keyring, PoolError> {
-        let text = (self.secrets)(POOL_KEY).map_err(PoolError::NoKey)?;
-        Keyring::parse(&text)
-            .ok_or_else(|| PoolError::NoKey(format!("the secret {POOL_KEY} is damaged")))
+        let text = (self.secrets)(POOL_KEY).map_err(|error| PoolError::NoKey(error.into()))?;
+        Keyring::parse(&text).ok_or(PoolError::NoKey(PoolKeyError::Damaged))
     }
 
     /// Logs in to the host `name`. Returns `None` if the pool does not list it.
@@ -352,7 +364,7 @@ impl PoolDriver {
 }
 
 fn key_file(key: &SshKey) -> Result<SecretFile, PoolError> {
-    SecretFile::new(&key.secret_file).map_err(|error| PoolError::NoKey(error.to_string()))
+    SecretFile::new(&key.secret_file).map_err(|error| PoolError::NoKey(error.into()))
 }
 
 /// Offers `keys` in one connection, instead of the key of `target`.

@@ -85,11 +85,11 @@ fn add_inline_modules(
             let Ok(module) = serde_json::from_value::<InlineModule>(value.clone()) else {
                 continue;
             };
-            if let Err(what) = modules.add_inline(name, &module) {
+            if let Err(error) = modules.add_inline(name, &module) {
                 let root = FieldPath::root();
                 let text = layer.text.as_deref();
                 let place = ValueLocation { source: &layer.source, text, path: &root };
-                problems.push(place.problem(&root.join("modules").join(name), what));
+                problems.push(place.problem(&root.join("modules").join(name), error.to_string()));
             }
         }
         match layer.name {
@@ -274,13 +274,21 @@ impl fmt::Display for LayerName {
     }
 }
 
+/// A text that is not a [`LayerName`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{name:?} is not a layer; choose bundled, installed, file or document")]
+pub struct UnknownLayer {
+    pub name: String,
+}
+
 impl std::str::FromStr for LayerName {
-    type Err = String;
+    type Err = UnknownLayer;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::ALL.into_iter().find(|name| name.as_str() == text).ok_or_else(|| {
-            format!("{text:?} is not a layer; choose bundled, installed, file or document")
-        })
+        Self::ALL
+            .into_iter()
+            .find(|name| name.as_str() == text)
+            .ok_or_else(|| UnknownLayer { name: text.to_owned() })
     }
 }
 

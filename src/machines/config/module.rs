@@ -25,7 +25,7 @@ use crate::config::load::{Layer, LayerName};
 use crate::config::module::manifest::{ComputeTypeManifest, Manifest, ProvisioningManifest};
 use crate::config::module::variable::Variable;
 
-pub use manifest::{ModuleClient, ModuleServer};
+pub use manifest::{ClientVariableError, ModuleClient, ModuleServer};
 pub use variable::VariableValues;
 
 static BUNDLED_COMPUTE_TYPES: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../../compute_types");
@@ -73,6 +73,17 @@ pub struct Modules {
     provisioning: BTreeMap<String, ProvisioningModule>,
 }
 
+/// Why a module in the configuration cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AddModuleError {
+    #[error(transparent)]
+    Files(#[from] InlineModuleError),
+    #[error(transparent)]
+    Manifest(#[from] ConfigError),
+    #[error("unknown kind of module: {kind:?}")]
+    UnknownKind { kind: String },
+}
+
 impl Modules {
     /// Reads the modules of this program and those in `home`.
     pub fn load(home: &Home) -> Result<Self, ConfigError> {
@@ -84,21 +95,21 @@ impl Modules {
     }
 
     /// Adds a module from the configuration. It replaces one of the same name.
-    pub(crate) fn add_inline(&mut self, name: &str, inline: &InlineModule) -> Result<(), String> {
-        let files = inline.unpack().map_err(|error| error.to_string())?;
+    pub(crate) fn add_inline(
+        &mut self,
+        name: &str,
+        inline: &InlineModule,
+    ) -> Result<(), AddModuleError> {
+        let files = inline.unpack()?;
         let source = |_: &str| LayerSource::Document;
         match inline.kind.as_str() {
             ProvisioningManifest::KIND => {
-                let module =
-                    manifest::open(name, source, files).map_err(|error| error.to_string())?;
-                self.provisioning.insert(name.to_owned(), module);
+                self.provisioning.insert(name.to_owned(), manifest::open(name, source, files)?);
             }
             ComputeTypeManifest::KIND => {
-                let module =
-                    manifest::open(name, source, files).map_err(|error| error.to_string())?;
-                self.compute_types.insert(name.to_owned(), module);
+                self.compute_types.insert(name.to_owned(), manifest::open(name, source, files)?);
             }
-            other => return Err(format!("unknown kind of module: {other:?}")),
+            other => return Err(AddModuleError::UnknownKind { kind: other.to_owned() }),
         }
         Ok(())
     }

@@ -112,7 +112,7 @@ impl Validator {
                 self.reference(&path, "variable", name, variables.keys());
                 let declared = variables.get(name).filter(|_| !value.is_null());
                 if let Some(fault) = declared.and_then(|variable| variable.fault(value)) {
-                    self.refuse(&path, fault);
+                    self.refuse(&path, fault.to_string());
                 }
             }
         }
@@ -218,8 +218,8 @@ impl Validator {
         let least = mesh.ping_interval_ms.saturating_add(1);
         self.range(["mesh", "link_timeout_ms"], mesh.link_timeout_ms, least, DAY_MS);
         self.range(["mesh", "mtu"], mesh.mtu.into(), 576, 9_000);
-        if let Err(what) = mesh.ipv4_range.parse::<Ipv4Range>() {
-            self.refuse(&["mesh", "ipv4_range"], what);
+        if let Err(error) = mesh.ipv4_range.parse::<Ipv4Range>() {
+            self.refuse(&["mesh", "ipv4_range"], error.to_string());
         }
         let interface = &mesh.interface.name;
         let is_name = (1..=15).contains(&interface.len())

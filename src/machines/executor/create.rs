@@ -40,7 +40,7 @@ use crate::executor::wait_until_alive::{LocalProcessWatch, open_agent, wait_whil
 use crate::executor::{self, AgentLocation, Interrupted, WithHint, is_interrupted};
 use crate::initialise::{self, InitResponse};
 use crate::machine_file::{InitRequest, MachineDescription, NewCluster};
-use crate::provision::Rollback;
+use crate::provision::{Leftover, Rollback};
 use crate::ssh::{InstallPaths, KnownHosts};
 
 /// How long the machine that has bootstrapped the cluster may go on after an interruption.
@@ -468,11 +468,10 @@ impl BatchContext {
         match self.destroy_created(job, reached).await {
             Ok(true) => reached.rollback.undone.push("the machine was destroyed".to_owned()),
             Ok(false) => {}
-            Err(error) => reached.rollback.left.push(format!(
-                "the machine may still exist ({}); `raptor destroy {}` tries again",
-                executor::error_cause(&anyhow::Error::from(error)),
-                job.record.name
-            )),
+            Err(error) => reached.rollback.left.push(Leftover::Machine {
+                name: job.record.name.clone(),
+                cause: executor::error_cause(&anyhow::Error::from(error)),
+            }),
         }
     }
 
@@ -494,7 +493,7 @@ impl BatchContext {
         {
             reached.rollback.undone.push("its key was removed from the cluster".to_owned());
         }
-        reached.rollback.left.push("partial changes on the machine".to_owned());
+        reached.rollback.left.push(Leftover::PartialChanges);
     }
 
     /// Destroys the instance that the driver created. Returns false if there was none.

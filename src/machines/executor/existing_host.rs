@@ -30,7 +30,7 @@ use crate::executor::wait_until_alive::{open_agent, out_of_reach, wait_until_ali
 use crate::executor::{self, AgentLocation, WithHint as _, evict_member};
 use crate::program::own_architecture;
 use crate::provision::{
-    AgentSpec, InitResponse, ProvisionError, ProvisionRun, ProvisionSpec, RaptorBinary,
+    AgentSpec, InitResponse, Leftover, ProvisionError, ProvisionRun, ProvisionSpec, RaptorBinary,
     Requirements,
 };
 use crate::ssh::shell::quote_all;
@@ -249,8 +249,7 @@ impl Newcomer<'_> {
             && !reached.founds
             && !self.batch.withdraw(entry, false).await
         {
-            let id = entry.node.short();
-            left = Some(format!("its key in the cluster; `raptor evict {id}` removes it"));
+            left = Some(Leftover::MemberKey { node: entry.node });
         }
         reached.rollback = run.roll_back().await;
         reached.rollback.left.extend(left);

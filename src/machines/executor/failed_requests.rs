@@ -16,7 +16,7 @@ use crate::executor::batch::{
 };
 use crate::executor::machine_records::machines;
 use crate::executor::{MachineExecutor, PendingCluster};
-use crate::provision::Rollback;
+use crate::provision::{Leftover, Rollback};
 use crate::ssh::{Command, Host, InstallPaths};
 
 const REASON: &str = "it could not be created";
@@ -111,7 +111,7 @@ pub(super) async fn settle(
         match write(client, &format!("machine {name} failed"), changes).await {
             Ok(()) if is_gone => rollback.undone.push("the machine request".to_owned()),
             Ok(()) => {}
-            Err(_) => rollback.left.push(format!("its record; `raptor destroy {name}` removes it")),
+            Err(_) => rollback.left.push(Leftover::Record { name: name.clone() }),
         }
     }
 }

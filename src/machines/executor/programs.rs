@@ -43,7 +43,7 @@ pub(super) struct Programs(Mutex<Searches>);
 struct Searches {
     has_agreed: Option<bool>,
     /// By architecture. The flag is true if the members have the program.
-    found: BTreeMap<String, Result<(RaptorBinary, bool), String>>,
+    found: BTreeMap<String, Result<(RaptorBinary, bool), Arc<anyhow::Error>>>,
 }
 
 impl Programs {
@@ -70,10 +70,12 @@ impl Programs {
         } else {
             let released =
                 executor.released_program(machine, &architecture, &mut searches.has_agreed).await;
-            released.map(|program| (program, false)).map_err(|error| format!("{error:#}"))
+            released.map(|program| (program, false)).map_err(Arc::new)
         };
         searches.found.insert(architecture.clone(), found.clone());
-        let failed = |why: String| anyhow!(why).context(step).with_hint(build_hint(&architecture));
+        let failed = |cause: Arc<anyhow::Error>| {
+            anyhow!("{cause:#}").context(step).with_hint(build_hint(&architecture))
+        };
         found.map(|(program, _)| program).map_err(failed)
     }
 

@@ -10,6 +10,7 @@ use raptor_model::BUILD;
 use raptor_sys::files::{OWN_PROGRAM, sha256};
 
 use crate::config::module::ordered;
+use crate::config::module::variable::VariableError;
 use crate::config::module::variable::fill;
 use crate::config::{ModuleStep, PlacedFile, ProvisioningModule, Script};
 use crate::executor::{MachineExecutor, WithHint};
@@ -128,8 +129,7 @@ fn apply_overrides(
     let name = &module.manifest.name;
     for other in all.iter().map(|other| &other.manifest) {
         for (variable, value) in other.overrides.get(name).into_iter().flatten() {
-            let declared =
-                module.manifest.variables.get(variable).ok_or("there is none".to_owned());
+            let declared = module.manifest.variables.get(variable).ok_or(VariableError::Undeclared);
             let text =
                 declared.and_then(|declared| declared.text(Some(value))).map_err(|fault| {
                     anyhow!("{} sets the variable {variable} of module {name}: {fault}", other.name)

@@ -5,9 +5,11 @@
 //! stopped as late as possible, and started again however the script ends.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::time::Duration;
 
 use raptor_model::snapshot::StoreId;
+use raptor_model::{Name, NodeId};
 use raptor_sys::docker::HOME_LABEL;
 use serde_json::Value;
 
@@ -200,7 +202,7 @@ pub struct Checkpoint {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rollback {
     pub undone: Vec<String>,
-    pub left: Vec<String>,
+    pub left: Vec<Leftover>,
     /// The last lines of a log that was destroyed with its machine.
     pub log_end: Vec<String>,
 }
@@ -208,29 +210,86 @@ pub struct Rollback {
 impl Rollback {
     /// True if at most the work of modules is left, which no later command needs to find.
     pub(crate) fn is_raptor_gone(&self) -> bool {
-        self.left.iter().all(|what| what.starts_with("step "))
+        self.left.iter().all(|leftover| matches!(leftover, Leftover::ModuleStep { .. }))
     }
 }
 
-/// The actions of a rollback, in order: a description and shell text. The log stays, because it explains the
-/// failure.
+/// Something that a failed attempt to add a machine has left behind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Leftover {
+    /// The changes that a step of a provisioning module has made.
+    ModuleStep { title: String },
+    /// A part of raptor's installation, such as `the service`.
+    Installation { part: &'static str },
+    /// Whatever an interrupted script has changed.
+    PartialChanges,
+    /// The machine itself, which could not be destroyed because of `cause`.
+    Machine { name: Name, cause: String },
+    /// The machine's key in the cluster.
+    MemberKey { node: NodeId },
+    /// The machine's record in the document.
+    Record { name: Name },
+}
+
+impl fmt::Display for Leftover {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ModuleStep { title } => write!(formatter, "step {title}"),
+            Self::Installation { part } => formatter.write_str(part),
+            Self::PartialChanges => formatter.write_str("partial changes on the machine"),
+            Self::Machine { name, cause } => write!(
+                formatter,
+                "the machine may still exist ({cause}); `raptor destroy {name}` tries again"
+            ),
+            Self::MemberKey { node } => {
+                write!(
+                    formatter,
+                    "its key in the cluster; `raptor evict {}` removes it",
+                    node.short()
+                )
+            }
+            Self::Record { name } => {
+                write!(formatter, "its record; `raptor destroy {name}` removes it")
+            }
+        }
+    }
+}
+
+/// One action of a rollback.
+#[derive(Debug)]
+pub(crate) struct UndoAction {
+    /// What remains if the action fails.
+    pub(crate) subject: Leftover,
+    /// The shell commands.
+    pub(crate) script: String,
+}
+
+impl UndoAction {
+    fn installation(part: &'static str, script: String) -> Self {
+        Self { subject: Leftover::Installation { part }, script }
+    }
+}
+
+/// Returns the actions of a rollback, in order. The log stays, because it explains the failure.
 pub(crate) fn rollback_script(
     probe: &HostFacts,
     reached: &Checkpoint,
     steps: &[ProvisionStep],
     service: &Service,
     layout: &InstallPaths,
-) -> Vec<(String, String)> {
-    let mut actions: Vec<(String, String)> = Vec::new();
-    let mut add = |what: &str, text: String| actions.push((what.to_owned(), text));
+) -> Vec<UndoAction> {
+    let mut actions = Vec::new();
     if reached.starting && !probe.service_there {
-        add("the service", service.remove.clone());
+        actions.push(UndoAction::installation("the service", service.remove.clone()));
     }
     for step in reached.applied.iter().rev().filter_map(|index| steps.get(*index)) {
         if let Some(text) = &step.undo {
-            add(&format!("step {}", step.title()), text.clone());
+            let subject = Leftover::ModuleStep { title: step.title() };
+            actions.push(UndoAction { subject, script: text.clone() });
         }
     }
+
+    let mut add = |part, script| actions.push(UndoAction::installation(part, script));
     if reached.installing && !probe.home_there {
         add("the agent's home", format!("rm -rf {}", quote(&layout.home())));
     } else if reached.installing && !probe.agent_folder_there {

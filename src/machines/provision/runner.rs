@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 use crate::provision::install::{
-    AgentSetup, Checkpoint, FAULT, Rollback, release_name, rollback_script,
+    AgentSetup, Checkpoint, FAULT, Leftover, Rollback, release_name, rollback_script,
 };
 use crate::provision::probe::{HostFacts, HostProblem, check, parse, probe_script};
 use crate::provision::script::{
@@ -259,7 +259,8 @@ impl<'a> ProvisionRun<'a> {
     pub async fn roll_back(self) -> Rollback {
         if self.is_busy {
             // The other command may rely on them.
-            let left = self.applied().iter().map(|step| format!("step {step}")).collect();
+            let left =
+                self.applied().into_iter().map(|title| Leftover::ModuleStep { title }).collect();
             return Rollback { left, ..Rollback::default() };
         }
         let layout = &self.spec.layout;
@@ -275,14 +276,16 @@ impl<'a> ProvisionRun<'a> {
             output.map(|output| parse_report(&output.stdout).applied).unwrap_or_default()
         };
         let mut rollback = Rollback::default();
-        for (index, (what, _)) in actions.into_iter().enumerate() {
-            let list =
-                if done.contains(&index) { &mut rollback.undone } else { &mut rollback.left };
-            list.push(what);
+        for (index, action) in actions.into_iter().enumerate() {
+            if done.contains(&index) {
+                rollback.undone.push(action.subject.to_string());
+            } else {
+                rollback.left.push(action.subject);
+            }
         }
         let lasting = self.reached.applied.iter().filter_map(|index| self.steps.get(*index));
         let lasting = lasting.filter(|step| step.undo.is_none());
-        rollback.left.extend(lasting.map(|step| format!("step {}", step.title())));
+        rollback.left.extend(lasting.map(|step| Leftover::ModuleStep { title: step.title() }));
         rollback
     }
 

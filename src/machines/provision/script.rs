@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
+use crate::provision::install::UndoAction;
 use crate::provision::probe::HostFacts;
 use crate::provision::{FileSpec, ModuleInput, StepSpec};
 use crate::ssh::InstallPaths;
@@ -245,7 +246,7 @@ pub fn parse(stdout: &[u8]) -> ScriptReport {
 }
 
 /// Builds a script that tries each undo action and reports which ones worked.
-pub(crate) fn undo_script(layout: &InstallPaths, actions: &[(String, String)]) -> String {
+pub(crate) fn undo_script(layout: &InstallPaths, actions: &[UndoAction]) -> String {
     let mut text = format!(
         "root={}; library={}; home={}; command={}; program={}\nPATH=$PATH:/usr/sbin:/sbin\n\
          export RAPTOR_ROOT=\"$root\" RAPTOR_STATE=\"$home/steps\"\n\
@@ -258,7 +259,7 @@ pub(crate) fn undo_script(layout: &InstallPaths, actions: &[(String, String)]) -
         quote(&layout.program()),
         quote(TOOLS),
     );
-    for (index, (_, action)) in actions.iter().enumerate() {
+    for (index, UndoAction { script: action, .. }) in actions.iter().enumerate() {
         let action = quote(action);
         // Writing to a string cannot fail.
         let _written = writeln!(

@@ -1,6 +1,7 @@
 //! The images of an engine: found there, pulled from a registry, or copied from another member.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::io::{self, PipeReader, PipeWriter};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
@@ -12,7 +13,7 @@ use hyper::{Method, StatusCode};
 use raptor_model::service::{HealthTest, Healthcheck, PullPolicy};
 use raptor_model::{ImageReference, NodeId};
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError, Engine};
-use raptor_sys::error::{SystemError, mentions_full_disk};
+use raptor_sys::error::SystemError;
 use raptor_sys::sync::lock;
 use serde::Deserialize;
 use tokio::sync::{Notify, OwnedMutexGuard};
@@ -39,18 +40,52 @@ pub struct ImageRequest<'a> {
     pub logins: Option<&'a Path>,
 }
 
+/// Why no registry provides an image.
+#[derive(Debug, thiserror::Error)]
+enum PullError {
+    #[error("it is not on this machine, and it is a local image or has `pull_policy: never`")]
+    Forbidden,
+    #[error("its registry does not answer")]
+    Timeout,
+    /// `message` is the output of `docker pull`.
+    #[error("{message}")]
+    Rejected { message: String },
+}
+
+/// Why an [`ImageSource`] has not copied an image.
+#[derive(Debug, thiserror::Error)]
+pub enum ImageCopyError {
+    #[error("{0}")]
+    NoSpace(Box<dyn Error + Send + Sync>),
+    /// The copy from each member has failed.
+    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+    Members(Vec<FailedCopy>),
+}
+
+/// An attempt to copy an image from one member.
+#[derive(Debug, thiserror::Error)]
+#[error("member {}: {cause}", member.short())]
+pub struct FailedCopy {
+    pub member: NodeId,
+    pub cause: Box<dyn Error + Send + Sync>,
+}
+
 /// The other members, which may have an image that no registry gives.
 #[async_trait]
 pub trait ImageSource: Send + Sync {
     async fn find(&self, request: &ImageRequest<'_>) -> Vec<NodeId>;
 
     /// Copies the image from one of `members` into the engine.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk is full, or if no member delivers the image.
     async fn copy(
         &self,
         request: &ImageRequest<'_>,
         members: Vec<NodeId>,
         stage: Stage<'_>,
-    ) -> Result<(), String>;
+    ) -> Result<(), ImageCopyError>;
 
     /// Notes that raptor has fetched an image, so that it may remove it.
     fn note(&self, image: &Image);
@@ -162,16 +197,16 @@ impl DockerImages {
         }
         let unavailable =
             |message| DockerError::ImageUnavailable { image: request.image.to_owned(), message };
-        let Some(source) = source else { return Err(unavailable(why)) };
+        let Some(source) = source else { return Err(unavailable(why.to_string())) };
         if members.is_empty() {
             return Err(unavailable(format!("{why}; no other member that answers has it")));
         }
         let copied = source.copy(&request, members, stage).await;
-        copied.map_err(|message| {
-            if mentions_full_disk(&message) {
-                return DockerError::from(SystemError::NoSpace { message });
+        copied.map_err(|error| match error {
+            ImageCopyError::NoSpace(cause) => {
+                DockerError::from(SystemError::NoSpace { message: cause.to_string() })
             }
-            unavailable(format!("{why}; {message}"))
+            ImageCopyError::Members(_) => unavailable(format!("{why}; {error}")),
         })?;
         self.note_fetched(request.image, Some(source)).await
     }
@@ -204,11 +239,9 @@ impl DockerImages {
         request: ImageRequest<'_>,
         has_other: bool,
         stage: Stage<'_>,
-    ) -> Result<Result<(), String>, DockerError> {
+    ) -> Result<Result<(), PullError>, DockerError> {
         if request.policy == PullPolicy::Never {
-            let why =
-                "it is not on this machine, and it is a local image or has `pull_policy: never`";
-            return Ok(Err(why.to_owned()));
+            return Ok(Err(PullError::Forbidden));
         }
         let answered = Notify::new();
         let silence = async {
@@ -219,11 +252,14 @@ impl DockerImages {
         };
         let pulled = tokio::select! {
             pulled = self.pull_lines(request, &answered, stage) => pulled,
-            () = silence => return Ok(Err("its registry does not answer".to_owned())),
+            () = silence => return Ok(Err(PullError::Timeout)),
         };
         match pulled {
             Ok(()) => Ok(Ok(())),
-            Err(error) => error.refusal().map(|why| Err(why.to_owned())).ok_or(error),
+            Err(error) => match error.refusal() {
+                Some(message) => Ok(Err(PullError::Rejected { message: message.to_owned() })),
+                None => Err(error),
+            },
         }
     }
 

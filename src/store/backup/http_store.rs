@@ -52,7 +52,10 @@ impl HttpStore {
                 "credentials are only sent over TLS: use an https:// address".to_owned(),
             ));
         }
-        let http = client(is_local).map_err(refuse)?;
+
+        let builder = http::client(is_local).map_err(|error| refuse(error.to_string()))?;
+        let builder = builder.read_timeout(SILENCE_TIMEOUT);
+        let http = builder.build().map_err(|error| refuse(error.to_string()))?;
         Ok(Self { http, base, credentials })
     }
 
@@ -122,11 +125,6 @@ impl HttpStore {
         let detail = if message.trim().is_empty() { String::new() } else { format!(": {message}") };
         self.fail(step, format!("the server answered {}{detail}", answer.status))
     }
-}
-
-fn client(is_local: bool) -> Result<Client, String> {
-    let builder = http::client(is_local).map_err(|error| error.to_string())?;
-    builder.read_timeout(SILENCE_TIMEOUT).build().map_err(|error| error.to_string())
 }
 
 /// Plain HTTP, or `WebDAV`, which needs folders to be created first (RFC 4918).

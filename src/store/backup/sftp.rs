@@ -1,7 +1,7 @@
 //! Backups on an SFTP server. It uses OpenSSH's `sftp`, so the user's keys, agent and `ssh_config` apply.
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -76,6 +76,16 @@ impl Sftp {
 
     /// Runs a batch of commands and returns their output. Those that begin with `-` may fail.
     async fn batch(&self, step: &str, commands: &str) -> Result<Vec<u8>, BackupStoreError> {
+        let output = self.run(step, commands).await?;
+        if output.status.success() {
+            Ok(output.stdout)
+        } else {
+            Err(self.failed_run(step, &output))
+        }
+    }
+
+    /// Runs `sftp`, and returns its output whatever its exit status is.
+    async fn run(&self, step: &str, commands: &str) -> Result<Output, BackupStoreError> {
         let failed = |error: std::io::Error| self.fail(step, format!("sftp: {error}"));
         let mut command = Command::new("sftp");
         command.args(["-b", "-"]);
@@ -92,15 +102,14 @@ impl Sftp {
             let _ = stdin.write_all(commands.as_bytes()).await;
         }
         let ended = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await;
-        let output =
-            ended.map_err(|_| self.fail(step, "it took longer than 10 min"))?.map_err(failed)?;
-        if output.status.success() {
-            return Ok(output.stdout);
-        }
+        ended.map_err(|_| self.fail(step, "it took longer than 10 min"))?.map_err(failed)
+    }
+
+    fn failed_run(&self, step: &str, output: &Output) -> BackupStoreError {
         let stderr = String::from_utf8_lossy(&output.stderr);
         let lines: Vec<&str> =
             stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-        Err(self.fail(step, lines.join("; ").chars().take(MESSAGE_LENGTH_MAX).collect::<String>()))
+        self.fail(step, lines.join("; ").chars().take(MESSAGE_LENGTH_MAX).collect::<String>())
     }
 
     /// Creates a private folder for one transfer.
@@ -144,16 +153,18 @@ impl BackupStore for Sftp {
         let scratch = self.scratch(&step)?;
         let file = scratch.file();
         let batch = format!("get {} {}\n", self.path(name), quoted(&file));
-        match self.batch(&step, &batch).await {
-            Err(error) if error.why.contains("not found") || error.why.contains("No such") => {
-                Ok(None)
-            }
-            Err(error) => Err(error),
-            Ok(_) => {
-                let read = files::read_bounded(&file, ARCHIVE_SIZE_MAX);
-                read.map(Some).map_err(|error| self.fail(&step, error.to_string()))
-            }
+        let output = self.run(&step, &batch).await?;
+        if output.status.success() {
+            let read = files::read_bounded(&file, ARCHIVE_SIZE_MAX);
+            return read.map(Some).map_err(|error| self.fail(&step, error.to_string()));
         }
+
+        // The exit status of sftp is the same for all failures.
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        if stderr.contains("not found") || stderr.contains("No such") {
+            return Ok(None);
+        }
+        Err(self.failed_run(&step, &output))
     }
 
     async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {

@@ -117,13 +117,15 @@ impl Parser<'_> {
             let Some(json) = self.tree.json_at(&[section, name]) else { continue };
 
             self.parsed_count += 1;
-            let record = serde_json::from_str::<Record>(&json).map_err(|error| error.to_string());
-            match (key, record) {
+            match (key, serde_json::from_str::<Record>(&json)) {
                 (Ok(key), Ok(record)) => {
                     records.insert(key, record.into());
                 }
-                (Err(reason), _) | (_, Err(reason)) => {
-                    self.malformed.insert(section_path.join(name), reason);
+                (Err(error), _) => {
+                    self.malformed.insert(section_path.join(name), error.to_string());
+                }
+                (_, Err(error)) => {
+                    self.malformed.insert(section_path.join(name), error.to_string());
                 }
             }
         }
@@ -194,12 +196,21 @@ impl Parser<'_> {
     }
 }
 
+/// Why the key of a record is invalid. `ParseError` is the error of the key's type.
+#[derive(Debug, thiserror::Error)]
+enum KeyError<Key, ParseError> {
+    #[error("{0}")]
+    Malformed(ParseError),
+    #[error("the key must be written as {0}")]
+    NotCanonical(Key),
+}
+
 /// Accepts only the canonical spelling of a key. If two spellings named one record, the order of the writes would
 /// decide which of them counts, and members would disagree.
-fn parse_key<Key: FromStr<Err: Display> + Display>(text: &str) -> Result<Key, String> {
-    let key: Key = text.parse().map_err(|error: Key::Err| error.to_string())?;
+fn parse_key<Key: FromStr + Display>(text: &str) -> Result<Key, KeyError<Key, Key::Err>> {
+    let key: Key = text.parse().map_err(KeyError::Malformed)?;
     if key.to_string() != text {
-        return Err(format!("the key must be written as {key}"));
+        return Err(KeyError::NotCanonical(key));
     }
     Ok(key)
 }

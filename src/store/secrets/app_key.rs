@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use data_encoding::{BASE64, HEXLOWER};
-use raptor_model::manifest::Manifest;
+use raptor_model::manifest::{Manifest, ManifestError};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -56,14 +56,18 @@ impl AppKey {
         serde_json::to_vec(&SealedManifest { packs: manifest.packs.clone(), id, sealed }).ok()
     }
 
-    /// The error is for people.
-    pub fn open_manifest(&self, bytes: &[u8]) -> Result<Manifest, String> {
+    /// Decrypts and parses what [`Self::seal_manifest`] has returned.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this key does not decrypt the bytes, or if the manifest is invalid.
+    pub fn open_manifest(&self, bytes: &[u8]) -> Result<Manifest, ManifestError> {
         let open = || {
             let SealedManifest { id, sealed, .. } = serde_json::from_slice(bytes).ok()?;
             open_payload(&self.cipher("manifest", &id)?, &BASE64.decode(sealed.as_bytes()).ok()?)
                 .ok()
         };
-        Manifest::parse(&open().ok_or("the app's key does not open it")?)
+        Manifest::parse(&open().ok_or(ManifestError::WrongKey)?)
     }
 
     fn cipher(&self, kind: &str, id: &str) -> Option<Cipher> {

@@ -8,6 +8,7 @@ use clap::Args;
 use futures_util::future::BoxFuture;
 use raptor_client::confirm::confirm;
 use raptor_client::error::{CommandError, ExitStatus, with_causes};
+use raptor_machines::compute::conformance::LoginError;
 use raptor_machines::compute::plugin::{PluginDriver, PluginSettings};
 use raptor_machines::compute::{
     CheckResult, ComputeCause, ConformanceOptions, conformance, no_secrets,
@@ -194,10 +195,10 @@ fn to_error(error: &ComputeCause) -> CommandError {
 }
 
 /// Logs in to a new machine as soon as it accepts logins, and runs a command there.
-fn log_in(home: Home, machine: Machine) -> BoxFuture<'static, Result<(), String>> {
+fn log_in(home: Home, machine: Machine) -> BoxFuture<'static, Result<(), LoginError>> {
     Box::pin(async move {
         let Some(MachineAccess::Ssh { destination, host_keys, .. }) = machine.access else {
-            return Err("the plug-in does not return the machine's address (`ssh`)".to_owned());
+            return Err(LoginError::NoAddress);
         };
         let mut target = SshTarget::new(destination, home.known_hosts_file());
         target.identity_file = Some(spawned_key_file(&home));
@@ -214,8 +215,8 @@ fn log_in(home: Home, machine: Machine) -> BoxFuture<'static, Result<(), String>
         let _ = KnownHosts::new(home.known_hosts_file()).forget(&machine.request_id.to_string());
         match login {
             Ok(output) if output.status == 0 => Ok(()),
-            Ok(output) => Err(format!("`true` ended with status {}", output.status)),
-            Err(error) => Err(with_causes(&error)),
+            Ok(output) => Err(LoginError::CommandFailed { status: output.status }),
+            Err(error) => Err(LoginError::Ssh(Box::new(error))),
         }
     })
 }

@@ -239,7 +239,8 @@ impl ApiClient {
         };
         let body = read_bounded(response).await;
         if (200..300).contains(&status) {
-            return body.map_err(|why| {
+            return body.map_err(|error| {
+                let why = error.to_string();
                 (RetryReason::Unknown, CloudCause::Unanswered { request: title.to_owned(), why })
             });
         }
@@ -266,16 +267,16 @@ impl ApiClient {
         if let Some(known) = self.http.get() {
             return Ok(known);
         }
-        let made = http_client(&self.base)
-            .map_err(|why| CloudCause::Unreachable { host: self.base.clone(), why })?;
+        let made = http_client(&self.base)?;
         Ok(self.http.get_or_init(|| made))
     }
 }
 
-fn http_client(base: &str) -> Result<reqwest::Client, String> {
+fn http_client(base: &str) -> Result<reqwest::Client, CloudCause> {
+    let unreachable = |why| CloudCause::Unreachable { host: base.to_owned(), why };
     let stays_here = Url::parse(base).is_ok_and(|url| http::is_loopback(&url));
-    let builder = http::client(stays_here).map_err(|error| error.to_string())?;
-    builder.build().map_err(|error| words(&error))
+    let builder = http::client(stays_here).map_err(|error| unreachable(error.to_string()))?;
+    builder.build().map_err(|error| unreachable(words(&error)))
 }
 
 fn refused(
@@ -305,11 +306,20 @@ fn refused(
     }
 }
 
-async fn read_bounded(mut response: reqwest::Response) -> Result<Vec<u8>, String> {
+/// Why the body of a response cannot be read.
+#[derive(Debug, thiserror::Error)]
+enum BodyError {
+    #[error("{}", words(.0))]
+    Transfer(reqwest::Error),
+    #[error("the answer is too large")]
+    TooLarge,
+}
+
+async fn read_bounded(mut response: reqwest::Response) -> Result<Vec<u8>, BodyError> {
     let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| words(&error))? {
+    while let Some(chunk) = response.chunk().await.map_err(BodyError::Transfer)? {
         if body.len() + chunk.len() > ANSWER_SIZE_MAX {
-            return Err("the answer is too large".to_owned());
+            return Err(BodyError::TooLarge);
         }
         body.extend_from_slice(&chunk);
     }
@@ -410,8 +420,9 @@ pub(super) fn stored_token(
     match (&settings.token_secret, &settings.token_file) {
         (Some(name), _) => {
             let refuse = |why| CloudCause::TokenSecret { name: name.clone(), why };
-            let text = (environment.secrets)(name).map_err(refuse)?;
-            text_decoding::token(&text, words).map(SecretString::new).map_err(refuse)
+            let text = (environment.secrets)(name).map_err(|error| refuse(error.into()))?;
+            let token = text_decoding::token(&text, words).map_err(|error| refuse(error.into()))?;
+            Ok(SecretString::new(token))
         }
         (None, Some(file)) => read_token_file(file, words),
         (None, None) => Err(CloudCause::NoToken { variables: named }),
@@ -420,9 +431,10 @@ pub(super) fn stored_token(
 
 /// Reads a file that nobody else may read.
 fn read_token_file(path: &Path, words: usize) -> Result<SecretString, CloudCause> {
-    let refuse = |why: String| CloudCause::TokenFile { path: path.to_owned(), why };
-    let text = private_file::read(path, TOKEN_LENGTH_MAX).map_err(refuse)?;
-    text_decoding::token(&text, words).map(SecretString::new).map_err(refuse)
+    let refuse = |why| CloudCause::TokenFile { path: path.to_owned(), why };
+    let text = private_file::read(path, TOKEN_LENGTH_MAX).map_err(|error| refuse(error.into()))?;
+    let token = text_decoding::token(&text, words).map_err(|error| refuse(error.into()))?;
+    Ok(SecretString::new(token))
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -521,12 +533,14 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::sync::Arc;
 
+    use raptor_store::secrets::VaultError;
+
     use super::*;
 
     fn environment(variable: Option<&'static str>) -> TokenSources {
         let secrets: SecretLookup = Arc::new(|name| match name {
             "token" => Ok(Zeroizing::new("from-secret\n".to_owned())),
-            _ => Err("there is no such secret".to_owned()),
+            _ => Err(VaultError::Unknown.into()),
         });
         TokenSources::new(move |name| variable.filter(|_| name == "T").map(str::to_owned), secrets)
     }
@@ -562,7 +576,7 @@ mod tests {
         assert!(error.to_string().contains("T is not set"), "{error}");
         let error = read_token(&["T"], "T", &settings(Some("x"), Some(&file)), &environment(None));
         let error = error.unwrap_err().to_string();
-        assert_eq!(error, "cannot use the secret \"x\": there is no such secret");
+        assert_eq!(error, "cannot use the secret \"x\": there is no secret with this name");
     }
 
     #[test]

@@ -3,7 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raptor_model::text_decoding::TokenError;
 use serde_json::Value;
+
+use crate::compute::{PrivateFileError, SecretLookupError};
 
 const MESSAGE_LENGTH_MAX: usize = 300;
 
@@ -61,6 +64,17 @@ const UNAUTHORIZED: [&str; 7] = [
     "optinrequired",
 ];
 
+/// Why a file or a secret does not provide a token.
+#[derive(Debug, thiserror::Error)]
+pub enum TokenSourceError {
+    #[error(transparent)]
+    File(#[from] PrivateFileError),
+    #[error(transparent)]
+    Secret(#[from] SecretLookupError),
+    #[error(transparent)]
+    Invalid(#[from] TokenError),
+}
+
 /// Why a provider's API did not do what was asked.
 #[derive(Debug, thiserror::Error)]
 pub enum CloudCause {
@@ -73,11 +87,11 @@ pub enum CloudCause {
         variables: &'static str,
     },
     #[error("cannot read the token from {path:?}: {why}")]
-    TokenFile { path: PathBuf, why: String },
+    TokenFile { path: PathBuf, why: TokenSourceError },
     #[error("cannot use the secret {name:?}: {why}")]
-    TokenSecret { name: String, why: String },
+    TokenSecret { name: String, why: TokenSourceError },
     #[error("cannot use the token in {variable}: {why}")]
-    TokenVariable { variable: String, why: String },
+    TokenVariable { variable: String, why: TokenError },
     /// Two words are needed, and there are fewer.
     #[error("expected an access key id and a secret key")]
     NoPair,

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use crate::compute::ComputeCause;
-use crate::compute::plugin::wire::{Method, PluginRefusal, PluginReplyReader};
+use crate::compute::plugin::wire::{Method, PluginRefusal, PluginReplyReader, ProtocolError};
 use crate::compute::plugin::{PluginCause, Secrets, is_name};
 
 /// Most output of one call: a list of ten thousand machines has about 5 MB.
@@ -131,7 +131,7 @@ impl PluginCall<'_> {
         &self,
         group: &mut GroupLeader,
         output: &mut PluginOutput,
-    ) -> Result<ExitStatus, String> {
+    ) -> Result<ExitStatus, ProtocolError> {
         let PluginOutput { conversation, log } = output;
         let (input, output, errors) = group.streams();
         let (ended, end) = watch::channel(false);
@@ -140,13 +140,13 @@ impl PluginCall<'_> {
                 // A plug-in that ended without reading reports the reason itself.
                 let _ = input.write_all(&self.line).await;
             }
-            Ok::<(), String>(())
+            Ok::<(), ProtocolError>(())
         };
         let hear = until_quiet(end.clone(), self.hear(output, conversation));
-        let log = async { keep_end(errors, log).await.map_err(|error| error.to_string()) };
+        let log = async { keep_end(errors, log).await.map_err(ProtocolError::Io) };
         let log = until_quiet(end, log);
         let wait = async {
-            let status = group.wait().await.map_err(|error| error.to_string());
+            let status = group.wait().await.map_err(ProtocolError::Io);
             ended.send_replace(true);
             status
         };
@@ -158,15 +158,15 @@ impl PluginCall<'_> {
         &self,
         output: Option<impl AsyncRead + Unpin>,
         conversation: &mut PluginReplyReader,
-    ) -> Result<(), String> {
+    ) -> Result<(), ProtocolError> {
         let Some(mut output) = output else { return Ok(()) };
         let (mut line, mut size) = (Vec::new(), 0);
         let mut chunk = vec![0u8; 16 * 1024];
         loop {
-            let count = output.read(&mut chunk).await.map_err(|error| error.to_string())?;
+            let count = output.read(&mut chunk).await?;
             size += count;
             if size > OUTPUT_SIZE_MAX {
-                return Err(format!("it printed more than {OUTPUT_SIZE_MAX} bytes"));
+                return Err(ProtocolError::TooMuchOutput { limit: OUTPUT_SIZE_MAX });
             }
             let mut rest = &chunk[..count];
             while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
@@ -194,8 +194,8 @@ impl PluginCall<'_> {
 /// Waits for `reading`, but only briefly after the program has ended.
 async fn until_quiet(
     mut end: watch::Receiver<bool>,
-    reading: impl Future<Output = Result<(), String>>,
-) -> Result<(), String> {
+    reading: impl Future<Output = Result<(), ProtocolError>>,
+) -> Result<(), ProtocolError> {
     let quiet = async {
         // After an error here, the program's end is unknown; then wait until its output ends.
         if end.wait_for(|ended| *ended).await.is_err() {

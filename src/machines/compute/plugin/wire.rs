@@ -1,6 +1,9 @@
 //! Requests to plug-ins and their answers (`docs/drivers.md`). Pure.
 
 use std::collections::BTreeMap;
+use std::error::Error;
+use std::io;
+use std::str::FromStr;
 use std::time::Duration;
 
 use raptor_model::{Machine, MachineAccess, SshDestination};
@@ -110,6 +113,44 @@ pub struct PluginRefusal {
     pub retry_after_ms: Option<u64>,
 }
 
+/// How a plug-in has violated the protocol.
+#[derive(Debug, thiserror::Error)]
+pub enum ProtocolError {
+    /// Reading its output or waiting for its exit has failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("it printed more than {limit} bytes")]
+    TooMuchOutput { limit: usize },
+    #[error("it reported more than {PROGRESS_MAX} steps")]
+    TooMuchProgress,
+    #[error("a line of its output is not a JSON object: {0}")]
+    NotAnObject(serde_json::Error),
+    #[error("a line has no progress, result or error")]
+    UnknownLine,
+    #[error("it printed more after its answer")]
+    OutputAfterResponse,
+    #[error("its error has a wrong format: {0}")]
+    MalformedError(serde_json::Error),
+    #[error(transparent)]
+    MalformedResult(serde_json::Error),
+    #[error("it supports the protocol versions {supported:?}, and this raptor needs {VERSION}")]
+    UnsupportedVersion { supported: Vec<u32> },
+    #[error("the id of a machine, {id:?}: empty, too long, or with control characters")]
+    InvalidId { id: String },
+    #[error("the {field} of a machine, {value:?}: {cause}")]
+    InvalidField { field: &'static str, value: String, cause: Box<dyn Error + Send + Sync> },
+    #[error("{destination:?} is not a valid SSH destination")]
+    InvalidDestination { destination: String },
+    #[error("a host key does not have the form `TYPE BASE64`, or there are too many")]
+    InvalidHostKeys,
+    #[error("it returned a machine that was not requested")]
+    CreatedOtherMachine,
+    #[error("it returned the machine of another request")]
+    FoundOtherMachine,
+    #[error("it listed another cluster's machine")]
+    ListedOtherCluster,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct PluginReplyReader {
     answer: Option<Result<Value, PluginRefusal>>,
@@ -118,20 +159,20 @@ pub(super) struct PluginReplyReader {
 
 impl PluginReplyReader {
     /// Reads one line and returns the progress in it.
-    pub(super) fn line(&mut self, line: &[u8]) -> Result<Option<String>, String> {
+    pub(super) fn line(&mut self, line: &[u8]) -> Result<Option<String>, ProtocolError> {
         let line = line.trim_ascii();
         if line.is_empty() {
             return Ok(None);
         }
-        let mut message: Map<String, Value> = serde_json::from_slice(line)
-            .map_err(|error| format!("a line of its output is not a JSON object: {error}"))?;
+        let mut message: Map<String, Value> =
+            serde_json::from_slice(line).map_err(ProtocolError::NotAnObject)?;
         if self.answer.is_some() {
-            return Err("it printed more after its answer".to_owned());
+            return Err(ProtocolError::OutputAfterResponse);
         }
         if let Some(progress) = message.remove("progress") {
             self.progress += 1;
             if self.progress > PROGRESS_MAX {
-                return Err(format!("it reported more than {PROGRESS_MAX} steps"));
+                return Err(ProtocolError::TooMuchProgress);
             }
             return Ok(Some(progress.as_str().unwrap_or_default().to_owned()));
         }
@@ -139,9 +180,9 @@ impl PluginReplyReader {
             (Some(result), None) => Some(Ok(result)),
             (None, Some(error)) => {
                 let refusal = serde_json::from_value(error);
-                Some(Err(refusal.map_err(|why| format!("its error has a wrong format: {why}"))?))
+                Some(Err(refusal.map_err(ProtocolError::MalformedError)?))
             }
-            _ => return Err("a line has no progress, result or error".to_owned()),
+            _ => return Err(ProtocolError::UnknownLine),
         };
         Ok(None)
     }
@@ -213,40 +254,50 @@ fn root() -> String {
 
 impl PluginMachine {
     /// Checks and converts the machine. Parts of it are later used on command lines and in files.
-    pub(super) fn machine(self) -> Result<Machine, String> {
-        let wrong = |what: &str, text: &str, why: &dyn std::fmt::Display| {
-            let text: String = text.chars().take(80).collect();
-            format!("the {what} of a machine, {text:?}: {why}")
-        };
+    pub(super) fn machine(self) -> Result<Machine, ProtocolError> {
         if self.id.is_empty()
             || self.id.len() > ID_LENGTH_MAX
             || self.id.chars().any(char::is_control)
         {
-            return Err(wrong("id", &self.id, &"empty, too long, or with control characters"));
+            return Err(ProtocolError::InvalidId { id: excerpt(&self.id) });
         }
-        let request_id =
-            self.request_id.parse().map_err(|why| wrong("request_id", &self.request_id, &why))?;
-        let cluster = self.cluster.parse().map_err(|why| wrong("cluster", &self.cluster, &why))?;
-        let name = self.name.parse().map_err(|why| wrong("name", &self.name, &why))?;
+
+        let request_id = parse_field("request_id", &self.request_id)?;
+        let cluster = parse_field("cluster", &self.cluster)?;
+        let name = parse_field("name", &self.name)?;
         let access = self.ssh.map(Ssh::access).transpose()?;
         Ok(Machine { id: self.id, request_id, cluster, name, running: self.running, access })
     }
 }
 
+fn parse_field<T>(field: &'static str, value: &str) -> Result<T, ProtocolError>
+where
+    T: FromStr<Err: Error + Send + Sync + 'static>,
+{
+    value.parse().map_err(|cause: T::Err| ProtocolError::InvalidField {
+        field,
+        value: excerpt(value),
+        cause: cause.into(),
+    })
+}
+
+/// Shortens a plug-in's text for an error message.
+fn excerpt(text: &str) -> String {
+    text.chars().take(80).collect()
+}
+
 impl Ssh {
-    fn access(self) -> Result<MachineAccess, String> {
+    fn access(self) -> Result<MachineAccess, ProtocolError> {
         let Self { host, port, user, host_keys } = self;
         let destination = SshDestination { user: Some(user), host, port: Some(port) };
         // Parse it like a command-line argument: no blanks, and nothing that looks like an option.
         let read: Result<SshDestination, _> = destination.to_string().parse();
         if read.as_ref() != Ok(&destination) || port == 0 {
-            return Err(format!("{:?} is not a valid SSH destination", destination.to_string()));
+            return Err(ProtocolError::InvalidDestination { destination: destination.to_string() });
         }
         let keys = host_key_parser::parse(&host_keys.join("\n"));
         if keys.len() != host_keys.len() {
-            return Err(
-                "a host key does not have the form `TYPE BASE64`, or there are too many".to_owned()
-            );
+            return Err(ProtocolError::InvalidHostKeys);
         }
         Ok(MachineAccess::Ssh { destination, via: None, identity_file: None, host_keys: keys })
     }

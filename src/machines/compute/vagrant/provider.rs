@@ -118,7 +118,10 @@ async fn probe_docker() -> Result<(), Obstacle> {
 async fn probe_virtualbox() -> Result<(), Obstacle> {
     let version = output_of("VBoxManage", &["--version"]).await;
     // It only warns if it cannot start machines.
-    if version.map_err(|why| (why, "install VirtualBox".to_owned()))?.contains("WARNING") {
+    if version
+        .map_err(|error| (error.to_string(), "install VirtualBox".to_owned()))?
+        .contains("WARNING")
+    {
         let why = "its kernel module is not loaded";
         return Err((why.to_owned(), "run `sudo modprobe vboxdrv`".to_owned()));
     }
@@ -137,14 +140,27 @@ async fn probe_libvirt(settings: &VagrantSettings) -> Result<bool, Obstacle> {
     // Read-only, or a desktop would ask for a password whenever an agent checks its drivers.
     let arguments = ["--readonly", "--connect", uri.unwrap_or("qemu:///system"), "capabilities"];
     let remedy = "install libvirt with virsh, and start it (`sudo systemctl start libvirtd`)";
-    let found = output_of("virsh", &arguments).await.map_err(|why| (why, remedy.to_owned()))?;
+    let found = output_of("virsh", &arguments)
+        .await
+        .map_err(|error| (error.to_string(), remedy.to_owned()))?;
     if !found.contains("<domain type=") {
         return Err(("it has no hypervisor".to_owned(), "install QEMU".to_owned()));
     }
     Ok(!found.contains("<domain type='kvm'"))
 }
 
-async fn output_of(program: &str, arguments: &[&str]) -> Result<String, String> {
+/// Why a provider's program has not returned its output.
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    #[error("cannot find the program {program:?}")]
+    Missing { program: &'static str },
+    #[error("{program} does not answer")]
+    Timeout { program: &'static str },
+    #[error("{stderr}")]
+    Failed { stderr: String },
+}
+
+async fn output_of(program: &'static str, arguments: &[&str]) -> Result<String, ProbeError> {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     match timeout(PROBE_TIMEOUT, command.output()).await {
@@ -152,10 +168,11 @@ async fn output_of(program: &str, arguments: &[&str]) -> Result<String, String> 
             Ok(String::from_utf8_lossy(&output.stdout).into_owned())
         }
         Ok(Ok(output)) => {
-            Err(last_lines(&output.stderr).replace("error: ", "").replace('\n', ": "))
+            let stderr = last_lines(&output.stderr).replace("error: ", "").replace('\n', ": ");
+            Err(ProbeError::Failed { stderr })
         }
-        Ok(Err(_)) => Err(format!("cannot find the program {program:?}")),
-        Err(_) => Err(format!("{program} does not answer")),
+        Ok(Err(_)) => Err(ProbeError::Missing { program }),
+        Err(_) => Err(ProbeError::Timeout { program }),
     }
 }
 

@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 use crate::config::error::{ConfigError, LayerSource, Position, Problem, Severity, nearest};
 use crate::config::json_decoding::{UnknownKey, ValueLocation, explain, read, to_path};
 use crate::config::load;
-use crate::config::module::variable::{Variable, fill, is_valid_name};
+use crate::config::module::variable::{TemplateError, Variable, fill, is_valid_name};
 use crate::config::module::{Files, Module};
 
 const TOML: &str = "module.toml";
@@ -97,12 +97,26 @@ pub enum ModuleServer {
     Command(Vec<String>),
 }
 
+/// An environment variable of a [`ModuleClient`] whose template is invalid.
+#[derive(Debug, thiserror::Error)]
+#[error("{name}: {cause}")]
+pub struct ClientVariableError {
+    pub name: String,
+    pub cause: TemplateError,
+}
+
 impl ModuleClient {
-    pub fn variables(&self, socket: &str) -> Result<Vec<(String, String)>, String> {
+    /// Returns the names and values of the environment variables that lead the client to `socket`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a template is malformed, or uses another variable than `${socket}`.
+    pub fn variables(&self, socket: &str) -> Result<Vec<(String, String)>, ClientVariableError> {
         let values = [("socket".to_owned(), socket.to_owned())].into();
         let mut variables = Vec::new();
         for (name, template) in &self.environment {
-            let value = fill(template, &values).map_err(|error| format!("{name}: {error}"))?;
+            let value = fill(template, &values)
+                .map_err(|cause| ClientVariableError { name: name.clone(), cause })?;
             variables.push((name.clone(), value));
         }
         Ok(variables)
@@ -172,7 +186,7 @@ impl Manifest for ProvisioningManifest {
             faults.push((root.join("overrides").join(module), "it is not in requires".to_owned()));
         }
         if let Some(Err(fault)) = self.client.as_ref().map(|client| client.variables("")) {
-            faults.push((root.join("client").join("environment"), fault));
+            faults.push((root.join("client").join("environment"), fault.to_string()));
         }
         for (name, variable) in &self.variables {
             let path = root.join("variables").join(name);
@@ -181,7 +195,7 @@ impl Manifest for ProvisioningManifest {
             } else if let Some(fault) =
                 variable.default.as_ref().and_then(|value| variable.fault(value))
             {
-                faults.push((path.join("default"), fault));
+                faults.push((path.join("default"), fault.to_string()));
             }
         }
         for (index, step) in self.steps.iter().enumerate() {

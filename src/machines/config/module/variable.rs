@@ -70,6 +70,34 @@ fn blank() -> String {
     " ".to_owned()
 }
 
+/// Why a value does not fit its [`Variable`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VariableError {
+    #[error("there is none")]
+    Undeclared,
+    #[error("it has no default and must be set")]
+    Unset,
+    #[error("expected {}, found {found}", expected.description())]
+    WrongType { expected: VariableType, found: Value },
+    #[error("expected a number from {min} to {max}, found {found}")]
+    OutOfRange { min: i64, max: i64, found: i64 },
+    #[error("{found:?} is not one of {}", choices.join(", "))]
+    NotAChoice { choices: Vec<String>, found: String },
+    #[error("expected at most {VALUE_LENGTH_MAX} bytes and no NUL")]
+    UnfitForEnvironment,
+}
+
+impl VariableType {
+    fn description(self) -> &'static str {
+        match self {
+            Self::Text => "a string",
+            Self::Boolean => "true or false",
+            Self::Integer => "a whole number",
+            Self::List => "a list of strings",
+        }
+    }
+}
+
 impl Variable {
     fn plain(kind: VariableType, default: impl Into<Value>) -> Self {
         Self {
@@ -83,52 +111,60 @@ impl Variable {
         }
     }
 
-    pub fn fault(&self, value: &Value) -> Option<String> {
+    pub fn fault(&self, value: &Value) -> Option<VariableError> {
         self.text_of(value).err()
     }
 
-    /// The string that scripts get, from `given` or else from the default.
-    pub fn text(&self, given: Option<&Value>) -> Result<String, String> {
+    /// Returns the string that scripts get, from `given` or else from the default.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no value, or if the value does not fit the declaration.
+    pub fn text(&self, given: Option<&Value>) -> Result<String, VariableError> {
         let value = given.filter(|value| !value.is_null()).or(self.default.as_ref());
-        self.text_of(value.ok_or("it has no default and must be set")?)
+        self.text_of(value.ok_or(VariableError::Unset)?)
     }
 
-    fn text_of(&self, value: &Value) -> Result<String, String> {
-        let expected = |what: &str| Err(format!("expected {what}, found {value}"));
-        let text = match (self.kind, value) {
-            (VariableType::Text, Value::String(text)) => text.clone(),
-            (VariableType::Text, _) => return expected("a string"),
-            (VariableType::Boolean, Value::Bool(flag)) => flag.to_string(),
-            (VariableType::Boolean, _) => return expected("true or false"),
-            (VariableType::Integer, value) => {
-                let Some(number) = value.as_i64() else { return expected("a whole number") };
-                let (min, max) = (self.min.unwrap_or(i64::MIN), self.max.unwrap_or(i64::MAX));
+    fn text_of(&self, value: &Value) -> Result<String, VariableError> {
+        let wrong_type = || VariableError::WrongType { expected: self.kind, found: value.clone() };
+        let text = match self.kind {
+            VariableType::Text => {
+                let text = value.as_str().ok_or_else(wrong_type)?;
+                self.check_choice(text)?;
+                text.to_owned()
+            }
+            VariableType::Boolean => value.as_bool().ok_or_else(wrong_type)?.to_string(),
+            VariableType::Integer => {
+                let number = value.as_i64().ok_or_else(wrong_type)?;
+                let min = self.min.unwrap_or(i64::MIN);
+                let max = self.max.unwrap_or(i64::MAX);
                 if !(min..=max).contains(&number) {
-                    return expected(&format!("a number from {min} to {max}"));
+                    return Err(VariableError::OutOfRange { min, max, found: number });
                 }
                 number.to_string()
             }
-            (VariableType::List, Value::Array(items)) => {
+            VariableType::List => {
+                let items = value.as_array().ok_or_else(wrong_type)?;
                 let texts: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
-                let Some(texts) = texts else { return expected("a list of strings") };
-                if let Some(other) = texts.iter().find(|text| !self.may_be(text)) {
-                    return Err(format!("{other:?} is not one of {}", self.choices.join(", ")));
+                let texts = texts.ok_or_else(wrong_type)?;
+                for text in &texts {
+                    self.check_choice(text)?;
                 }
                 texts.join(&self.separator)
             }
-            (VariableType::List, _) => return expected("a list of strings"),
         };
-        if self.kind == VariableType::Text && !self.may_be(&text) {
-            return Err(format!("{text:?} is not one of {}", self.choices.join(", ")));
-        }
+
         if text.contains('\0') || text.len() > VALUE_LENGTH_MAX {
-            return Err(format!("expected at most {VALUE_LENGTH_MAX} bytes and no NUL"));
+            return Err(VariableError::UnfitForEnvironment);
         }
         Ok(text)
     }
 
-    fn may_be(&self, text: &str) -> bool {
-        self.choices.is_empty() || self.choices.iter().any(|choice| choice == text)
+    fn check_choice(&self, text: &str) -> Result<(), VariableError> {
+        if self.choices.is_empty() || self.choices.iter().any(|choice| choice == text) {
+            return Ok(());
+        }
+        Err(VariableError::NotAChoice { choices: self.choices.clone(), found: text.to_owned() })
     }
 }
 
@@ -265,7 +301,7 @@ mod tests {
             (json!({"type": "text", "choices": ["x"]}), json!("y"), "\"y\" is not one of x"),
             (json!("a"), json!("\0"), "no NUL"),
         ] {
-            let error = variable(declared).text(Some(&given)).unwrap_err();
+            let error = variable(declared).text(Some(&given)).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
         assert!(serde_json::from_value::<Variable>(json!({"type": "colour"})).is_err());

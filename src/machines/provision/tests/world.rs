@@ -162,6 +162,7 @@ pub(super) async fn provision(
     progress: &Arc<dyn Progress>,
 ) -> Result<FinishedRun, FailedRun> {
     let failed = |error, Rollback { undone, left, .. }: Rollback| {
+        let left = left.iter().map(ToString::to_string).collect();
         Err(FailedRun { error: Box::new(error), undone, left })
     };
     let mut run = match ProvisionRun::begin(host, spec, progress).await {

@@ -6,7 +6,7 @@ use crate::compute::conformance::spec;
 fn said(lines: &[&str]) -> Result<Option<Result<Value, PluginRefusal>>, String> {
     let mut conversation = PluginReplyReader::default();
     for line in lines {
-        conversation.line(line.as_bytes())?;
+        conversation.line(line.as_bytes()).map_err(|error| error.to_string())?;
     }
     Ok(conversation.end())
 }
@@ -60,14 +60,16 @@ fn plugin_request_is_one_complete_json_line() {
     assert_eq!(read, expected);
 }
 
-fn machine(change: impl FnOnce(&mut Value)) -> Result<Machine, String> {
+fn machine(change: impl FnOnce(&mut Value)) -> Result<Machine, ProtocolError> {
     let spec = spec("web-1", 1, 2);
     let mut response = json!({
         "id": "7", "request_id": spec.request_id.to_string(), "cluster": spec.cluster.to_string(),
         "name": "web-1", "ssh": {"host": "fd00::1", "port": 2222, "user": "ann"}, "later": 1,
     });
     change(&mut response);
-    serde_json::from_value::<PluginMachine>(response).map_err(|error| error.to_string())?.machine()
+    serde_json::from_value::<PluginMachine>(response)
+        .map_err(ProtocolError::MalformedResult)?
+        .machine()
 }
 
 #[test]

@@ -1,0 +1,74 @@
+//! The reasons for which the gateway responds to a request itself, with an error.
+
+use hyper::StatusCode;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Refused {
+    InvalidHost,
+    InvalidTarget,
+    AmbiguousPath,
+    ForwardProxy,
+    UnknownRequestEncoding,
+    BodyBroken,
+    BodyStalled,
+    NotAllowed,
+    NoLogin,
+    NoUsers,
+    NoRoute,
+    NoneReady,
+    /// Tells another member's gateway to try a different member.
+    NotHere,
+    BrokenOff,
+    MemberDied,
+    UnreadableResponse,
+    UnknownResponseEncoding,
+}
+
+impl Refused {
+    pub(super) fn status(self) -> StatusCode {
+        match self {
+            Self::InvalidHost | Self::InvalidTarget | Self::AmbiguousPath | Self::BodyBroken => {
+                StatusCode::BAD_REQUEST
+            }
+            Self::ForwardProxy => StatusCode::METHOD_NOT_ALLOWED,
+            Self::UnknownRequestEncoding => StatusCode::NOT_IMPLEMENTED,
+            Self::BodyStalled => StatusCode::REQUEST_TIMEOUT,
+            Self::NotAllowed => StatusCode::FORBIDDEN,
+            Self::NoLogin => StatusCode::UNAUTHORIZED,
+            Self::NoRoute => StatusCode::NOT_FOUND,
+            Self::NoUsers | Self::NoneReady => StatusCode::SERVICE_UNAVAILABLE,
+            Self::NotHere => StatusCode::MISDIRECTED_REQUEST,
+            Self::BrokenOff
+            | Self::MemberDied
+            | Self::UnreadableResponse
+            | Self::UnknownResponseEncoding => StatusCode::BAD_GATEWAY,
+        }
+    }
+
+    /// Returns the text for the response's body and the access log.
+    pub(super) fn message(self) -> &'static str {
+        match self {
+            Self::InvalidHost => "the request has no valid Host header",
+            Self::InvalidTarget => "the request has no valid target",
+            Self::AmbiguousPath => "servers read this path in different ways",
+            Self::ForwardProxy => "this is not a forward proxy",
+            Self::UnknownRequestEncoding => "the only known transfer encoding is chunked",
+            Self::BodyBroken => "the body of the request is malformed or not complete",
+            Self::BodyStalled => "the body of the request came too slowly",
+            Self::NotAllowed => "this address is not allowed",
+            Self::NoLogin => "this needs a user name and a password",
+            Self::NoUsers => {
+                "this member cannot read the secret of basic_auth, or its lines are not USER:PASSWORD"
+            }
+            Self::NoRoute => "no service answers for this address",
+            Self::NoneReady => "no task of this service is ready",
+            Self::NotHere => "no task of this service is ready on this member",
+            Self::BrokenOff => "the task closed the connection without an answer",
+            Self::MemberDied => "the machine that had this request does not answer any more",
+            Self::UnreadableResponse => {
+                "the answer of the task is not HTTP, or its header is too large"
+            }
+            Self::UnknownResponseEncoding => "the task used a transfer encoding other than chunked",
+        }
+    }
+}
