@@ -320,9 +320,11 @@ mv "$new" "$file"
 /// `revoked` has the Base64 of a key in each line.
 pub async fn keep_authorized(user: &str, line: &str, revoked: &str) -> Result<(), String> {
     let argv = ["sh", "-c", SCRIPT, "sh", user, line, revoked].map(str::to_owned);
-    match program::output(&argv, Stdio::null(), TIMEOUT, OUTPUT_LENGTH_MAX).await? {
-        (0, _) => Ok(()),
-        (status, output) => Err(format!("exit status {status}: {}", output.trim())),
+    let output = program::output(&argv, Stdio::null(), TIMEOUT, OUTPUT_LENGTH_MAX).await;
+    let output = output.map_err(|error| error.to_string())?;
+    match output.status {
+        0 => Ok(()),
+        status => Err(format!("exit status {status}: {}", output.text.trim())),
     }
 }
 

@@ -12,7 +12,9 @@ use async_trait::async_trait;
 use axum::body::Bytes;
 use raptor_agent::daemon::system::System;
 use raptor_agent::host::Host;
-use raptor_agent::host::copier::{Answer, CopierHandler, CopierJob, CopierRequest};
+use raptor_agent::host::copier::{
+    Answer, CopierHandler, CopierJob, CopierRequest, CreateJob, PruneJob, TakeJob, UnpackJob,
+};
 use raptor_agent::host::gateway::{Gateway as _, GatewayTable};
 use raptor_api::AgentError;
 use raptor_gateway::client::GatewayClient;
@@ -205,11 +207,12 @@ async fn check_copier(
             ..SnapshotRequest::default()
         };
         let taken =
-            run(CopierJob::Take { password: password(), request, pause_max: TIMEOUT }).await;
+            run(CopierJob::Take(TakeJob { password: password(), request, pause_max: TIMEOUT }))
+                .await;
         taken.map(|taken| serde_json::from_value::<TakenSnapshot>(taken).unwrap().snapshot.unwrap())
     };
     let unpack = async |id: &str| {
-        run(CopierJob::Unpack {
+        run(CopierJob::Unpack(UnpackJob {
             password: password(),
             scratch: path("scratch"),
             base: None,
@@ -217,11 +220,13 @@ async fn check_copier(
             volume: "data".to_owned(),
             folder: path("restored"),
             privileges: Privileges::Keep,
-        })
+        }))
         .await
     };
 
-    run(CopierJob::Create { password: password(), folder: path("store") }).await.unwrap();
+    run(CopierJob::Create(CreateJob { password: password(), folder: path("store") }))
+        .await
+        .unwrap();
     fs::write(path("volume").join(DATA_FILE), "1").unwrap();
     let first = take().await.unwrap();
     let same = take().await.unwrap();
@@ -234,9 +239,14 @@ async fn check_copier(
     assert_ne!(first.id, same.id);
 
     let kept = [first.id.clone()].into();
-    run(CopierJob::Prune { password: password(), folder: path("store"), kept, has_room: true })
-        .await
-        .unwrap();
+    run(CopierJob::Prune(PruneJob {
+        password: password(),
+        folder: path("store"),
+        kept,
+        has_room: true,
+    }))
+    .await
+    .unwrap();
     assert_eq!(StoreFolder(path("store")).list(FileKind::Snapshot).unwrap().len(), 1);
     unpack(&first.id).await.unwrap();
     assert_eq!(read_volume(&path("restored")), "1");

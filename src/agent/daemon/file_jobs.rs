@@ -2,13 +2,13 @@
 
 use std::io;
 
-use raptor_api::error::chain;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::host::disk_space::MeasureSpace;
 use crate::ingress::hosts_file::SetHosts;
-use crate::process::file_job::{FileJob, JobRequest, JobResponse, end_with_agent};
+use crate::process::file_job::{FileJob, FileRequest, JobFailure};
+use crate::process::job;
 use crate::tasks::boot_marker::CreateBootMarker;
 use crate::tasks::data_directories::{
     ExchangeDirectories, FindObstructingMount, RemoveDirectory, ReplaceDirectory,
@@ -22,18 +22,16 @@ use crate::upgrade::library::{AddRelease, SelectRelease};
 use crate::volumes::local::{ExchangePaths, MeasureDirectories};
 use crate::volumes::project_restore::PruneProject;
 
-/// Performs the job from standard input, and returns the line for standard output.
+/// Performs the job from standard input, reports its result, and exits.
 ///
 /// # Errors
 ///
-/// Fails if the request cannot be read. The failure of a job is part of the returned line.
-pub fn serve_file_work() -> io::Result<String> {
-    std::thread::Builder::new().spawn(end_with_agent)?;
-    let request = serde_json::from_str(&io::read_to_string(io::stdin())?)?;
-    Ok(serde_json::to_string(&dispatch(&request))? + "\n")
+/// Fails if the request cannot be read.
+pub fn serve_file_work() -> io::Result<()> {
+    job::serve(|request: FileRequest| dispatch(&request).map_err(|error| JobFailure::of(&*error)))
 }
 
-fn dispatch(request: &JobRequest) -> JobResponse {
+fn dispatch(request: &FileRequest) -> anyhow::Result<Value> {
     let perform = match request.name.as_str() {
         AddRelease::NAME => perform::<AddRelease>,
         ApplyProject::NAME => perform::<ApplyProject>,
@@ -55,9 +53,9 @@ fn dispatch(request: &JobRequest) -> JobResponse {
         SelectRelease::NAME => perform::<SelectRelease>,
         SetHosts::NAME => perform::<SetHosts>,
         UnpinMounts::NAME => perform::<UnpinMounts>,
-        unknown => return Err(format!("there is no file job {unknown:?}")),
+        unknown => anyhow::bail!("there is no file job {unknown:?}"),
     };
-    perform(&request.job).map_err(|error| chain(&*error))
+    perform(&request.job)
 }
 
 fn perform<J: FileJob>(job: &RawValue) -> anyhow::Result<Value> {
@@ -68,15 +66,17 @@ fn perform<J: FileJob>(job: &RawValue) -> anyhow::Result<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::process::file_job::encode;
+    use crate::process::job::{read_message, write_message};
 
     #[test]
     fn child_performs_an_encoded_job() {
         let directory = tempfile::tempdir().unwrap();
-        let encoded = encode(&RemoveDirectory(directory.path().to_owned())).unwrap();
-        let request = serde_json::from_slice(&encoded).unwrap();
+        let request = FileRequest::new(&RemoveDirectory(directory.path().to_owned())).unwrap();
+        let mut encoded = Vec::new();
+        write_message(&mut encoded, &request, &[]).unwrap();
+        let (request, _) = read_message(&mut encoded.as_slice()).unwrap();
 
-        assert_eq!(dispatch(&request), Ok(Value::Bool(true)));
+        assert_eq!(dispatch(&request).unwrap(), Value::Bool(true));
         assert!(!directory.path().exists());
     }
 }

@@ -32,7 +32,7 @@ pub(super) async fn update(docker: Arc<dyn TaskRuntime>, task: TaskId, hosts: Ho
         if is_complete.await.unwrap_or(false) {
             return Ok(());
         }
-        SetHosts { path, hosts }.run().await
+        SetHosts { path, hosts }.run().await.map_err(|error| chain(&error))
     };
     if let Err(error) = updating.await {
         tracing::warn!(%task, %error, "a container does not get the names of newer services");

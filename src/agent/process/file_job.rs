@@ -1,28 +1,27 @@
 //! Work on files that the agent's sandbox forbids: changing their owner, touching those of other users, and
 //! leaving the agent's home. A sandboxed agent runs such a job as `raptor agent task files`, in a separate unit.
 
-use std::io;
 use std::path::Path;
 use std::time::Duration;
+use std::{fmt, io};
 
 use raptor_api::error::chain;
 use raptor_sys::files::{OWN_PROGRAM, installed_program};
 use raptor_sys::task::{spawn, spawn_blocking};
-use rustix::event::{PollFd, PollFlags, poll};
-use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
+use tokio::task::JoinError;
+use tokio::time::timeout;
 
-use crate::process::program::{self, is_systemd_unit};
+use crate::process::job::{JobError, JobEvent, JobProcess, JobRequest};
+use crate::process::program::is_systemd_unit;
 
 /// Time limits for work that grows with the data, and for the rest.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 
 const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
-
-const RESPONSE_LENGTH_MAX: usize = 16 << 20;
 
 /// A blocking job that can run in a child process. `daemon/file_jobs.rs` must list every implementation.
 pub(crate) trait FileJob: Serialize + DeserializeOwned + Send + 'static {
@@ -38,68 +37,102 @@ pub(crate) trait FileJob: Serialize + DeserializeOwned + Send + 'static {
     ///
     /// # Errors
     ///
-    /// Returns a message for the user if the job or its process fails.
-    async fn run(self) -> Result<Self::Output, String> {
+    /// Fails if the job or its process fails.
+    async fn run(self) -> Result<Self::Output, FileJobError> {
         self.run_with_rights(true).await
     }
 
     /// Like [`Self::run`], but starts no process if the caller knows that the sandbox allows the job.
-    async fn run_with_rights(self, needs_rights: bool) -> Result<Self::Output, String> {
+    async fn run_with_rights(self, needs_rights: bool) -> Result<Self::Output, FileJobError> {
         if !needs_rights || !is_systemd_unit() {
-            let result =
-                spawn_blocking(move || self.perform()).await.map_err(|error| error.to_string())?;
-            return result.map_err(|error| chain(&*error));
+            let result = spawn_blocking(move || self.perform()).await?;
+            return result.map_err(|error| JobError::Failed(JobFailure::of(&*error)));
         }
 
-        let child = spawn(run_in_child(Box::new(move || encode(&self)), Self::TIMEOUT));
-        let output = child.await.map_err(|error| error.to_string())??;
-        serde_json::from_value(output).map_err(|error| error.to_string())
+        let encode = Box::new(move || FileRequest::new(&self));
+        let output = spawn(run_in_child(encode, Self::TIMEOUT)).await??;
+        serde_json::from_value(output).map_err(|error| JobError::Failed(JobFailure::of(&error)))
     }
 }
 
-/// The standard input of the child process.
+/// A [`FileJob`] on its way to the child process.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct JobRequest {
+pub(crate) struct FileRequest {
     pub(crate) name: String,
     pub(crate) job: Box<RawValue>,
 }
 
-/// The line that the child process prints.
-pub(crate) type JobResponse = Result<Value, String>;
+impl FileRequest {
+    pub(crate) fn new<J: FileJob>(job: &J) -> serde_json::Result<Self> {
+        Ok(Self { name: J::NAME.to_owned(), job: to_raw_value(job)? })
+    }
+}
 
-pub(crate) fn encode<J: FileJob>(job: &J) -> serde_json::Result<Vec<u8>> {
-    serde_json::to_vec(&JobRequest { name: J::NAME.to_owned(), job: to_raw_value(job)? })
+impl JobRequest for FileRequest {
+    const MODE: &'static str = "files";
+    type Call = NoCall;
+    type Error = JobFailure;
+}
+
+/// A file job needs nothing from the agent.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum NoCall {}
+
+/// The error that a file job has returned. It may cross from the child to the agent, so its causes are text.
+#[derive(Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[error("{0}")]
+pub(crate) struct JobFailure(String);
+
+impl JobFailure {
+    pub(crate) fn of(error: &dyn std::error::Error) -> Self {
+        Self(chain(error))
+    }
+}
+
+pub(crate) type FileJobError = JobError<JobFailure>;
+
+impl fmt::Display for FileJobError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cause = match self {
+            Self::Failed(failure) => return failure.fmt(formatter),
+            Self::NotStarted(error) => error.to_string(),
+            Self::TimedOut(limit) => {
+                format!("did not end within {} and was stopped", humantime::format_duration(*limit))
+            }
+            Self::Crashed { status: Some(status), stderr } => format!("status {status}: {stderr}"),
+            Self::Crashed { status: None, stderr } => format!("no response: {stderr}"),
+            Self::Panicked(message) => message.clone(),
+        };
+        write!(formatter, "cannot work on files outside the agent's sandbox: {cause}")
+    }
+}
+
+impl std::error::Error for FileJobError {}
+
+/// Except for a panic, a task fails only while the agent exits.
+impl From<JoinError> for FileJobError {
+    fn from(error: JoinError) -> Self {
+        Self::Panicked(error.to_string())
+    }
 }
 
 async fn run_in_child(
-    request: Box<dyn FnOnce() -> serde_json::Result<Vec<u8>> + Send>,
-    timeout: Duration,
-) -> JobResponse {
-    let failed = |why: String| format!("cannot work on files outside the agent's sandbox: {why}");
-
+    encode: Box<dyn FnOnce() -> serde_json::Result<FileRequest> + Send>,
+    limit: Duration,
+) -> Result<Value, FileJobError> {
     // A request with a manifest can be large.
     let prepared = spawn_blocking(move || -> io::Result<_> {
-        let input = program::readable(&request()?)?;
-        Ok((installed_program(Path::new(OWN_PROGRAM))?.display().to_string(), input))
+        Ok((installed_program(Path::new(OWN_PROGRAM))?.display().to_string(), encode()?))
     });
-    let prepared = prepared.await.unwrap_or_else(|error| Err(io::Error::other(error)));
-    let (binary, input) = prepared.map_err(|error| failed(error.to_string()))?;
+    let (binary, request) = prepared.await?.map_err(JobError::NotStarted)?;
 
-    let argv = [binary.as_str(), "agent", "task", "files"].map(str::to_owned);
-    let (status, text) =
-        program::output(&argv, input, timeout, RESPONSE_LENGTH_MAX).await.map_err(failed)?;
-
-    // systemd may add warnings.
-    let response: Option<JobResponse> =
-        text.lines().find_map(|line| serde_json::from_str(line).ok());
-    response.unwrap_or_else(|| Err(failed(format!("status {status}: {}", text.trim()))))
-}
-
-/// The next agent does not know of this process, which would change data under its tasks. All work here
-/// survives being cut off.
-pub(crate) fn end_with_agent() {
-    let output = io::stdout();
-    // Without flags, this waits until the pipe has no reader.
-    while poll(&mut [PollFd::new(&output, PollFlags::empty())], None) == Err(Errno::INTR) {}
-    std::process::exit(1);
+    let mut process = JobProcess::spawn(&binary)?;
+    let Ok(event) = timeout(limit, process.begin(&request)).await else {
+        process.terminate().await;
+        return Err(JobError::TimedOut(limit));
+    };
+    match event? {
+        JobEvent::Done(output) => Ok(output),
+        JobEvent::Call { call, .. } => match call {},
+    }
 }

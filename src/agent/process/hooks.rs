@@ -7,7 +7,7 @@ use raptor_model::{Hook, HookEvent, Hooks, MachineRecord, RequestId};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::process::program;
+use crate::process::program::{self, ProgramError, ProgramOutput};
 
 /// Limit of output that is kept, in bytes. The rest is dropped.
 const OUTPUT_LENGTH_MAX: usize = 64 * 1024;
@@ -80,18 +80,18 @@ pub async fn run(name: &str, hook: &Hook, payload: &Value, home: &Home) -> HookR
 async fn carry_out(hook: &Hook, payload: &Value, home: &Home, output: &mut String) -> HookOutcome {
     if !hook.predicate.is_empty() {
         match shell(&hook.predicate, hook.timeout(), payload, home).await {
-            Ok((0, _)) => {}
+            Ok(ProgramOutput { status: 0, .. }) => {}
             Ok(_) => return HookOutcome::Skipped,
-            Err(why) => return HookOutcome::Failed { why: format!("the predicate: {why}") },
+            Err(error) => return HookOutcome::Failed { why: format!("the predicate: {error}") },
         }
     }
     match shell(&hook.command, hook.timeout(), payload, home).await {
-        Ok((status, words)) => {
-            *output = words;
+        Ok(ProgramOutput { status, text }) => {
+            *output = text;
             let why = format!("it ended with exit status {status}");
             if status == 0 { HookOutcome::Done } else { HookOutcome::Failed { why } }
         }
-        Err(why) => HookOutcome::Failed { why },
+        Err(error) => HookOutcome::Failed { why: error.to_string() },
     }
 }
 
@@ -101,9 +101,9 @@ async fn shell(
     limit: Duration,
     payload: &Value,
     home: &Home,
-) -> Result<(i32, String), String> {
-    let input = program::readable(format!("{payload}\n").as_bytes())
-        .map_err(|error| format!("cannot write its standard input: {error}"))?;
+) -> Result<ProgramOutput, ProgramError> {
+    let input =
+        program::readable(format!("{payload}\n").as_bytes()).map_err(ProgramError::Input)?;
     // Unlike the commands of `exec`, hooks get `RAPTOR_HOME` on installed members too.
     let mut argv = vec!["env".to_owned(), format!("RAPTOR_HOME={}", home.root().display())];
     argv.extend(program::path_with_raptor().map(|path| format!("PATH={}", path.display())));

@@ -23,8 +23,9 @@ use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 /// Limit of output in one event, in bytes.
 const CHUNK_SIZE: usize = 16 * 1024;
@@ -46,6 +47,30 @@ pub enum ProcessEvent {
     Failed(String),
 }
 
+/// Why a program has no exit status.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProgramError {
+    #[error("no program was given")]
+    NoProgram,
+    #[error("cannot write its standard input: {0}")]
+    Input(std::io::Error),
+    #[error("{program}: {error}")]
+    NotStarted { program: String, error: std::io::Error },
+    #[error("cannot wait for it: {0}")]
+    Wait(std::io::Error),
+    #[error("the caller is gone")]
+    CallerGone,
+    #[error("did not end within {} and was stopped", humantime::format_duration(*.0))]
+    TimedOut(Duration),
+}
+
+pub(crate) struct ProgramOutput {
+    /// The exit status, or 128 + N after signal N.
+    pub(crate) status: i32,
+    /// The beginning of its standard output and standard error, in the order of their arrival.
+    pub(crate) text: String,
+}
+
 /// How long to wait for more output after the program has ended, if a background process still has its output
 /// open.
 const LINGER: Duration = Duration::from_millis(500);
@@ -61,13 +86,15 @@ pub async fn run(
     limit: Duration,
     events: mpsc::Sender<ProcessEvent>,
 ) {
-    match readable(input) {
-        Ok(input) => run_with(argv, input, member_variables(home), limit, events).await,
-        Err(error) => {
-            let reason = format!("cannot write its standard input: {error}");
-            let _ = events.send(ProcessEvent::Failed(reason)).await;
-        }
-    }
+    let result = match readable(input) {
+        Ok(input) => run_with(argv, input, member_variables(home), limit, &events).await,
+        Err(error) => Err(ProgramError::Input(error)),
+    };
+    let last = match result {
+        Ok(status) => ProcessEvent::Exited(status),
+        Err(error) => ProcessEvent::Failed(error.to_string()),
+    };
+    let _ = events.send(last).await;
 }
 
 /// Standard input with the content `bytes`. It is a file in memory, so a program that does not read it causes
@@ -82,75 +109,71 @@ pub fn readable(bytes: &[u8]) -> std::io::Result<Stdio> {
     Ok(Stdio::from(file))
 }
 
-/// Like [`run`], with an open file or pipe as input.
+/// Like [`run`], with an open file or pipe as input. Returns the exit status instead of sending it.
 async fn run_with(
     argv: &[String],
     input: Stdio,
     variables: Variables,
     limit: Duration,
-    events: mpsc::Sender<ProcessEvent>,
-) {
+    events: &mpsc::Sender<ProcessEvent>,
+) -> Result<i32, ProgramError> {
     let _ = events.send(ProcessEvent::Started).await;
-    let mut group = match spawn(argv, input, variables) {
-        Ok(group) => group,
-        Err(reason) => {
-            let _ = events.send(ProcessEvent::Failed(reason)).await;
-            return;
-        }
-    };
+    let mut group = spawn(argv, input, variables)?;
+
     let deadline = tokio::time::sleep(limit);
-    let last = tokio::select! {
-        status = converse(&mut group, &events) => match status {
-            Ok(status) => ProcessEvent::Exited(exit_code(status)),
-            Err(error) => ProcessEvent::Failed(format!("cannot wait for it: {error}")),
-        },
-        () = events.closed() => ProcessEvent::Failed("the caller is gone".to_owned()),
-        () = deadline => {
-            let limit = humantime::format_duration(limit);
-            ProcessEvent::Failed(format!("did not end within {limit} and was stopped"))
-        }
+    let result = tokio::select! {
+        status = converse(&mut group, events) => status.map(exit_code).map_err(ProgramError::Wait),
+        () = events.closed() => Err(ProgramError::CallerGone),
+        () = deadline => Err(ProgramError::TimedOut(limit)),
     };
-    match last {
+
+    if result.is_ok() {
         // Background processes of the program keep running.
-        ProcessEvent::Exited(_) => group.release(),
-        _ => group.end().await,
+        group.release();
+    } else {
+        group.end().await;
     }
-    let _ = events.send(last).await;
+    result
 }
 
-/// Like [`run_with`], but returns the exit status and the first `length_max` bytes of the output.
+/// Like [`run_with`], but keeps the first `length_max` bytes of the output.
+///
+/// # Errors
+///
+/// Fails if the program cannot be started, or does not exit within `limit`.
 pub(crate) async fn output(
     argv: &[String],
     input: Stdio,
     limit: Duration,
     length_max: usize,
-) -> Result<(i32, String), String> {
+) -> Result<ProgramOutput, ProgramError> {
     let (sender, mut events) = mpsc::channel(EVENT_QUEUE);
+    let run = async move { run_with(argv, input, Variables::new(), limit, &sender).await };
+
     let mut output = Vec::new();
-    let mut ended = Err("it never ran".to_owned());
-    let listen = async {
+    let collect = async {
         while let Some(event) = events.recv().await {
-            match event {
-                ProcessEvent::Started => {}
-                ProcessEvent::Output(_, bytes) => {
-                    let room = length_max.saturating_sub(output.len());
-                    output.extend_from_slice(&bytes[..bytes.len().min(room)]);
-                }
-                ProcessEvent::Exited(status) => ended = Ok(status),
-                ProcessEvent::Failed(why) => ended = Err(why),
+            if let ProcessEvent::Output(_, bytes) = event {
+                let room = length_max.saturating_sub(output.len());
+                output.extend_from_slice(&bytes[..bytes.len().min(room)]);
             }
         }
     };
-    tokio::join!(run_with(argv, input, Variables::new(), limit, sender), listen);
-    ended.map(|status| (status, String::from_utf8_lossy(&output).into_owned()))
+
+    let (status, ()) = tokio::join!(run, collect);
+    Ok(ProgramOutput { status: status?, text: String::from_utf8_lossy(&output).into_owned() })
 }
 
-fn spawn(argv: &[String], input: Stdio, variables: Variables) -> Result<RunningProgram, String> {
-    let program = argv.first().ok_or("no program was given")?;
+fn spawn(
+    argv: &[String],
+    input: Stdio,
+    variables: Variables,
+) -> Result<RunningProgram, ProgramError> {
+    let program = argv.first().ok_or(ProgramError::NoProgram)?;
     RunningProgram::spawn(argv, |command| {
         command.envs(variables).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
     })
-    .map_err(|error| format!("{program}: {error}"))
+    .map_err(|error| ProgramError::NotStarted { program: program.clone(), error })
 }
 
 /// Sends events until the program and its output have ended.
@@ -160,15 +183,15 @@ async fn converse(
 ) -> std::io::Result<ExitStatus> {
     let stdout = group.child.stdout.take();
     let stderr = group.child.stderr.take();
-    let (gone, is_gone) = watch::channel(false);
+    let exited = CancellationToken::new();
     let (status, (), ()) = tokio::join!(
         async {
             let status = group.child.wait().await;
-            gone.send_replace(true);
+            exited.cancel();
             status
         },
-        forward(stdout, ExecStream::Stdout, is_gone.clone(), events),
-        forward(stderr, ExecStream::Stderr, is_gone, events),
+        forward(stdout, ExecStream::Stdout, &exited, events),
+        forward(stderr, ExecStream::Stderr, &exited, events),
     );
     status
 }
@@ -176,12 +199,12 @@ async fn converse(
 async fn forward(
     reader: Option<impl AsyncRead + Unpin>,
     stream: ExecStream,
-    mut is_gone: watch::Receiver<bool>,
+    exited: &CancellationToken,
     events: &mpsc::Sender<ProcessEvent>,
 ) {
     let Some(mut reader) = reader else { return };
     let mut buffer = vec![0u8; CHUNK_SIZE];
-    while let Some(length) = read_until_gone(&mut reader, &mut buffer, &mut is_gone).await {
+    while let Some(length) = read_until_gone(&mut reader, &mut buffer, exited).await {
         let chunk = Bytes::copy_from_slice(&buffer[..length]);
         if events.send(ProcessEvent::Output(stream, chunk)).await.is_err() {
             break;
@@ -194,11 +217,10 @@ async fn forward(
 pub(super) async fn read_until_gone(
     reader: &mut (impl AsyncRead + Unpin),
     buffer: &mut [u8],
-    is_gone: &mut watch::Receiver<bool>,
+    exited: &CancellationToken,
 ) -> Option<usize> {
     let silence = async {
-        // A closed channel also means that the program has ended.
-        let _ = is_gone.wait_for(|gone| *gone).await;
+        exited.cancelled().await;
         tokio::time::sleep(LINGER).await;
     };
     tokio::select! {
@@ -255,7 +277,7 @@ impl RunningProgram {
     }
 
     /// Ends the whole group, first with SIGTERM, then with SIGKILL.
-    async fn end(mut self) {
+    pub(super) async fn end(mut self) {
         self.signal(Signal::TERM);
         let _ = timeout(GRACE, self.child.wait()).await;
         // Also if the leader has ended: others may remain in its group.

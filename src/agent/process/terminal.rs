@@ -11,7 +11,8 @@ use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, join, split,
 };
 use tokio::process::ChildStdin;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
 
 use crate::process::program::{
     self, RunningProgram, UnitStdio, exit_code, own_settings, read_until_gone,
@@ -148,17 +149,17 @@ async fn relay(
     cleans_up: bool,
 ) -> Option<i32> {
     let TerminalSession { mut group, input, output, errors } = session;
-    let (gone, is_gone) = watch::channel(false);
+    let exited = CancellationToken::new();
     let writer = Mutex::new(writer);
     let ended = async {
         let (status, stdout_copied, stderr_copied) = tokio::join!(
             async {
                 let status = group.child.wait().await;
-                gone.send_replace(true);
+                exited.cancel();
                 status
             },
-            send_output(output, &writer, is_gone.clone(), ServerFrame::Data),
-            send_output(errors, &writer, is_gone.clone(), ServerFrame::Error),
+            send_output(output, &writer, &exited, ServerFrame::Data),
+            send_output(errors, &writer, &exited, ServerFrame::Error),
         );
         stdout_copied.and(stderr_copied)?;
         status.ok().map(exit_code)
@@ -179,11 +180,11 @@ async fn relay(
 async fn send_output<W: AsyncWrite + Unpin>(
     mut output: impl AsyncRead + Unpin,
     writer: &Mutex<&mut W>,
-    mut is_gone: watch::Receiver<bool>,
+    exited: &CancellationToken,
     frame: impl Fn(Vec<u8>) -> ServerFrame,
 ) -> Option<()> {
     let mut buffer = vec![0u8; CHUNK_SIZE];
-    while let Some(length) = read_until_gone(&mut output, &mut buffer, &mut is_gone).await {
+    while let Some(length) = read_until_gone(&mut output, &mut buffer, exited).await {
         let frame = frame(buffer[..length].to_vec());
         send(&mut **writer.lock().await, &frame).await?;
     }

@@ -32,7 +32,7 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::view::ViewReader;
 use crate::ingress::cloud_metadata::MetadataGuard;
 use crate::ingress::gateway::{GatewayLink, OpenTraffic};
-use crate::process::program;
+use crate::process::program::{self, ProgramOutput};
 use crate::tasks::data_guard::{DataGuard, volumes};
 use crate::tasks::gate::{Gates, lease_path};
 use crate::tasks::known_task::KnownTask;
@@ -519,9 +519,9 @@ impl TaskRunner {
         for command in commands {
             let argv = self.watch.runtime.lifecycle_command(id, command);
             match program::output(&argv, Stdio::null(), COMMAND_TIMEOUT, COMMAND_OUTPUT_MAX).await {
-                Ok((0, _)) => {}
-                Ok((status, output)) => {
-                    tracing::warn!(task = %id, moment, status, output = output.trim(), "a command failed");
+                Ok(ProgramOutput { status: 0, .. }) => {}
+                Ok(ProgramOutput { status, text }) => {
+                    tracing::warn!(task = %id, moment, status, output = text.trim(), "a command failed");
                 }
                 Err(error) => tracing::warn!(task = %id, moment, %error, "a command cannot run"),
             }

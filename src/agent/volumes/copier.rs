@@ -1,61 +1,75 @@
 //! The copier is the process `raptor agent task copy`. The agent's sandbox hides the volumes, and a panic
 //! or a large index must not take the agent along.
 //!
-//! It gets one [`CopierJob`] on standard input, and then sends [`CopierRequest`]s, which the agent answers one at a
-//! time. So the agent alone decides which store it reaches, and how fast. Each message is a line of JSON with
-//! a length, and so many bytes.
+//! It gets one [`CopierJob`], and then sends [`CopierRequest`]s, to which the agent responds one at a time. So the
+//! agent alone decides which store the copier reaches, and how fast. [`crate::process::job`] has the protocol.
 
-use std::collections::BTreeSet;
-use std::io::{self, BufRead as _, Read as _, Write as _};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
-use std::process::Stdio;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raptor_api::AgentError;
 use raptor_snapshots::{
-    FileKind, Pause, Privileges, SnapshotError, Store, StoreFiles, StoreFolder, Writers, take,
+    FileKind, Pause, Privileges, SnapshotError, Store, StoreFiles, StoreFolder, TakenSnapshot,
+    Writers, take,
 };
 use raptor_sys::file_lock::wait_for_folder;
-use raptor_sys::process::{last_bytes, last_lines};
-use raptor_sys::sync::lock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use serde_json::Value;
 
 use crate::host::Host;
-use crate::host::copier::{CopierHandler, CopierJob, CopierRequest};
-use crate::process::file_job::end_with_agent;
-use crate::process::program::RunningProgram;
+use crate::host::copier::{
+    CheckJob, CopierHandler, CopierJob, CopierRequest, CreateJob, PruneJob, RekeyJob, ResumeJob,
+    TakeJob, UnpackJob,
+};
+use crate::process::job::{self, JobError, JobEvent, JobProcess, JobRequest};
 use crate::volumes::guard::{PauseGuard, WriterList};
 use crate::volumes::memory_limit;
 
-fn header(message: &impl Serialize, content: &[u8]) -> io::Result<Vec<u8>> {
-    Ok((serde_json::to_string(&(message, content.len()))? + "\n").into_bytes())
+/// One kind of [`CopierJob`], with the type of its output.
+pub(crate) trait CopyJob: Sized + Send {
+    type Output: Serialize + DeserializeOwned + Send;
+
+    /// Wraps the job in its variant.
+    const VARIANT: fn(Self) -> CopierJob;
+
+    /// Does the work in the copier. A job locks its directory, because the copier of an earlier agent may not have
+    /// exited yet.
+    fn perform(self) -> Result<Self::Output, SnapshotError>;
+
+    /// Runs the job in a copier. Dropping the future terminates the copier, which every job survives.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the job fails, or if the copier exits early.
+    async fn run(
+        self,
+        host: &dyn Host,
+        handler: &mut dyn CopierHandler,
+    ) -> Result<Self::Output, SnapshotError> {
+        let output = host.run_copier(Self::VARIANT(self), handler).await?;
+        serde_json::from_value(output).map_err(|error| broken(&error))
+    }
+
+    /// Like [`Self::run`], for a local store that a worker may have forged.
+    async fn run_untrusted(self, host: &dyn Host) -> Result<Self::Output, SnapshotError> {
+        let job = CopierJob::Untrusted(Box::new(Self::VARIANT(self)));
+        let output = host.run_copier(job, &mut ()).await?;
+        serde_json::from_value(output).map_err(|error| broken(&error))
+    }
 }
 
-/// Kills only the process that it has started. The guard must live on, and the copier ends with its output.
-struct Running(Option<RunningProgram>);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.0.take().into_iter().for_each(RunningProgram::release);
-    }
+impl JobRequest for CopierJob {
+    const MODE: &'static str = "copy";
+    const CONTENT_BYTES_MAX: usize = StoreFolder::FILE_SIZE_MAX;
+    type Call = CopierRequest;
+    type Error = SnapshotError;
 }
 
 impl CopierJob {
-    /// Dropping the future ends the job. All of them survive that.
-    pub(crate) async fn run<T: DeserializeOwned>(
-        self,
-        host: &dyn Host,
-        calls: &mut dyn CopierHandler,
-    ) -> Result<T, SnapshotError> {
-        let result = host.run_copier(self, calls).await?;
-        serde_json::from_value(result).map_err(|error| broken(&error))
-    }
-
     /// Implements [`Host::run_copier`] for the real machine. `binary` is the path of raptor.
     ///
     /// # Errors
@@ -64,80 +78,42 @@ impl CopierJob {
     pub async fn run_in_child(
         self,
         binary: &str,
-        calls: &mut dyn CopierHandler,
+        handler: &mut dyn CopierHandler,
     ) -> Result<Value, SnapshotError> {
-        let failed = |why: String| SnapshotError::Unavailable(format!("the copying process {why}"));
-        let argv = [binary, "agent", "task", "copy"].map(str::to_owned);
-        let program = RunningProgram::spawn(&argv, |command| {
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        });
-        let mut program = program.map_err(|error| failed(format!("does not start: {error}")))?;
-        let child = &mut program.child;
-        let (pipes, errors) = (child.stdin.take().zip(child.stdout.take()), child.stderr.take());
-        let running = Running(Some(program));
-        let converse = async {
-            let _running = running;
-            let (mut input, output) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
-            let mut output = BufReader::new(output);
-            input.write_all(&header(&self, &[])?).await?;
-            loop {
-                let mut line = String::new();
-                output.read_line(&mut line).await?;
-                let (call, length): (CopierRequest, usize) = serde_json::from_str(&line)?;
-                if let CopierRequest::Done(result) = call {
-                    return io::Result::Ok(result);
-                }
-                let mut content = vec![0; length.min(StoreFolder::FILE_SIZE_MAX)];
-                output.read_exact(&mut content).await?;
-                let (answer, content) = match calls.answer(call, content.into()).await {
-                    Ok((value, content)) => (Ok(value), content),
-                    Err(error) => (Err(error), Bytes::new()),
-                };
-                input.write_all(&header(&answer, &content)?).await?;
-                input.write_all(&content).await?;
-            }
-        };
-        match tokio::join!(converse, last_bytes(errors)) {
-            (Ok(result), _) => result,
-            (Err(_), errors) => {
-                let words = last_lines(&errors.unwrap_or_default());
-                // `rustic_core` panics on some damaged files.
-                Err(if words.contains("panicked") {
-                    SnapshotError::Damaged(words)
-                } else {
-                    failed(format!("has ended early {words}").trim().to_owned())
-                })
-            }
+        let mut process = JobProcess::spawn(binary).map_err(snapshot_error)?;
+        let mut event = process.begin(&self).await;
+        loop {
+            let (call, content) = match event.map_err(snapshot_error)? {
+                JobEvent::Done(output) => return Ok(output),
+                JobEvent::Call { call, content } => (call, content),
+            };
+            let (response, content) = match handler.answer(call, content).await {
+                Ok((value, content)) => (Ok(value), content),
+                Err(error) => (Err(error), Bytes::new()),
+            };
+            event = process.respond(&response, &content).await;
         }
     }
 }
 
-/// Held by a thread of the copier from its request until the response.
-static TURN: Mutex<()> = Mutex::new(());
+fn snapshot_error(error: JobError<SnapshotError>) -> SnapshotError {
+    let cause = match error {
+        JobError::Failed(error) => return error,
+        // `rustic_core` panics on some damaged files.
+        JobError::Panicked(message) => return SnapshotError::Damaged(message),
+        JobError::NotStarted(error) => format!("does not start: {error}"),
+        JobError::TimedOut(limit) => format!("timed out after {} s", limit.as_secs()),
+        JobError::Crashed { stderr, .. } => format!("has ended early {stderr}"),
+    };
+    SnapshotError::Unavailable(format!("the copying process {}", cause.trim()))
+}
 
-/// The copier's end of the pipes.
+/// The agent, as the copier sees it.
 struct Agent;
 
 impl Agent {
-    fn receive<T: DeserializeOwned>() -> io::Result<(T, Bytes)> {
-        let (mut input, mut line) = (io::stdin().lock(), String::new());
-        input.read_line(&mut line)?;
-        let (message, length): (T, usize) = serde_json::from_str(&line)?;
-        let mut content = vec![0; length];
-        input.read_exact(&mut content)?;
-        Ok((message, content.into()))
-    }
-
-    fn send(call: &CopierRequest, content: &[u8]) -> io::Result<()> {
-        let mut output = io::stdout().lock();
-        output.write_all(&header(call, content)?)?;
-        output.write_all(content).and_then(|()| output.flush())
-    }
-
     fn call<T: DeserializeOwned>(call: &CopierRequest, content: &[u8]) -> io::Result<(T, Bytes)> {
-        let _turn = lock(&TURN);
-        Self::send(call, content)?;
-        match Self::receive::<Result<T, AgentError>>()? {
+        match job::call::<CopierJob, Result<T, AgentError>>(call, content)? {
             (Ok(answer), content) => Ok((answer, content)),
             (Err(AgentError::NotFound(_)), _) if matches!(call, CopierRequest::Read(..)) => {
                 Err(io::ErrorKind::NotFound.into())
@@ -193,65 +169,130 @@ impl Writers for GuardedWriters<'_> {
     }
 }
 
-/// Each job locks its folder, because the copier of an earlier agent may not have ended yet.
-fn perform(job: CopierJob) -> Result<Value, SnapshotError> {
-    let alone = |folder: &Path| wait_for_folder(folder).map_err(|error| broken(&error));
-    Ok(match job {
-        CopierJob::Untrusted(job) => {
-            memory_limit::enforce().map_err(|error| broken(&error))?;
-            perform(*job)?
-        }
-        CopierJob::Take { password, request, pause_max } => {
-            let (_alone, scratch) = (alone(&request.scratch)?, request.scratch.as_path());
-            let store = Store::new(Agent, &password, Some(&scratch.join("cache")));
-            let mut writers = GuardedWriters { limit: pause_max, scratch, guard: None };
-            json!(take(&store, &request, &mut writers)?)
-        }
-        CopierJob::Unpack { password, scratch, base, snapshot, volume, folder, privileges } => {
-            if privileges == Privileges::Drop {
-                memory_limit::enforce().map_err(|error| broken(&error))?;
-            }
-            let (_alone, cache) = (alone(&scratch)?, scratch.join("cache"));
-            let store = Store::new(Agent, &password, Some(&cache));
-            json!(store.unpack_over(base.as_deref(), &snapshot, &volume, &folder, privileges)?)
-        }
-        CopierJob::Resume { scratch } => {
-            let _alone = alone(&scratch)?;
-            json!(PauseGuard::pause(WriterList::default(), Duration::ZERO, &scratch)?.resume()?)
-        }
-        CopierJob::Create { password, folder } => {
-            json!(Store::new(StoreFolder(folder), &password, None).create()?)
-        }
-        CopierJob::Rekey { password, folder, kept, new_password, new_folder } => {
-            let _alone = alone(&folder)?;
-            let target = StoreFolder(new_folder);
-            json!(StoreFolder(folder).copy_with_new_key(&password, &kept, target, &new_password)?)
-        }
-        CopierJob::Prune { password, folder, kept, has_room } => {
-            let _alone = alone(&folder)?;
-            json!(StoreFolder(folder).prune(&password, &kept, has_room)?)
-        }
-        CopierJob::Check { password, folder, kept } => {
-            let _alone = alone(&folder)?;
-            json!(StoreFolder(folder).check(&password, &kept)?)
-        }
-    })
+impl CopyJob for TakeJob {
+    type Output = TakenSnapshot;
+    const VARIANT: fn(Self) -> CopierJob = CopierJob::Take;
+
+    fn perform(self) -> Result<Self::Output, SnapshotError> {
+        let scratch = self.request.scratch.as_path();
+        let _lock = wait_for_folder(scratch).map_err(|error| broken(&error))?;
+
+        let store = Store::new(Agent, &self.password, Some(&scratch.join("cache")));
+        let mut writers = GuardedWriters { limit: self.pause_max, scratch, guard: None };
+        take(&store, &self.request, &mut writers)
+    }
 }
 
-/// Does the job that standard input names.
-pub fn serve_copier() -> io::Result<()> {
-    std::thread::Builder::new().spawn(end_with_agent)?;
-    // Other threads of `rustic_core` would wait for ever for one that has panicked.
-    let report = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        report(panic);
-        std::process::exit(1);
-    }));
-    let (job, _) = Agent::receive()?;
-    let result = perform(job);
+impl CopyJob for UnpackJob {
+    /// Warnings about owners and attributes that could not be restored.
+    type Output = Vec<String>;
+    const VARIANT: fn(Self) -> CopierJob = CopierJob::Unpack;
 
-    // After an error, another thread may still wait for a response. If this process exited first, the agent
-    // would fail to write that response, and would never read the error.
-    let _turn = lock(&TURN);
-    Agent::send(&CopierRequest::Done(result), &[])
+    fn perform(self) -> Result<Self::Output, SnapshotError> {
+        if self.privileges == Privileges::Drop {
+            memory_limit::enforce().map_err(|error| broken(&error))?;
+        }
+        let _lock = wait_for_folder(&self.scratch).map_err(|error| broken(&error))?;
+
+        let store = Store::new(Agent, &self.password, Some(&self.scratch.join("cache")));
+        let base = self.base.as_deref();
+        store.unpack_over(base, &self.snapshot, &self.volume, &self.folder, self.privileges)
+    }
+}
+
+impl CopyJob for ResumeJob {
+    type Output = Pause;
+    const VARIANT: fn(Self) -> CopierJob = CopierJob::Resume;
+
+    fn perform(self) -> Result<Self::Output, SnapshotError> {
+        let _lock = wait_for_folder(&self.scratch).map_err(|error| broken(&error))?;
+        PauseGuard::pause(WriterList::default(), Duration::ZERO, &self.scratch)?.resume()
+    }
+}
+
+impl CopyJob for CreateJob {
+    type Output = ();
+    const VARIANT: fn(Self) -> CopierJob = CopierJob::Create;
+
+    fn perform(self) -> Result<Self::Output, SnapshotError> {
+        Store::new(StoreFolder(self.folder), &self.password, None).create()
+    }
+}
+
+impl CopyJob for RekeyJob {
+    /// The new id of each snapshot, by its old id.
+    type Output = BTreeMap<String, String>;
+    const VARIANT: fn(Self) -> CopierJob = CopierJob::Rekey;
+
+    fn perform(self) -> Result<Self::Output, SnapshotError> {
+        let _lock = wait_for_folder(&self.folder).map_err(|error| broken(&error))?;
+        let source = StoreFolder(self.folder);
+        let target = StoreFolder(self.new_folder);
+        source.copy_with_new_key(&self.password, &self.kept, target, &self.new_password)
+    }
+}
+
+impl CopyJob for PruneJob {
+    type Output = ();
+    const VARIANT: fn(Self) -> CopierJob = CopierJob::Prune;
+
+    fn perform(self) -> Result<Self::Output, SnapshotError> {
+        let _lock = wait_for_folder(&self.folder).map_err(|error| broken(&error))?;
+        StoreFolder(self.folder).prune(&self.password, &self.kept, self.has_room)
+    }
+}
+
+impl CopyJob for CheckJob {
+    /// The damaged snapshots, as [`StoreFolder::check`] returns them.
+    type Output = BTreeMap<String, Option<String>>;
+    const VARIANT: fn(Self) -> CopierJob = CopierJob::Check;
+
+    fn perform(self) -> Result<Self::Output, SnapshotError> {
+        let _lock = wait_for_folder(&self.folder).map_err(|error| broken(&error))?;
+        StoreFolder(self.folder).check(&self.password, &self.kept)
+    }
+}
+
+fn dispatch(job: CopierJob) -> Result<Value, SnapshotError> {
+    match job {
+        CopierJob::Take(job) => perform(job),
+        CopierJob::Unpack(job) => perform(job),
+        CopierJob::Resume(job) => perform(job),
+        CopierJob::Create(job) => perform(job),
+        CopierJob::Rekey(job) => perform(job),
+        CopierJob::Prune(job) => perform(job),
+        CopierJob::Check(job) => perform(job),
+        CopierJob::Untrusted(job) => {
+            memory_limit::enforce().map_err(|error| broken(&error))?;
+            dispatch(*job)
+        }
+    }
+}
+
+fn perform(job: impl CopyJob) -> Result<Value, SnapshotError> {
+    serde_json::to_value(job.perform()?).map_err(|error| broken(&error))
+}
+
+/// Performs the job from standard input, reports its result, and exits.
+///
+/// # Errors
+///
+/// Fails if the request cannot be read.
+pub fn serve_copier() -> io::Result<()> {
+    job::serve(dispatch)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_reported_panic_marks_the_store_as_damaged() {
+        let panic = snapshot_error(JobError::Panicked("bad index".to_owned()));
+        assert_eq!(panic, SnapshotError::Damaged("bad index".to_owned()));
+
+        let crash =
+            snapshot_error(JobError::Crashed { status: Some(1), stderr: "panicked".to_owned() });
+        assert!(matches!(crash, SnapshotError::Unavailable(_)), "{crash}");
+    }
 }

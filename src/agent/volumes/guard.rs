@@ -1,9 +1,11 @@
 //! The guard pauses the writers of some volumes, and lets them go on in time whatever becomes of the copier
 //! and the agent. It is the process `raptor agent task pause`.
+//!
+//! Its messages have the format of [`crate::process::job`]. Unlike a job, it must outlive its parent.
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -17,8 +19,8 @@ use raptor_sys::freezer::Freezer;
 use raptor_sys::process::{families, is_stopped};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
+use crate::process::job::{read_message, write_message};
 use crate::tasks::data_guard;
 use crate::volumes::{VolumeContext, unavailable};
 
@@ -94,13 +96,35 @@ pub(super) async fn check_unwritten(
     }))
 }
 
-/// The first line of the guard's input. The pause ends with that input, or after `limit`.
+/// The only message on the guard's input. The pause ends with that input, or after `limit`.
 #[derive(Serialize, Deserialize)]
 struct PauseRequest {
     writers: WriterList,
     limit: Duration,
     /// Lists the writers while they may be paused. The next guard lets them go on if this one is killed.
     note: PathBuf,
+}
+
+/// Why a pause has failed. It crosses from the guard to the copier, so its causes are text.
+#[derive(Debug, thiserror::Error, Serialize, Deserialize)]
+enum PauseError {
+    #[error("the container {container:.12} has no control group")]
+    NoControlGroup { container: String },
+    #[error("they do not come to a halt in time; set a longer `pause` in the volume's `x-raptor`")]
+    TooSlow,
+    #[error("one was stopped meanwhile")]
+    Interrupted,
+    #[error("its guard has ended")]
+    GuardExited,
+    /// The guard cannot be started, or cannot write to a freezer.
+    #[error("{0}")]
+    Io(String),
+}
+
+impl From<io::Error> for PauseError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error.to_string())
+    }
 }
 
 pub(super) fn note_in(scratch: &Path) -> PathBuf {
@@ -129,10 +153,10 @@ impl PauseGuard {
             let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
             let pipes = child.stdin.as_mut().zip(child.stdout.take());
             let (input, answers) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
-            input.write_all((serde_json::to_string(&request)? + "\n").as_bytes())?;
+            write_message(input, &request, &[])?;
             Ok(Self { child, answers: BufReader::new(answers), processes: None })
         };
-        let mut guard = start().map_err(|error: io::Error| failed(&error.to_string()))?;
+        let mut guard = start().map_err(|error: io::Error| failed(&error.into()))?;
         guard.processes = guard.answer()?;
         Ok(guard)
     }
@@ -143,12 +167,10 @@ impl PauseGuard {
     }
 
     fn answer<T: serde::de::DeserializeOwned>(&mut self) -> Result<T, SnapshotError> {
-        let mut line = String::new();
-        let answer =
-            self.answers.read_line(&mut line).ok().and_then(|_| serde_json::from_str(&line).ok());
-        let answer: Result<T, String> =
-            answer.unwrap_or_else(|| Err("its guard has ended".to_owned()));
-        answer.map_err(|why| failed(&why))
+        match read_message::<Result<T, PauseError>>(&mut self.answers) {
+            Ok((answer, _)) => answer.map_err(|error| failed(&error)),
+            Err(_) => Err(failed(&PauseError::GuardExited)),
+        }
     }
 }
 
@@ -159,22 +181,24 @@ impl Drop for PauseGuard {
     }
 }
 
-fn failed(why: &str) -> SnapshotError {
-    SnapshotError::Unavailable(format!("cannot pause its tasks: {why}"))
+fn failed(error: &PauseError) -> SnapshotError {
+    SnapshotError::Unavailable(format!("cannot pause its tasks: {error}"))
 }
 
-/// Carries out the [`PauseRequest`] on standard input. Prints one line when the writers have paused, and one
-/// when they go on.
+/// Sends a result to the copier. The copier may be dead, and the writers must resume all the same.
+fn report<T: Serialize>(result: Result<T, &PauseError>) {
+    let _ = write_message(&mut io::stdout().lock(), &result, &[]);
+}
+
+/// Carries out the [`PauseRequest`] on standard input. Sends one message when the writers have paused, and
+/// another when they resume.
 pub fn serve_guard() -> io::Result<()> {
     // Whoever kills the copier's group must not kill this.
     let _ = rustix::process::setsid();
-    let mut line = String::new();
-    io::stdin().read_line(&mut line)?;
-    let PauseRequest { writers, limit, note } = serde_json::from_str(&line)?;
+    let (PauseRequest { writers, limit, note }, _) = read_message(&mut io::stdin().lock())?;
     let (ended, input_end) = std::sync::mpsc::channel();
-    std::thread::Builder::new().spawn(move || ended.send(io::stdin().read_line(&mut line)))?;
-    // The copier may be dead, and the writers must go on all the same.
-    let say = |answer: serde_json::Value| drop(writeln!(io::stdout(), "{answer}"));
+    std::thread::Builder::new()
+        .spawn(move || ended.send(io::stdin().read_line(&mut String::new())))?;
     if let Some(earlier) =
         fs::read(&note).ok().and_then(|it| serde_json::from_slice::<Halt>(&it).ok())
     {
@@ -182,30 +206,30 @@ pub fn serve_guard() -> io::Result<()> {
     }
     let groups = writers.containers.iter().map(|id| {
         Freezer::of_container(id)
-            .ok_or_else(|| format!("the container {id:.12} has no control group"))
+            .ok_or_else(|| PauseError::NoControlGroup { container: id.clone() })
     });
     let halt = match groups.collect() {
         Ok(containers) => Halt { containers, process_groups: writers.process_groups },
-        Err(why) => {
-            say(json!(Err::<(), String>(why)));
+        Err(error) => {
+            report::<()>(Err(&error));
             return Ok(());
         }
     };
     fs::write(&note, serde_json::to_vec(&halt)?)?;
     let started = Instant::now();
     let left = || limit.saturating_sub(started.elapsed());
-    let paused = halt.pause(left).map_err(|error| error.to_string());
-    say(json!(paused.as_ref().map(|()| halt.all_processes())));
+    let paused = halt.pause(left);
+    report(paused.as_ref().map(|()| halt.all_processes()));
     let is_in_time = paused.is_ok() && input_end.recv_timeout(left()).is_ok();
     let has_held = halt.containers.iter().all(Freezer::is_frozen);
     halt.resume()?;
     let lasted = started.elapsed();
     fs::remove_file(&note)?;
-    say(json!(match (is_in_time, has_held) {
+    report(match (is_in_time, has_held) {
         (false, _) => Ok(Pause::Expired),
         (true, true) => Ok(Pause::Lasted(lasted)),
-        (true, false) => Err("one was stopped meanwhile"),
-    }));
+        (true, false) => Err(&PauseError::Interrupted),
+    });
     Ok(())
 }
 
@@ -218,7 +242,7 @@ struct Halt {
 
 impl Halt {
     /// `left` is the time that the pause may still take.
-    fn pause(&self, left: impl Fn() -> Duration) -> io::Result<()> {
+    fn pause(&self, left: impl Fn() -> Duration) -> Result<(), PauseError> {
         // One process may start another before it stops.
         let mut stopped = BTreeSet::new();
         let (mut attempt_began, mut freeze_timeout) = (Instant::now(), FIRST_FREEZE_TIMEOUT);
@@ -228,9 +252,7 @@ impl Halt {
                 return Ok(());
             }
             if left().is_zero() {
-                return Err(io::Error::other(
-                    "they do not come to a halt in time; set a longer `pause` in the volume's `x-raptor`",
-                ));
+                return Err(PauseError::TooSlow);
             }
             if attempt_began.elapsed() >= freeze_timeout {
                 let mut stuck = self.containers.iter().filter(|it| it.may_be_stuck());
@@ -281,6 +303,8 @@ pub(super) fn signal(pids: &BTreeSet<i32>, signal: Signal) {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

@@ -33,6 +33,7 @@ use crate::tasks::data_directories::{
 use crate::tasks::data_guard::{DataGuard, directory_identity, identity_of};
 use crate::tasks::project_folder::has_lost_path;
 use crate::tasks::project_folder::parts::PathSelection;
+use crate::volumes;
 use crate::volumes::VolumeContext;
 
 const NAME_LENGTH_MAX: usize = 128;
@@ -254,7 +255,7 @@ impl OwnVolumes {
             VolumeDriver::Folder => match RemoveDirectory(self.folder.join(name)).run().await {
                 Ok(true) => Ok(()),
                 Ok(false) => Err(AgentError::NotFound(format!("there is no volume {name}"))),
-                Err(why) => Err(AgentError::Unavailable(why)),
+                Err(error) => Err(volumes::unavailable(&error)),
             },
             VolumeDriver::Docker => {
                 let removed = self.docker(&["volume", "rm", "--", name]).await;
@@ -278,7 +279,7 @@ impl OwnVolumes {
         let above = if driver == VolumeDriver::Docker { 2 } else { 1 };
         let new = old.ancestors().nth(above).unwrap_or(&old).to_owned();
         let mount = FindObstructingMount { old, new }.run().await;
-        mount == Ok(None) && self.remove(driver, name).await.is_ok()
+        matches!(mount, Ok(None)) && self.remove(driver, name).await.is_ok()
     }
 
     /// Exchanges the content of two volumes in one step, and creates `name` if it is missing. Returns false
@@ -303,7 +304,10 @@ impl OwnVolumes {
         let folders = (self.find(driver, name).await?, self.find(driver, with).await?);
         let is_swapped = match folders {
             (Some(Content::Folder(old, _)), Some(Content::Folder(new, _))) => {
-                ExchangeDirectories { old, new }.run().await.map_err(AgentError::Unavailable)?
+                ExchangeDirectories { old, new }
+                    .run()
+                    .await
+                    .map_err(|error| volumes::unavailable(&error))?
             }
             (_, None) => return Err(AgentError::NotFound(format!("there is no volume {with}"))),
             _ => false,
@@ -344,11 +348,17 @@ impl OwnVolumes {
         }
         let (old, new) = (self.folder_of(driver, name).await?, self.folder_of(driver, with).await?);
         let Some(selection) = selection else {
-            ReplaceDirectory { old, new }.run().await.map_err(AgentError::Unavailable)?;
+            ReplaceDirectory { old, new }
+                .run()
+                .await
+                .map_err(|error| volumes::unavailable(&error))?;
             self.accept(driver, name).await?;
             return self.remove(driver, &restore_marker(name)).await;
         };
-        ExchangePaths { old, new, selection }.run().await.map_err(AgentError::Unavailable)
+        ExchangePaths { old, new, selection }
+            .run()
+            .await
+            .map_err(|error| volumes::unavailable(&error))
     }
 
     pub(crate) async fn folder_of(

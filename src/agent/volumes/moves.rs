@@ -21,12 +21,12 @@ use raptor_planner::services::Traffic;
 use raptor_planner::services::copies::volume_groups;
 use raptor_planner::services::plan::DataMove;
 use raptor_planner::services::volumes::{AppVolume, data_name, project_volume};
-use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot};
+use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume};
 use raptor_sys::task::spawn;
 use tokio::sync::{OwnedMutexGuard, OwnedRwLockWriteGuard, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::host::copier::CopierJob;
+use crate::host::copier::TakeJob;
 use crate::scheduler::member_link::fetch_on;
 use crate::scheduler::membership::ClusterMember;
 use crate::tasks::known_app::KnownApp;
@@ -214,8 +214,8 @@ impl Transfer<'_> {
             tag: "move".to_owned(),
         };
         let password = self.session.store.password.clone();
-        let job = CopierJob::Take { password, request, pause_max: Duration::ZERO };
-        let taken: TakenSnapshot = self.session.run(job).await?;
+        let job = TakeJob { password, request, pause_max: Duration::ZERO };
+        let taken = self.session.run(job).await?;
         if let Some((name, why)) = taken.left_out.first_key_value() {
             return Err(AgentError::Conflict(format!("cannot move {name}: {why}")));
         }

@@ -29,7 +29,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::host::copier::CopierJob;
+use crate::host::copier::TakeJob;
 use crate::tasks::project_folder::has_lost_path;
 use crate::volumes::guard::check_unwritten;
 use crate::volumes::local::{Content, OwnVolumes};
@@ -239,7 +239,7 @@ impl<'a> SnapshotPlan<'a> {
         (session.sources, session.closes_gate) =
             (sources, self.kind != SnapshotKind::BeforeRestore);
         let TakenSnapshot { snapshot, age, left_out: omitted } =
-            session.run(CopierJob::Take { password, request, pause_max: self.pause_max }).await?;
+            session.run(TakeJob { password, request, pause_max: self.pause_max }).await?;
         // Only closing the session adds the snapshot, so a failed command leaves none behind.
         self.check_required(&omitted)?;
         self.check_paths_remain(&session.sources).await?;

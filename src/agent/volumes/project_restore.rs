@@ -17,6 +17,7 @@ use crate::process::file_job::{FileJob, LONG_TIMEOUT};
 use crate::tasks::project_folder::parts::{PathSelection, Pruned};
 use crate::volumes::local::OwnVolumes;
 use crate::volumes::restore::staged;
+use crate::volumes::unavailable;
 
 const PATHS_SHOWN_MAX: usize = 5;
 const PATH_LENGTH_MAX: usize = 100;
@@ -75,7 +76,7 @@ async fn prune(
     selection: PathSelection,
 ) -> Result<Pruned, AgentError> {
     let root = own.folder_of(VolumeDriver::Folder, name).await?;
-    PruneProject { root, selection }.run().await.map_err(AgentError::Unavailable)
+    PruneProject { root, selection }.run().await.map_err(|error| unavailable(&error))
 }
 
 /// Deletes the paths that `volume` must not provide from its unpacked snapshot. Returns

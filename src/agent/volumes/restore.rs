@@ -27,12 +27,13 @@ use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::host::copier::CopierJob;
+use crate::host::copier::UnpackJob;
 use crate::host::disk_space::MeasureSpace;
 use crate::process::file_job::FileJob;
 use crate::scheduler::membership::ClusterMember;
 use crate::tasks::data_directories::FindObstructingMount;
 use crate::tasks::known_task::OwnTasks;
+use crate::volumes::copier::CopyJob;
 use crate::volumes::forks::{check_complete, fork_name};
 use crate::volumes::guard::check_unwritten;
 use crate::volumes::local::{Content, OwnVolumes, check_name};
@@ -361,7 +362,7 @@ async fn unpack(
     check_replaceable(own, volume, &folder).await?;
     let author = volume.store.owner;
     let is_trusted = author == agent.cluster.me() || agent.peers.table().is_trusted_author(author);
-    let job = |password: &str, new_ids: &BTreeMap<String, String>| CopierJob::Unpack {
+    let job = |password: &str, new_ids: &BTreeMap<String, String>| UnpackJob {
         password: password.to_owned(),
         scratch: agent.copies.scratch(&request.app),
         base: base.map(|id| new_ids.get(&id).cloned().unwrap_or(id)),
@@ -393,7 +394,7 @@ async fn check_replaceable(
         return Ok(());
     }
     let work = FindObstructingMount { old: own.folder_of(driver, name).await?, new: new.into() };
-    let found: Option<PathBuf> = work.run().await.map_err(AgentError::Unavailable)?;
+    let found: Option<PathBuf> = work.run().await.map_err(|error| unavailable(&error))?;
     found.map_or(Ok(()), |point| {
         Err(AgentError::Conflict(format!(
             "the volume {name} cannot be replaced, because a file system is mounted at {}; unmount it, or \

@@ -15,13 +15,13 @@ use raptor_machines::config::usable::of_document;
 use raptor_model::snapshot::StoreId;
 use raptor_model::{NodeId, Status};
 use raptor_snapshots::{FileKind, SnapshotError, SourceVolume};
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::host::copier::{Answer, CopierHandler, CopierJob, CopierRequest};
+use crate::host::copier::{Answer, CopierHandler, CopierRequest, ResumeJob};
+use crate::volumes::copier::CopyJob;
 use crate::volumes::guard::{find_writers, note_in};
 use crate::volumes::{VolumeContext, unavailable};
 
@@ -140,10 +140,7 @@ impl<'a> Session<'a> {
     }
 
     /// Runs `job`, and ends the session if that fails.
-    pub(crate) async fn run<T: DeserializeOwned>(
-        &mut self,
-        job: CopierJob,
-    ) -> Result<T, AgentError> {
+    pub(crate) async fn run<J: CopyJob>(&mut self, job: J) -> Result<J::Output, AgentError> {
         let renewal = self.keep_open();
         let result = tokio::select! {
             result = job.run(&*self.agent.host, self) => result,
@@ -230,7 +227,7 @@ impl CopierHandler for Session<'_> {
                 }
                 json!(find_writers(self.agent, &self.sources).await?)
             }
-            CopierRequest::Resumed | CopierRequest::Done(_) => Value::Null,
+            CopierRequest::Resumed => Value::Null,
         };
         Ok((value, Bytes::new()))
     }
@@ -240,8 +237,7 @@ impl CopierHandler for Session<'_> {
 pub(super) async fn resume_writers(agent: &VolumeContext, app: &str) {
     let scratch = agent.copies.scratch(app);
     if note_in(&scratch).exists()
-        && let Err(error) =
-            (CopierJob::Resume { scratch }).run::<Value>(&*agent.host, &mut ()).await
+        && let Err(error) = (ResumeJob { scratch }).run(&*agent.host, &mut ()).await
     {
         tracing::warn!(app, %error, "tasks may still be paused");
     }

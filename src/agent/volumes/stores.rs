@@ -41,8 +41,9 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::facts::{Fact, Subsystem};
 use crate::cluster::view::ClusterView;
-use crate::host::copier::CopierJob;
+use crate::host::copier::{CheckJob, CreateJob, PruneJob};
 use crate::peers::caller::Caller;
+use crate::volumes::copier::CopyJob;
 use crate::volumes::forks::fork_of_removed_app;
 use crate::volumes::recovery::list_all;
 use crate::volumes::stores::isolation::{WorkerUpkeep, author_role};
@@ -89,9 +90,25 @@ struct Catalog {
     checked_at: Timestamp,
     is_check_wanted: bool,
     /// It is shown for a day.
-    notice: Option<(Timestamp, String)>,
+    notice: Option<Notice>,
     /// When each snapshot of the last day arrived, and its bytes.
     traffic: Vec<(Timestamp, u64)>,
+}
+
+/// Something that the operator should know about a store.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Notice {
+    at: Timestamp,
+    text: String,
+    /// Whether a successful change of the store's key removes this notice.
+    #[serde(default)]
+    is_rekey_failure: bool,
+}
+
+impl Notice {
+    fn new(at: Timestamp, text: String) -> Self {
+        Self { at, text, is_rekey_failure: false }
+    }
 }
 
 #[derive(Clone)]
@@ -198,7 +215,8 @@ impl Stores {
         for id in ids {
             let (snapshots, notice) = match self.catalog(&id).await {
                 Ok(Catalog { snapshots, notice, .. }) => {
-                    (snapshots, notice.filter(|it| wall_clock().since(it.0) < DAY).map(|it| it.1))
+                    let recent = notice.filter(|notice| wall_clock().since(notice.at) < DAY);
+                    (snapshots, recent.map(|notice| notice.text))
                 }
                 Err(error) => (Vec::new(), Some(error.to_string())),
             };
@@ -328,9 +346,9 @@ impl Stores {
         let (new, place) = (self.folder.join(format!(".new-{store}")), self.path(store, ""));
         let folder = new.clone();
         let now = wall_clock();
-        let notice = notice.map(|text| (now, text));
+        let notice = notice.map(|text| Notice::new(now, text));
         let catalog = Catalog { pruned_at: now, checked_at: now, notice, ..Catalog::default() };
-        let job = CopierJob::Create { password: password.clone(), folder: new.join("repository") };
+        let job = CreateJob { password: password.clone(), folder: new.join("repository") };
         blocking(move || {
             // An agent that died may have left one.
             let _ = fs::remove_dir_all(&folder);
@@ -341,7 +359,7 @@ impl Stores {
                 .map_err(io::Error::other)
         })
         .await?;
-        job.run::<()>(&*agent.host, &mut ()).await.map_err(|error| unavailable(&error))?;
+        job.run(&*agent.host, &mut ()).await.map_err(|error| unavailable(&error))?;
         blocking(move || {
             fs::rename(&new, place)?;
             new.ancestors().skip(1).take(2).try_for_each(sync_folder).map_err(io::Error::other)
@@ -519,9 +537,8 @@ impl Stores {
             Ok(catalog.ids())
         };
         let (kept, folder) = (self.change(store, begin).await?, self.path(store, "repository"));
-        let job = CopierJob::Check { password: self.password(store).await?, folder, kept };
-        let damaged: BTreeMap<String, Option<String>> =
-            self.run_job(agent, store, job).await.map_err(|error| unavailable(&error))?;
+        let job = CheckJob { password: self.password(store).await?, folder, kept };
+        let damaged = self.run_job(agent, store, job).await.map_err(|error| unavailable(&error))?;
         let notice = format!("a check has found {} damaged snapshots", damaged.len());
         if !damaged.is_empty() {
             agent.journal.record(EventKind::Volume, &store.app, notice.clone(), None);
@@ -533,7 +550,7 @@ impl Stores {
                 rest.as_ref().map(|id| snapshot.id.clone_from(id)).is_some()
             });
             catalog.expired += damaged.len() * EXPIRED_MIN;
-            catalog.notice = (!damaged.is_empty()).then(|| (wall_clock(), notice));
+            catalog.notice = (!damaged.is_empty()).then(|| Notice::new(wall_clock(), notice));
             catalog.is_check_wanted = false;
             Ok(())
         })
@@ -627,9 +644,8 @@ impl Stores {
             return Ok(());
         }
         let (password, kept) = (self.password(store).await?, catalog.ids());
-        let job = CopierJob::Prune { password, folder, kept, has_room: !is_short_of_room };
-        let pruned =
-            self.run_job::<()>(agent, store, job).await.map_err(|error| unavailable(&error));
+        let job = PruneJob { password, folder, kept, has_room: !is_short_of_room };
+        let pruned = self.run_job(agent, store, job).await.map_err(|error| unavailable(&error));
         self.change(store, |after| {
             (after.expired, after.pruned_at) = (after.expired.saturating_sub(catalog.expired), now);
             after.is_check_wanted |= pruned.is_err();
@@ -686,8 +702,10 @@ impl Catalog {
             SessionOutcome::FoundDamage if self.is_check_wanted => {}
             SessionOutcome::FoundDamage => {
                 (self.is_check_wanted, self.checked_at) = (true, now.before(DAY));
-                self.notice =
-                    Some((now, "some data cannot be read, so a check follows".to_owned()));
+                self.notice = Some(Notice::new(
+                    now,
+                    "some data cannot be read, so a check follows".to_owned(),
+                ));
             }
             SessionOutcome::Unchanged { id, age } => {
                 let same = self.snapshots.iter_mut().find(|it| it.id == id && !it.is_damaged);
@@ -749,7 +767,7 @@ async fn keep_up_or_note(agent: VolumeContext, store: StoreId, failures: UpkeepF
     if let Err(error) = stores.keep_up(&agent, &store).await {
         tracing::warn!(%store, %error, "a store of snapshots cannot be kept up");
         lock(&failures).insert(store.clone(), error.to_string());
-        let notice = Some((wall_clock(), error.to_string()));
+        let notice = Some(Notice::new(wall_clock(), error.to_string()));
         // The report tells if the catalog is at fault.
         let _ = stores.change(&store, |catalog| Ok(replace(&mut catalog.notice, notice))).await;
     } else {

@@ -23,7 +23,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::host::Host;
-use crate::process::program;
+use crate::process::program::{self, ProgramOutput};
 use crate::tasks::data_guard::{DataGuard, directory_identity, identity_of};
 use crate::tasks::foreign_containers::{self, ForeignContainer, PROJECT_LABEL};
 use crate::tasks::known_task::architecture;
@@ -149,7 +149,9 @@ pub(crate) async fn answer(
 async fn read_firewall() -> HostFirewall {
     let argv = ["/bin/sh", "-c", FIREWALL_SCRIPT].map(str::to_owned);
     match program::output(&argv, Stdio::null(), FIREWALL_TIMEOUT, FIREWALL_BYTES_MAX).await {
-        Ok((0, rules)) if rules.len() < FIREWALL_BYTES_MAX => HostFirewall::from_rules(&rules),
+        Ok(ProgramOutput { status: 0, text: rules }) if rules.len() < FIREWALL_BYTES_MAX => {
+            HostFirewall::from_rules(&rules)
+        }
         _ => HostFirewall { is_unknown: true, ..HostFirewall::default() },
     }
 }
@@ -214,11 +216,11 @@ async fn look(
     let ran =
         program::output(&argv, Stdio::null(), STEP_TIMEOUT, paths.len() * LINE_LENGTH_MAX).await;
     let why = match ran {
-        Ok((0, text)) if text.lines().count() == paths.len() => {
+        Ok(ProgramOutput { status: 0, text }) if text.lines().count() == paths.len() => {
             return Ok(paths.into_iter().zip(text.lines().map(str::to_owned)).collect());
         }
-        Ok((status, text)) => format!("status {status}: {text}"),
-        Err(why) => why,
+        Ok(ProgramOutput { status, text }) => format!("status {status}: {text}"),
+        Err(error) => error.to_string(),
     };
     Err(AgentError::Unavailable(format!("cannot look at the machine's files: {why}")))
 }

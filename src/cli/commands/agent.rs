@@ -580,16 +580,13 @@ pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CommandError> {
             Err(CommandError::user(format!("cannot start {}: {error}", argv[0]))
                 .with_exit_status(ExitStatus::of_program(CANNOT_START)))
         }
-        TaskCommand::Files => {
-            let answer = clone3_fallback::enable().and_then(|()| serve_file_work());
-            print(&answer.map_err(|error| CommandError::caused(ErrorKind::User, &error))?)?;
-            Ok(ExitStatus::DONE)
-        }
-        TaskCommand::Copy
+        TaskCommand::Files
+        | TaskCommand::Copy
         | TaskCommand::Pause
         | TaskCommand::Fence { .. }
         | TaskCommand::GatewayHelper => {
             let ended = clone3_fallback::enable().and_then(|()| match command {
+                TaskCommand::Files => serve_file_work(),
                 TaskCommand::Copy => serve_copier(),
                 TaskCommand::Pause => serve_guard(),
                 TaskCommand::Fence { lease, tasks } => serve_fence(lease, tasks),

@@ -7,7 +7,9 @@ use std::path::Path;
 
 use axum::body::Bytes;
 use rand::RngExt as _;
-use raptor_agent::host::copier::{CopierHandler, CopierJob, CopierRequest};
+use raptor_agent::host::copier::{
+    CopierHandler, CopierJob, CopierRequest, CreateJob, PruneJob, TakeJob, UnpackJob,
+};
 use raptor_model::snapshot::{Snapshot, SnapshotVolume};
 use raptor_snapshots::{
     Consistency, FileKind, SnapshotError, SnapshotRequest, StoreFiles as _, StoreFolder,
@@ -41,8 +43,8 @@ pub struct Copier<'a> {
 impl Copier<'_> {
     pub async fn run(mut self, job: CopierJob) -> Result<Value, SnapshotError> {
         let result = match job {
-            CopierJob::Take { request, .. } => json!(self.take(request).await?),
-            CopierJob::Unpack { snapshot, volume, folder, .. } => {
+            CopierJob::Take(TakeJob { request, .. }) => json!(self.take(request).await?),
+            CopierJob::Unpack(UnpackJob { snapshot, volume, folder, .. }) => {
                 let bytes = self
                     .call(CopierRequest::Read(FileKind::Snapshot, snapshot), Bytes::new())
                     .await?;
@@ -54,8 +56,10 @@ impl Copier<'_> {
                 fs::write(folder.join(DATA_FILE), text).map_err(failed)?;
                 json!([])
             }
-            CopierJob::Create { folder, .. } => json!(fs::create_dir_all(folder).map_err(failed)?),
-            CopierJob::Prune { folder, kept, .. } => {
+            CopierJob::Create(CreateJob { folder, .. }) => {
+                json!(fs::create_dir_all(folder).map_err(failed)?)
+            }
+            CopierJob::Prune(PruneJob { folder, kept, .. }) => {
                 let store = StoreFolder(folder);
                 for (id, _) in store.list(FileKind::Snapshot).map_err(failed)? {
                     if !kept.contains(&id) {
@@ -64,9 +68,9 @@ impl Copier<'_> {
                 }
                 Value::Null
             }
-            CopierJob::Check { .. } => json!({}),
+            CopierJob::Check(_) => json!({}),
             CopierJob::Untrusted(job) => return Box::pin(self.run(*job)).await,
-            CopierJob::Resume { .. } | CopierJob::Rekey { .. } => {
+            CopierJob::Resume(_) | CopierJob::Rekey(_) => {
                 panic!("this job is not simulated")
             }
         };

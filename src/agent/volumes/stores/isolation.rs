@@ -11,12 +11,11 @@ use raptor_planner::workers::mark_worker_text;
 use raptor_snapshots::SnapshotError;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
-use serde::de::DeserializeOwned;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::host::copier::CopierJob;
 use crate::volumes::VolumeContext;
+use crate::volumes::copier::CopyJob;
 use crate::volumes::stores::Stores;
 
 /// How long the other stores wait for a store that is busy.
@@ -64,16 +63,16 @@ impl Drop for WorkerUpkeep {
 
 impl Stores {
     /// Runs a job that reads the content of `store`. The caller must have exclusive use of the store.
-    pub(crate) async fn run_job<T: DeserializeOwned>(
+    pub(crate) async fn run_job<J: CopyJob>(
         &self,
         agent: &VolumeContext,
         store: &StoreId,
-        job: CopierJob,
-    ) -> Result<T, SnapshotError> {
+        job: J,
+    ) -> Result<J::Output, SnapshotError> {
         let result = if author_role(agent, store).is_worker() {
             let size = self.size_of(store).await;
             let bytes = size.map_err(|error| SnapshotError::Unavailable(error.to_string()))?;
-            confine(bytes, CopierJob::Untrusted(Box::new(job)).run(&*agent.host, &mut ())).await
+            confine(bytes, job.run_untrusted(&*agent.host)).await
         } else {
             job.run(&*agent.host, &mut ()).await
         };

@@ -22,7 +22,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::host::copier::CopierJob;
+use crate::host::copier::RekeyJob;
+use crate::volumes::stores::Notice;
 use crate::volumes::stores::isolation::{TURN_TIMEOUT, author_role};
 use crate::volumes::stores::{
     Catalog, SESSION_POLL_INTERVAL, Stores, UPKEEP_INTERVAL, random_text,
@@ -128,19 +129,19 @@ impl Stores {
         let staging = self.folder.join(STAGING);
         create_folder(&staging).map_err(|error| unavailable(&error))?;
         let password = new_password(agent)?;
-        let job = CopierJob::Rekey {
+        let job = RekeyJob {
             password: self.password(store).await?,
             folder: self.path(store, "repository"),
             kept: self.catalog(store).await?.ids(),
             new_password: password.clone(),
             new_folder: staging.join("repository"),
         };
-        let new_ids: BTreeMap<String, String> = self.run_job(agent, store, job).await?;
+        let new_ids = self.run_job(agent, store, job).await?;
 
         // Read the catalog again, because a snapshot may have been forgotten during the copy.
         let _no_change = self.catalog_locks.lock(&store.to_string()).await;
         let mut catalog = self.catalog(store).await?;
-        catalog.notice.take_if(|(_, notice)| notice.starts_with(FAILURE_NOTICE));
+        catalog.notice.take_if(|notice| notice.is_rekey_failure);
         catalog.change_ids(&new_ids)?;
 
         // No report may list the stores between the two renames.
@@ -163,7 +164,8 @@ impl Stores {
     async fn note_rekey_failure(&self, store: &StoreId, error: &RekeyError) {
         tracing::warn!(%store, %error, "{FAILURE_NOTICE}");
         let note = |catalog: &mut Catalog| {
-            catalog.notice = Some((wall_clock(), format!("{FAILURE_NOTICE}: {error}")));
+            let text = format!("{FAILURE_NOTICE}: {error}");
+            catalog.notice = Some(Notice { at: wall_clock(), text, is_rekey_failure: true });
             catalog.is_check_wanted |= matches!(error, RekeyError::Copy(SnapshotError::Damaged(_)));
             Ok(())
         };
