@@ -39,6 +39,7 @@ use crate::cluster::handle::AgentHandle;
 use crate::cluster::view::ViewWriter;
 use crate::daemon::apps::AppController;
 use crate::fleet::{FleetContext, FleetController, FleetRequests};
+use crate::hooks::{HookQueue, HookRunner};
 use crate::host::{Host, Socket};
 use crate::ingress::certificates::delivery::{self, Delivery};
 use crate::ingress::certificates::orders::Orders;
@@ -280,7 +281,7 @@ fn cluster_of(file: &MachineFile) -> Result<Genesis, AgentFailure> {
 }
 
 /// Starts the controllers that every agent runs. Dropping the set stops them.
-fn spawn_controllers(agent: &AgentContext) -> JoinSet<()> {
+fn spawn_controllers(agent: &AgentContext, hooks: HookQueue) -> JoinSet<()> {
     let driver = agent.driver();
     let home = agent.home();
     let cluster = agent.cluster();
@@ -294,15 +295,12 @@ fn spawn_controllers(agent: &AgentContext) -> JoinSet<()> {
     };
     let project_files =
         ProjectFetcher::new(agent.project_files().clone(), cluster.clone(), agent.peers().clone());
-    let event_hooks = EventHooks {
-        journal: agent.journal().clone(),
-        view: cluster.view().clone(),
-        home: home.clone(),
-    };
+    let event_hooks =
+        EventHooks { journal: agent.journal().clone(), runner: HookRunner::new(home, cluster) };
     let https_problems = agent.features().https_problems.clone();
 
     let mut tasks = JoinSet::from_iter([
-        AppController::new(agent.clone()).run().boxed(),
+        AppController::new(agent.clone(), hooks).run().boxed(),
         upgrade::run(agent.upgrade(), home.clone(), driver.clone()).boxed(),
         driver.run(artefacts),
         driver.run(project_files),
@@ -321,7 +319,11 @@ fn spawn_controllers(agent: &AgentContext) -> JoinSet<()> {
 }
 
 /// Starts the controllers that act outside this member: they create machines and write backups.
-fn spawn_fleet_controllers(agent: &AgentContext, queue: FleetRequests) -> JoinSet<()> {
+fn spawn_fleet_controllers(
+    agent: &AgentContext,
+    queue: FleetRequests,
+    hooks: HookQueue,
+) -> JoinSet<()> {
     let context = FleetContext {
         infrastructure: agent.host().infrastructure(),
         home: agent.home().clone(),
@@ -329,6 +331,7 @@ fn spawn_fleet_controllers(agent: &AgentContext, queue: FleetRequests) -> JoinSe
         client: agent.api().client(agent.me()),
         vault: Arc::clone(agent.vault()),
         faults: Arc::clone(&agent.features().fleet.faults),
+        hooks,
     };
     let fleet = FleetController::new(context, agent.journal().clone(), queue);
     let backups = BackupScheduler {
@@ -381,9 +384,13 @@ impl StartedAgent {
 
         // The first timers set up the interface, whose addresses the controllers need in their first view.
         self.core.handle_timeout();
-        let mut background = spawn_controllers(&self.context);
+        let (hooks, hook_events) = HookQueue::new();
+        let hook_runner = HookRunner::new(&self.home, self.context.cluster());
+        let mut background = spawn_controllers(&self.context, hooks.clone());
+        background.spawn(hook_runner.serve(hook_events).boxed());
         background.spawn(self.peers.serve(self.streams.clone()).boxed());
-        let fleet = controls_fleet.then(|| spawn_fleet_controllers(&self.context, self.queue));
+        let fleet =
+            controls_fleet.then(|| spawn_fleet_controllers(&self.context, self.queue, hooks));
 
         let LoopExit { core, why } =
             event_loop::run_on(&self.network_thread, self.core, self.sources).await;

@@ -32,11 +32,12 @@ use crate::cluster::document::DocumentView;
 use crate::cluster::facts::{Fact, Subsystem};
 use crate::cluster::view::ClusterView;
 use crate::fleet::fingerprint::DriverFingerprints;
-use crate::fleet::hooks::{HookQueue, MembershipWatcher};
+use crate::fleet::hooks::MembershipWatcher;
 use crate::fleet::observer::FleetObserver;
 use crate::fleet::spare_hosts::SpareHostMonitor;
 use crate::fleet::step_events::StepEvents;
 use crate::fleet::step_runner::{StepResult, StepRunner};
+use crate::hooks::HookQueue;
 use crate::journal::JournalHandle;
 use crate::secrets::Vault;
 
@@ -57,6 +58,7 @@ pub(crate) struct FleetContext {
     pub(crate) cluster: Cluster,
     pub(crate) client: ApiClient,
     pub(crate) vault: Arc<Vault>,
+    pub(crate) hooks: HookQueue,
     pub(crate) faults: Arc<watch::Sender<Vec<Problem>>>,
 }
 
@@ -69,7 +71,6 @@ pub(crate) struct FleetController {
     fingerprints: DriverFingerprints,
     spare_hosts: SpareHostMonitor,
     membership: MembershipWatcher,
-    hook_queue: Arc<HookQueue>,
     step_events: StepEvents,
     journal: JournalHandle,
     reports: mpsc::Sender<(OperationId, StepResult)>,
@@ -149,7 +150,6 @@ impl FleetController {
             fingerprints: DriverFingerprints::new(),
             spare_hosts: SpareHostMonitor::default(),
             membership: MembershipWatcher::default(),
-            hook_queue: Arc::default(),
             step_events: StepEvents::default(),
             journal,
             reports,
@@ -203,7 +203,7 @@ impl FleetController {
             self.fingerprints.renew(now);
         }
         if let (Some(event), Some(runner)) = (event, &self.runner) {
-            runner.run_hooks(event, None);
+            runner.queue_hooks(event, None);
         }
         Ok(self.observer.view(now, wall_clock(), inputs, self.executor.busy()))
     }
@@ -261,7 +261,7 @@ impl FleetController {
             progress: Arc::new(NoProgress),
             interrupt: self.interrupt.subscribe(),
         });
-        Some(StepRunner::new(executor, &self.context, Arc::clone(&self.hook_queue)))
+        Some(StepRunner::new(executor, &self.context))
     }
 
     fn report(&mut self, now: Moment, id: OperationId, done: StepResult) {

@@ -10,6 +10,7 @@ mod blobs;
 pub mod cluster;
 pub mod daemon;
 mod fleet;
+mod hooks;
 pub mod host;
 pub mod ingress;
 mod journal;

@@ -12,7 +12,7 @@ use raptor_api::ring::{
     EVERY_MS_DEFAULT, EVERY_MS_RANGE, NextLap, NextLapAnswer, OfferToken, PassToken,
 };
 use raptor_api::{AgentError, Lap, MetricFamily, MetricKind, Request, WatchRing};
-use raptor_machines::config::{Home, load};
+use raptor_machines::config::Home;
 use raptor_machines::executor::create::sibling_home;
 use raptor_mesh::token_ring::{
     HOP_TIMEOUT, Handover, MonitorStep, Ring, RingMember, Station, Tick, TokenChallenge, TokenError,
@@ -20,7 +20,7 @@ use raptor_mesh::token_ring::{
 use raptor_model::{HookEvent, Hooks, Moment, NodeId, Role, SecretKey, Status};
 use raptor_sys::clock::{self, Clock, wall_clock};
 use raptor_sys::sync::lock;
-use raptor_sys::task::{spawn, spawn_blocking};
+use raptor_sys::task::spawn;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -29,8 +29,8 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
+use crate::hooks::HookRunner;
 use crate::peers::api::MemberApi;
-use crate::process::hooks;
 
 /// How long the monitor holds back its answer to [`NextLap`]. It is well below [`HOP_TIMEOUT`], so that a
 /// monitor that waits differs from one that hangs.
@@ -284,13 +284,13 @@ pub async fn receive(agent: RingContext, request: PassToken) -> Result<(), Agent
 
 /// Ticks have a queue of their own, so that they do not crowd out the hooks of rare events.
 async fn run_hooks(agent: RingContext, first: Tick) {
-    let (state, mut next) = (&agent.ring, Some(first));
+    let state = &agent.ring;
+    let runner = HookRunner::new(&state.home, &agent.cluster);
+    let mut next = Some(first);
     while let Some(Tick { lap, ticks }) = next {
-        let event = HookEvent::Tick;
-        let payload =
-            json!({"event": event, "node": agent.cluster.me(), "lap": lap, "ticks": ticks});
+        let details = json!({"lap": lap, "ticks": ticks});
         match tick_hooks(&agent).await {
-            Ok(all) => drop(hooks::run_all(&all, event, &payload, &state.home).await),
+            Ok(hooks) => runner.run(&hooks, HookEvent::Tick, details).await,
             Err(error) => tracing::warn!(%error, "the hooks of a tick cannot run"),
         }
         next = lock(&state.station).finish_tick();
@@ -307,9 +307,7 @@ async fn tick_hooks(agent: &RingContext) -> anyhow::Result<Hooks> {
     {
         return Ok(known.hooks.clone());
     }
-    let (home, document) = (sibling_home(&state.home), Arc::clone(&layer));
-    let loading = spawn_blocking(move || load::load(&home, None, Some(&document)));
-    let hooks = loading.await??.config.accepted_hooks();
+    let hooks = HookRunner::new(&state.home, &agent.cluster).load().await?;
     *lock(&state.hooks) = Some(TickHooks { hooks: hooks.clone(), layer, loaded_at: now });
     Ok(hooks)
 }

@@ -7,7 +7,7 @@ use crate::source::{self, Source};
 /// The features of the agent, from the bottom to the top. A feature imports only features of lower layers.
 const AGENT_LAYERS: [&[&str]; 9] = [
     &["cluster", "process"],
-    &["host", "peers", "secrets"],
+    &["hooks", "host", "peers", "secrets"],
     &["backups", "bans", "blobs", "journal", "net", "ring"],
     &["fleet", "ingress", "monitors"],
     &["tasks"],

@@ -11,13 +11,13 @@ use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::DockerClient;
 use tokio::sync::mpsc;
 
+use crate::hooks::HookQueue;
 use crate::ingress::service_names::ServiceNames;
 use crate::scheduler::coordinator::Coordinator;
 use crate::secrets::Vault;
 use crate::server::context::AgentContext;
 use crate::tasks::docker_settings;
 use crate::tasks::handle::{LocalTasks, TasksHandle};
-use crate::tasks::hooks::{AppHooks, run_hooks};
 use crate::tasks::logs::{AccessLogs, PreviousLogs};
 use crate::tasks::manager::{ManagerParts, TaskManager};
 use crate::tasks::project_folder::{ProjectCleaner, ProjectFolders};
@@ -37,16 +37,18 @@ pub struct AppController {
     context: AgentContext,
     vault: Arc<Vault>,
     apps: TasksHandle,
+    hooks: HookQueue,
 }
 
 impl AppController {
-    pub fn new(context: AgentContext) -> Self {
+    pub(crate) fn new(context: AgentContext, hooks: HookQueue) -> Self {
         Self {
             home: context.home().clone(),
             cluster: context.cluster().id(),
             me: context.me(),
             vault: Arc::clone(context.vault()),
             apps: context.tasks().clone(),
+            hooks,
             context,
         }
     }
@@ -57,7 +59,6 @@ impl AppController {
             self.apps.view.wait_for_apps(|apps| !apps.is_empty()).await;
         }
 
-        let (hooks, events) = AppHooks::new(self.me);
         let coordinator = Coordinator {
             me: self.me,
             cluster: self.cluster,
@@ -65,20 +66,19 @@ impl AppController {
             scheduler: self.context.scheduler().clone(),
             view: self.apps.view.clone(),
             clock: self.apps.clock,
-            hooks: hooks.clone(),
+            hooks: self.hooks.clone(),
             vault: Arc::clone(&self.vault),
             term: None,
         };
         let volumes = self.context.volumes();
         tokio::join!(
             self.context.driver().run(coordinator),
-            self.manage_tasks(hooks),
-            volumes::run(&volumes),
-            run_hooks(&self.home, self.context.cluster(), events)
+            self.manage_tasks(),
+            volumes::run(&volumes)
         );
     }
 
-    async fn manage_tasks(&self, hooks: AppHooks) {
+    async fn manage_tasks(&self) {
         let Self { home, cluster, me, apps, .. } = self;
         let runtimes = loop {
             match self.open_runtimes() {
@@ -102,7 +102,7 @@ impl AppController {
             me: *me,
             socket: home.socket_file(),
             apps: apps.clone(),
-            hooks,
+            hooks: self.hooks.clone(),
             preparer: TaskPreparer {
                 cluster: *cluster,
                 home: home.clone(),

@@ -1,23 +1,17 @@
-//! Hooks: detects changes of the membership as this member sees them, and runs hooks one after the other,
-//! beside the work on the fleet.
+//! Detects changes of the membership as this member sees them, and queues the hooks of the fleet's events.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_model::{HookEvent, MachineRecord, Moment, NodeId, RequestId, Status};
 use raptor_planner::machines::SeenMember;
-use raptor_sys::task::spawn;
-use serde_json::{Value, json};
-use tokio::sync::{Mutex, Semaphore};
+use serde_json::json;
 
 use crate::fleet::step_runner::StepRunner;
 use crate::process::hooks;
 
 /// The membership must be stable for this long. Many changes cause one event.
 const STEADY_FOR: Duration = Duration::from_secs(1);
-
-const WAITING_MAX: usize = 64;
 
 /// The last reported state, and the time of the last change.
 #[derive(Debug, Default)]
@@ -70,45 +64,20 @@ impl MembershipWatcher {
     }
 }
 
-pub(crate) struct HookQueue {
-    slots: Arc<Semaphore>,
-    running: Mutex<()>,
-}
-
-impl Default for HookQueue {
-    fn default() -> Self {
-        Self { slots: Arc::new(Semaphore::new(WAITING_MAX)), running: Mutex::default() }
-    }
-}
-
 impl StepRunner {
-    pub(crate) fn run_hooks(&self, event: HookEvent, machine: Option<(RequestId, &MachineRecord)>) {
-        let all = &self.executor().config().hooks;
-        if all.values().all(|hook| hook.event != event) {
+    pub(crate) fn queue_hooks(
+        &self,
+        event: HookEvent,
+        machine: Option<(RequestId, &MachineRecord)>,
+    ) {
+        // A large fleet has many events. Those without a hook must not fill the queue while a slow hook runs.
+        let configured = &self.executor().config().hooks;
+        if configured.values().all(|hook| hook.event != event) {
             return;
         }
-        let Ok(slot) = Arc::clone(&self.hook_queue.slots).try_acquire_owned() else {
-            tracing::warn!(event = event.name(), "event dropped: earlier hooks take too long");
-            return;
-        };
+
         let machine = machine.map(|(request_id, record)| hooks::machine(request_id, record));
-        let runner = self.clone();
-        spawn(async move {
-            let _running = runner.hook_queue.running.lock().await;
-            // The members at the time when the hook runs, not when it was queued.
-            let members = runner.client.members().await.map_or(Value::Null, |all| json!(all));
-            let node = runner.executor().settings().member;
-            let payload =
-                json!({"event": event, "node": node, "machine": machine, "members": members});
-            hooks::run_all(
-                &runner.executor().config().accepted_hooks(),
-                event,
-                &payload,
-                &runner.own,
-            )
-            .await;
-            drop(slot);
-        });
+        self.hooks.notify_with_members(event, json!({"machine": machine}));
     }
 }
 

@@ -33,7 +33,7 @@ use serde_json::json;
 use tokio::sync::OnceCell;
 
 use crate::fleet::FleetContext;
-use crate::fleet::hooks::HookQueue;
+use crate::hooks::HookQueue;
 
 /// Time limit for one check: a login over a slow network and two answers.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -57,22 +57,18 @@ pub(crate) struct StepRunner {
     executor: MachineExecutor,
     pub(crate) genesis: Genesis,
     pub(crate) client: ApiClient,
-    pub(crate) own: Home,
-    pub(crate) hook_queue: Arc<HookQueue>,
+    own: Home,
+    pub(crate) hooks: HookQueue,
 }
 
 impl StepRunner {
-    pub(crate) fn new(
-        executor: MachineExecutor,
-        shared: &FleetContext,
-        hook_queue: Arc<HookQueue>,
-    ) -> Self {
+    pub(crate) fn new(executor: MachineExecutor, shared: &FleetContext) -> Self {
         Self {
             executor,
             genesis: shared.cluster.genesis().clone(),
             client: shared.client.clone(),
             own: shared.home.clone(),
-            hook_queue,
+            hooks: shared.hooks.clone(),
         }
     }
 
@@ -241,7 +237,7 @@ impl StepRunner {
         };
         let machine = compute.create(&spec).await?;
         let record = MachineRecord { access: machine.access, ..record.clone() };
-        self.run_hooks(HookEvent::AfterStartInstance, Some((request_id, &record)));
+        self.queue_hooks(HookEvent::AfterStartInstance, Some((request_id, &record)));
         Ok(())
     }
 
@@ -256,8 +252,8 @@ impl StepRunner {
             record.node = outcome.node;
             record.access = outcome.access;
         }
-        self.run_hooks(HookEvent::AfterSlave, Some((request_id, &record)));
-        self.run_hooks(HookEvent::AfterAssimilate, Some((request_id, &record)));
+        self.queue_hooks(HookEvent::AfterSlave, Some((request_id, &record)));
+        self.queue_hooks(HookEvent::AfterAssimilate, Some((request_id, &record)));
         Ok(())
     }
 

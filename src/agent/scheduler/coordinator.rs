@@ -33,6 +33,7 @@ use tokio::time::timeout;
 
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::view::{ClusterView, StampHistory, ViewReader, send_if_changed};
+use crate::hooks::HookQueue;
 use crate::scheduler::app_status::{KnownReports, apps_with_tasks, removed_app};
 use crate::scheduler::copy_records::{assess, changed_standbys, checked_leftovers};
 use crate::scheduler::data_records::changed_data;
@@ -49,7 +50,6 @@ use crate::scheduler::membership::{ClusterMember, Membership};
 use crate::scheduler::term::{ANSWER_TIMEOUT, Failure, RETRY_INTERVAL, Term, read_failure_log};
 use crate::scheduler::{jobs, worker_reports};
 use crate::secrets::Vault;
-use crate::tasks::hooks::AppHooks;
 
 /// Time between two rounds: while something changes, and otherwise.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
@@ -68,7 +68,7 @@ pub(crate) struct Coordinator {
     pub(crate) scheduler: SchedulerHandle,
     pub(crate) view: ViewReader,
     pub(crate) clock: Clock,
-    pub(crate) hooks: AppHooks,
+    pub(crate) hooks: HookQueue,
     pub(crate) vault: Arc<Vault>,
     /// `None` unless this member is elected.
     pub(crate) term: Option<Term>,

@@ -34,6 +34,7 @@ use tokio::time::sleep;
 
 use crate::cluster::controller_driver::ControllerDriver;
 use crate::cluster::view::ViewWriter;
+use crate::hooks::HookQueue;
 use crate::host::gateway::{Gateway, GatewayTable};
 use crate::ingress::service_names::ServiceNames;
 use crate::scheduler::coordinator::Coordinator;
@@ -43,7 +44,6 @@ use crate::scheduler::membership::{ClusterMember, Membership};
 use crate::secrets::Vault;
 use crate::tasks::data_guard::DataGuard;
 use crate::tasks::handle::{LocalTasks, TasksHandle};
-use crate::tasks::hooks::AppHooks;
 use crate::tasks::logs::PreviousLogs;
 use crate::tasks::manager::{ManagerParts, TaskManager};
 use crate::tasks::project_folder::ProjectFolders;
@@ -473,7 +473,7 @@ impl Cluster {
             (member.id, member.folder.path(), Arc::new(Vault::new(Vec::new())));
         // In a real agent, opening the runtimes creates this directory.
         std::fs::create_dir_all(member.home().services_folder()).unwrap();
-        let (hooks, _) = AppHooks::new(me);
+        let (hooks, _) = HookQueue::new();
         let runtimes = Runtimes {
             process: Arc::new(member.process.clone()),
             docker: Arc::new(member.docker.clone()),

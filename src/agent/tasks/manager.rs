@@ -33,6 +33,7 @@ use tokio::time::Instant;
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::{ClusterView, send_if_changed};
+use crate::hooks::HookQueue;
 use crate::host::gateway::GatewayTable;
 use crate::ingress::cloud_metadata::MetadataGuard;
 use crate::ingress::firewall::Firewall;
@@ -48,7 +49,6 @@ use crate::tasks::data_guard::DataGuard;
 use crate::tasks::fetches::{FETCH_SERIAL, Fetches};
 use crate::tasks::handle::{LocalTasks, Orders, TasksHandle};
 use crate::tasks::held_tasks;
-use crate::tasks::hooks::AppHooks;
 use crate::tasks::known_app::{KnownApp, KnownApps};
 use crate::tasks::known_task::{KnownTask, OwnTasks, Serials};
 use crate::tasks::nested_mounts::claims::MountClaims;
@@ -75,7 +75,7 @@ pub(crate) struct ManagerParts {
     /// The socket of the agent's API. The gateway reaches other members through it.
     pub(crate) socket: PathBuf,
     pub(crate) apps: TasksHandle,
-    pub(crate) hooks: AppHooks,
+    pub(crate) hooks: HookQueue,
     pub(crate) preparer: TaskPreparer,
     pub(crate) guard: DataGuard,
     pub(crate) names: ServiceNames,
@@ -100,7 +100,7 @@ pub(crate) struct TaskManager {
     me: NodeId,
     socket: PathBuf,
     apps: TasksHandle,
-    hooks: AppHooks,
+    hooks: HookQueue,
     names: ServiceNames,
     context: Arc<RunnerContext>,
     runtimes: BTreeMap<RuntimeKind, RuntimeState>,

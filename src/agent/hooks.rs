@@ -1,0 +1,108 @@
+//! Runs the hooks of this agent. [`crate::process::hooks`] runs a single hook.
+//!
+//! Most events wait in the one [`HookQueue`], so their hooks run one after the other. Two kinds of events have their
+//! own source, and call the [`HookRunner`] beside that queue. User events wait in the journal, so that neither a
+//! burst nor a restart drops one. Ticks wait in the token ring, so that they do not crowd out rare events.
+
+use std::sync::Arc;
+
+use raptor_api::AgentError;
+use raptor_machines::config::{Home, load};
+use raptor_machines::executor::create::sibling_home;
+use raptor_model::{HookEvent, Hooks};
+use raptor_sys::task::spawn_blocking;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+
+use crate::cluster::Cluster;
+use crate::process::hooks::run_all;
+
+/// How many events of the fleet and of apps may wait together.
+const WAITING_MAX: usize = 128;
+
+#[derive(Clone)]
+pub(crate) struct HookRunner {
+    home: Home,
+    cluster: Cluster,
+}
+
+impl HookRunner {
+    pub(crate) fn new(home: &Home, cluster: &Cluster) -> Self {
+        Self { home: home.clone(), cluster: cluster.clone() }
+    }
+
+    /// Returns the hooks in the current configuration, or no hooks if this machine rejects them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the machine's configuration file is invalid.
+    pub(crate) async fn load(&self) -> Result<Hooks, AgentError> {
+        let home = sibling_home(&self.home);
+        let layer = Arc::clone(&self.cluster.document().config);
+        let loading = spawn_blocking(move || load::load(&home, None, Some(&layer)));
+
+        let loaded = loading.await.map_err(|_| AgentError::stopping())?;
+        let loaded = loaded.map_err(|error| AgentError::Invalid(error.to_string()))?;
+        Ok(loaded.config.accepted_hooks())
+    }
+
+    /// Runs the `hooks` of `event`, and logs their results. `details` is an object with the fields of their input,
+    /// except for `event` and `node`.
+    pub(crate) async fn run(&self, hooks: &Hooks, event: HookEvent, details: Value) {
+        let mut input = json!({"event": event, "node": self.cluster.me()});
+        if let (Some(input), Value::Object(details)) = (input.as_object_mut(), details) {
+            input.extend(details);
+        }
+        run_all(hooks, event, &input, &self.home).await;
+    }
+
+    /// Runs the hooks of the queued events, until all clones of their [`HookQueue`] are dropped.
+    pub(crate) async fn serve(self, mut events: mpsc::Receiver<QueuedEvent>) {
+        while let Some(QueuedEvent { event, mut details, lists_members }) = events.recv().await {
+            if lists_members {
+                // These are the members when the hook runs, not when its event was queued.
+                details["members"] = json!(self.cluster.members().await.ok());
+            }
+
+            // The configuration may have changed since the last event, and events are rare.
+            match self.load().await {
+                Ok(hooks) => self.run(&hooks, event, details).await,
+                Err(error) => tracing::warn!(%error, "hooks cannot run"),
+            }
+        }
+    }
+}
+
+pub(crate) struct QueuedEvent {
+    event: HookEvent,
+    details: Value,
+    lists_members: bool,
+}
+
+/// Passes events to [`HookRunner::serve`] without waiting. An event is dropped if the queue is full.
+#[derive(Clone)]
+pub(crate) struct HookQueue(mpsc::Sender<QueuedEvent>);
+
+impl HookQueue {
+    pub(crate) fn new() -> (Self, mpsc::Receiver<QueuedEvent>) {
+        let (sender, receiver) = mpsc::channel(WAITING_MAX);
+        (Self(sender), receiver)
+    }
+
+    /// Queues an event. [`HookRunner::run`] describes `details`.
+    pub(crate) fn notify(&self, event: HookEvent, details: Value) {
+        self.push(QueuedEvent { event, details, lists_members: false });
+    }
+
+    /// Like [`Self::notify`], but the hooks also get the field `members`.
+    pub(crate) fn notify_with_members(&self, event: HookEvent, details: Value) {
+        self.push(QueuedEvent { event, details, lists_members: true });
+    }
+
+    fn push(&self, queued: QueuedEvent) {
+        let event = queued.event.name();
+        if self.0.try_send(queued).is_err() {
+            tracing::warn!(event, "event dropped: earlier hooks take too long");
+        }
+    }
+}
