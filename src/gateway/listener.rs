@@ -9,6 +9,7 @@ use std::time::Duration;
 use hyper::http::uri::Scheme;
 use raptor_model::gateway::{ListenerError, ListenerReport, Protocol};
 use raptor_model::route_options::AddressRange;
+use raptor_sys::retry::retry_until;
 use raptor_sys::sync::lock;
 use raptor_sys::task::{spawn, spawn_blocking};
 use raptor_sys::{process, sockets};
@@ -16,7 +17,7 @@ use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::client_address::{Client, Locality};
 use crate::connections::{ConnectionGuard, Connections, Transport};
@@ -105,10 +106,8 @@ impl Listening {
             ListeningSocket::Tcp(listener) => Arc::strong_count(listener) > 1,
             ListeningSocket::Udp(listener) => Arc::strong_count(listener) > 1,
         };
-        let deadline = Instant::now() + CLOSE_TIMEOUT;
-        while is_shared() && Instant::now() < deadline {
-            sleep(Duration::from_millis(1)).await;
-        }
+        let is_closed = || std::future::ready(if is_shared() { None } else { Some(()) });
+        retry_until(CLOSE_TIMEOUT, Duration::from_millis(1), is_closed).await;
     }
 
     pub(crate) fn start(

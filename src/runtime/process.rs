@@ -25,6 +25,7 @@ use raptor_model::{LogLine, LogQuery, TaskId, TaskSpec, TaskStatus};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::{create_folder, installed_program};
 use raptor_sys::process::{ProcessStat, families};
+use raptor_sys::retry::retry_until;
 use raptor_sys::sync::lock;
 use raptor_sys::systemd::{SystemdRun, UnitRole};
 use raptor_sys::task::spawn;
@@ -191,13 +192,12 @@ impl Shared {
         if !status.success() {
             return Err(io::Error::other(format!("the supervisor ended with {status}")));
         }
-        let deadline = Instant::now() + UNIT_TIMEOUT;
-        while *through_systemd
-            && Instant::now() < deadline
-            && folder.supervisor().is_none()
-            && !folder.state().is_final()
-        {
-            sleep(Duration::from_millis(5)).await;
+        if *through_systemd {
+            let has_started = || {
+                let has_started = folder.supervisor().is_some() || folder.state().is_final();
+                std::future::ready(has_started.then_some(()))
+            };
+            retry_until(UNIT_TIMEOUT, Duration::from_millis(5), has_started).await;
         }
         Ok(())
     }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use raptor_api::{AgentError, ControllerRun, ControllerStatus};
 use raptor_sys::clock::wall_clock;
+pub(crate) use raptor_sys::retry::Backoff;
 use raptor_sys::sync::lock;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
@@ -78,28 +79,6 @@ pub(crate) type ReconcileResult = anyhow::Result<Requeue>;
 pub(crate) enum Requeue {
     After(Duration),
     OnChange,
-}
-
-/// The delay after a failed run. It doubles with each consecutive failure.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Backoff {
-    pub(crate) first: Duration,
-    pub(crate) max: Duration,
-}
-
-impl Backoff {
-    /// Starts at one second.
-    pub(crate) const fn up_to(max: Duration) -> Self {
-        Self { first: Duration::from_secs(1), max }
-    }
-
-    pub(crate) const fn constant(delay: Duration) -> Self {
-        Self { first: delay, max: delay }
-    }
-
-    fn delay(self, earlier_failures: u32) -> Duration {
-        self.first.saturating_mul(2_u32.saturating_pow(earlier_failures)).min(self.max)
-    }
 }
 
 /// Clones share the list of controllers.

@@ -1,5 +1,6 @@
 //! Starts the scheduler, the task manager and the volume controllers once the cluster has an app.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use raptor_model::{ClusterId, NodeId};
 use raptor_runtime::{Runtimes, TaskError};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::DockerClient;
+use raptor_sys::retry::{Backoff, retry_forever};
 use tokio::sync::mpsc;
 
 use crate::hooks::HookQueue;
@@ -80,15 +82,12 @@ impl AppController {
 
     async fn manage_tasks(&self) {
         let Self { home, cluster, me, apps, .. } = self;
-        let runtimes = loop {
-            match self.open_runtimes() {
-                Ok(runtimes) => break runtimes,
-                Err(error) => {
-                    tracing::error!(error = %chain(&error), "services cannot run on this member");
-                }
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+        let open = || ready(self.open_runtimes());
+        let log = |error: TaskError, _| {
+            tracing::error!(error = %chain(&error), "services cannot run on this member");
         };
+        let runtimes = retry_forever(Backoff::constant(RETRY_INTERVAL), open, log).await;
+
         let previous_logs = PreviousLogs::new(home.services_folder().join("previous-logs"));
         if let Err(error) = previous_logs.clean(wall_clock()) {
             tracing::warn!(%error, "old logs of removed tasks stay");

@@ -23,6 +23,7 @@ use raptor_model::version::is_newer;
 use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{OWN_PROGRAM, build_id, create_folder, installed_program, outermost_home};
+use raptor_sys::retry::{Backoff, Retryable as _};
 use raptor_sys::systemd::{SystemdRun, UnitRole};
 use tokio::process::Command;
 use tokio::sync::{Notify, watch};
@@ -290,15 +291,10 @@ impl Gateway for LocalGateway {
                 workers,
             },
         );
-        let deadline = Instant::now() + START_TIMEOUT;
-        let reports = loop {
-            match self.client.put(&owner, &part).await {
-                Err(GatewayClientError::Unreachable { .. }) if Instant::now() < deadline => {
-                    sleep(START_INTERVAL).await;
-                }
-                answer => break answer?,
-            }
-        };
+        let reports = (|| self.client.put(&owner, &part))
+            .retry(Backoff::constant(START_INTERVAL).until(START_TIMEOUT))
+            .when(|error| matches!(error, GatewayClientError::Unreachable { .. }))
+            .await?;
         warn_of_missing_names(&part.listeners, &reports);
         Ok(reports)
     }

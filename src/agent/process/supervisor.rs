@@ -5,7 +5,9 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use raptor_api::error::chain;
 use raptor_sys::files::{OWN_PROGRAM, shorten_log};
+use raptor_sys::retry::{Backoff, retry_forever};
 use rustix::process::{Pid, Signal, getppid, kill_process};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
@@ -56,18 +58,19 @@ pub async fn supervise(arguments: &[String], log: &Path) -> io::Result<i32> {
 }
 
 /// Repeats `work` until it succeeds, with growing pauses. A disk error may be temporary.
-pub async fn insist<T>(mut work: impl AsyncFnMut() -> Result<T, String>) -> T {
-    let mut pause = PAUSE_MIN;
-    loop {
-        match work().await {
-            Ok(done) => return done,
-            Err(why) => {
-                pause = next_pause(pause, Duration::ZERO);
-                tracing::warn!(why, pause_ms = pause.as_millis(), "cannot start yet; trying again");
-                tokio::time::sleep(pause).await;
-            }
-        }
-    }
+pub async fn insist<T, E, F>(work: impl FnMut() -> F) -> T
+where
+    E: std::error::Error,
+    F: Future<Output = Result<T, E>>,
+{
+    let log = |error: E, pause: Duration| {
+        tracing::warn!(
+            why = chain(&error),
+            pause_ms = pause.as_millis(),
+            "cannot start yet; trying again"
+        );
+    };
+    retry_forever(Backoff { first: 2 * PAUSE_MIN, max: PAUSE_MAX }, work, log).await
 }
 
 async fn restart(arguments: &[String]) -> io::Result<i32> {

@@ -12,8 +12,8 @@ use raptor_planner::services::forks::{Leftover, leftovers_on, unpacking_remedy};
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::async_fs;
 use raptor_sys::clock::wall_clock;
+use raptor_sys::retry::retry_until;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
 
 use crate::scheduler::membership::ClusterMember;
 use crate::volumes::guard::check_unwritten;
@@ -154,13 +154,13 @@ async fn save_fork(
 
     // The old tasks may write until they are gone, and may even start again.
     let (sources, _) = plan.sources(agent).await?;
-    let deadline = Instant::now() + STOP_TIMEOUT;
-    while Instant::now() < deadline
-        && (!tasks_with(agent, &volumes).is_empty()
-            || check_unwritten(agent, &sources).await.is_err())
-    {
-        sleep(STOP_POLL_INTERVAL).await;
-    }
+    let have_stopped = || async {
+        if !tasks_with(agent, &volumes).is_empty() {
+            return None;
+        }
+        check_unwritten(agent, &sources).await.ok()
+    };
+    retry_until(STOP_TIMEOUT, STOP_POLL_INTERVAL, have_stopped).await;
 
     // The new owner usually has most of the data in its store.
     let _alone = agent.copies.work.lock(app).await;

@@ -14,7 +14,7 @@ use raptor_api::snapshots::{BackUpVolumes, VolumesBackedUp};
 use raptor_api::{AgentError, WriteRequest};
 use raptor_model::display::abridged_list;
 use raptor_sys::clock::wall_clock;
-use tokio::time::{Instant, sleep};
+use raptor_sys::retry::retry_until;
 
 use crate::backups::scheduler::backup_member;
 use crate::cluster::backups::{BackupState, LastBackup, volumes_record};
@@ -77,13 +77,9 @@ pub(crate) async fn back_up_now(
     request: &BackUpVolumes,
 ) -> Result<VolumesBackedUp, AgentError> {
     // A member that has just started does not know its cluster yet.
-    let deadline = Instant::now() + INITIAL_SYNC_MAX;
-    let member = loop {
-        match backup_member(&agent.cluster.observe().await?) {
-            None if Instant::now() < deadline => sleep(POLL_INTERVAL / 20).await,
-            member => break member,
-        }
-    };
+    let find =
+        || async { agent.cluster.observe().await.map(|fleet| backup_member(&fleet)).transpose() };
+    let member = retry_until(INITIAL_SYNC_MAX, POLL_INTERVAL / 20, find).await.transpose()?;
     match member {
         Some(node) if node == agent.cluster.me() => back_up(agent, &request.target).await,
         Some(node) => agent.api.call_member(node, request).await,

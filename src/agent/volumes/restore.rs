@@ -23,6 +23,7 @@ use raptor_planner::services::volumes::{AppVolume, app_data, occupying_app};
 use raptor_snapshots::{Privileges, SourceVolume, is_exhausted};
 use raptor_sys::async_fs;
 use raptor_sys::clock::wall_clock;
+use raptor_sys::retry::{Backoff, Retryable as _};
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::time::{Instant, sleep, timeout};
@@ -105,18 +106,19 @@ async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
 /// Removes what a restore has left when the last agent was killed, or a move when its source was.
 pub(super) async fn clean_up(agent: VolumeContext, app: String) {
     let list = staged_list(&agent, &app);
-    for _ in (0..CLEAN_UP_TRIES).take_while(|_| list.exists()) {
-        let alone = agent.copies.work.lock(&app).await;
+    let attempt = || async {
+        if !list.exists() {
+            return Ok(());
+        }
+        let _alone = agent.copies.work.lock(&app).await;
         if lock(&agent.copies.staged).contains_key(&app) {
-            return;
+            return Ok(());
         }
         let own = OwnVolumes::of(&agent);
-        if remove_staged(&own, &list).await {
-            return;
-        }
-        drop(alone);
-        sleep(CLEAN_UP_INTERVAL).await;
-    }
+        if remove_staged(&own, &list).await { Ok(()) } else { Err(()) }
+    };
+    let delays = Backoff::constant(CLEAN_UP_INTERVAL).delays().take(CLEAN_UP_TRIES - 1);
+    let _ = attempt.retry(delays).await;
 }
 
 pub(crate) async fn restore(

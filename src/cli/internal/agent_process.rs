@@ -13,7 +13,6 @@ use raptor_agent::net::link_policy::LinkPolicy;
 use raptor_agent::process::supervisor::{self, Ending};
 use raptor_agent::server::routes;
 use raptor_agent::upgrade::launcher;
-use raptor_api::error::chain;
 use raptor_api::{ApiClient, ClientError};
 use raptor_client::configuration;
 use raptor_client::connect::agent;
@@ -25,6 +24,7 @@ use raptor_machines::executor::create::sibling_home;
 use raptor_mesh::gossip::GossipSettings;
 use raptor_mesh::{MeshSettings, Suites};
 use raptor_sys::file_lock::{FileLock, LockError};
+use raptor_sys::files::FileError;
 use raptor_sys::task::spawn;
 use rustix::process::{Signal, getpid, kill_process};
 use serde_json::Value;
@@ -183,10 +183,12 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandErr
     let lock_path = home.agent_folder().join("supervisor.lock");
     // A second supervisor must not write its own process into the record.
     let take = async || FileLock::acquire(&lock_path);
-    let locked = supervisor::insist(async || match in_turn(&home, take, holder).await {
-        // If the folder is gone, the machine was destroyed.
-        Err(error @ LockError::Io { .. }) if home.agent_folder().is_dir() => Err(chain(&error)),
-        done => Ok(done),
+    let locked = supervisor::insist(|| async {
+        match in_turn(&home, take, holder).await {
+            // If the folder is gone, the machine was destroyed.
+            Err(error @ LockError::Io { .. }) if home.agent_folder().is_dir() => Err(error),
+            done => Ok(done),
+        }
     });
     let _lock = locked.await.map_err(|error| {
         CommandError::caused(ErrorKind::User, &error).with_exit_status(ExitStatus::NO_RESTART)
@@ -196,10 +198,8 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandErr
     })?;
     spawn(stop_without(home.clone()));
     let folder = home.agent_folder();
-    let write = async || {
-        let written = record.write(home.root());
-        written.map_err(|error| format!("cannot write into {}: {error}", folder.display()))
-    };
+    let write =
+        || async { record.write(home.root()).map_err(FileError::new("write into", &folder)) };
     supervisor::insist(write).await;
     let arguments = ["--home".to_owned(), home.root().display().to_string()];
     let arguments = [&arguments[..], &["agent".to_owned(), "run".to_owned()]].concat();

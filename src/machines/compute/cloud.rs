@@ -25,6 +25,7 @@ use raptor_model::{
     ClusterId, Machine, MachineAccess, MachineSpec, RequestId, SshDestination, SshKey,
 };
 use raptor_sys::http::is_loopback;
+use raptor_sys::retry::retry_until;
 use raptor_sys::sync::lock;
 use serde::Deserialize;
 use tokio::time::Instant;
@@ -348,20 +349,21 @@ impl CloudDriver {
 
     /// Keeps the oldest of several machines for one request, destroys the others, and returns it.
     async fn remove_duplicates(&self, spec: &MachineSpec) -> Result<Server, ComputeCause> {
-        let start = Instant::now();
-        let mut found = loop {
+        let list = || async {
             let found = self.tagged(TagFilter::Request(spec.request_id)).await?;
-            let found = self.without_destroyed(found).await?;
-            if !found.is_empty() {
-                break found;
-            }
-            if start.elapsed() >= self.policy.settle {
-                return Err(
-                    CloudCause::Lost { what: "does not appear in the provider's list" }.into()
-                );
-            }
-            tokio::time::sleep(self.policy.poll).await;
+            self.without_destroyed(found).await
         };
+        let appears = || async {
+            match list().await {
+                Ok(found) if found.is_empty() => None,
+                listed => Some(listed),
+            }
+        };
+        let Some(listed) = retry_until(self.policy.settle, self.policy.poll, appears).await else {
+            return Err(CloudCause::Lost { what: "does not appear in the provider's list" }.into());
+        };
+
+        let mut found = listed?;
         found.retain(|server| server.tags.cluster == spec.cluster);
         let mut found = found.into_iter();
         let Some(oldest) = found.next() else {

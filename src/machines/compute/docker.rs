@@ -300,22 +300,20 @@ impl DockerDriver {
     async fn adopt(&self, spec: &MachineSpec) -> Result<Machine, (&'static str, ComputeCause)> {
         let step = "use the container that exists already";
         let holder = || format!("container {}", container_name(spec.request_id));
-        let deadline = Instant::now() + ADOPT_TIMEOUT;
-        loop {
-            let found =
-                self.containers(container::REQUEST_LABEL, &spec.request_id.to_string()).await;
-            if let Some(container) = found.map_err(|cause| (step, cause))?.pop() {
-                if container.cluster() != Some(spec.cluster) {
-                    return Err((step, ComputeCause::NameTaken { holder: holder() }));
-                }
-                self.switch_on(&container).await.map_err(|cause| (step, cause))?;
-                return self.booted(spec, &container.id, false).await;
-            }
-            if Instant::now() >= deadline {
-                return Err((step, ComputeCause::NameTaken { holder: holder() }));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let request = spec.request_id.to_string();
+        let find = || async {
+            let found = self.containers(container::REQUEST_LABEL, &request).await;
+            found.map(|mut containers| containers.pop()).transpose()
+        };
+        let found = retry_until(ADOPT_TIMEOUT, POLL_INTERVAL, find).await.transpose();
+        let found = found.map_err(|cause| (step, cause))?;
+
+        let Some(container) = found.filter(|container| container.cluster() == Some(spec.cluster))
+        else {
+            return Err((step, ComputeCause::NameTaken { holder: holder() }));
+        };
+        self.switch_on(&container).await.map_err(|cause| (step, cause))?;
+        self.booted(spec, &container.id, false).await
     }
 
     /// Starts a container that is stopped or paused.

@@ -15,6 +15,7 @@ use async_trait::async_trait;
 use raptor_model::text_decoding::without_marks;
 use raptor_model::{ClusterId, Machine, MachineSpec, RequestId};
 use raptor_sys::error::SystemError;
+use raptor_sys::retry::Retryable as _;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
@@ -104,19 +105,19 @@ impl PluginDriver {
         timeout: Duration,
     ) -> Result<T, ComputeCause> {
         let deadline = Instant::now() + timeout;
-        let mut attempt = 1;
-        let answer = loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.ask_once(verb, &parameters, left).await {
-                Err(ComputeCause::Plugin(PluginCause::Refused { retry: Some(wait), .. }))
-                    if attempt < ATTEMPTS && Instant::now() + wait < deadline =>
-                {
-                    tokio::time::sleep(wait).await;
-                    attempt += 1;
-                }
-                answered => break answered?,
-            }
-        };
+        let left = || deadline.saturating_duration_since(Instant::now());
+        let mut attempts = 0;
+        // The driver names the delay, so `adjust` chooses it.
+        let answer = (|| self.ask_once(verb, &parameters, left()))
+            .retry(std::iter::empty())
+            .adjust(|cause, _| {
+                attempts += 1;
+                let ComputeCause::Plugin(PluginCause::Refused { retry, .. }) = cause else {
+                    return None;
+                };
+                retry.filter(|wait| attempts < ATTEMPTS && *wait < left())
+            })
+            .await?;
         serde_json::from_value(answer).map_err(|why| self.malformed_response(verb, why.to_string()))
     }
 

@@ -10,6 +10,7 @@ use raptor_api::request::{GetDocument, ListMembers};
 use raptor_api::transport::{RawRequest, RawResponse, json_response};
 use raptor_api::{AdmitRequest, ApiClient, ClientError, ExecRequest, Transport, WriteRequest};
 use raptor_model::Member;
+use raptor_sys::retry::{Backoff, Retryable as _};
 use raptor_sys::sync::lock;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -133,14 +134,8 @@ async fn retry<T, F>(ask: impl Fn() -> F) -> Result<T, ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
-    let deadline = tokio::time::Instant::now() + RESTART_TIMEOUT;
-    loop {
-        match ask().await {
-            Err(error) if error.is_agent_gone() && tokio::time::Instant::now() < deadline => {}
-            answer => return answer,
-        }
-        tokio::time::sleep(RESTART_INTERVAL).await;
-    }
+    let delays = Backoff::constant(RESTART_INTERVAL).until(RESTART_TIMEOUT);
+    ask.retry(delays).when(ClientError::is_agent_gone).await
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use openssh::Session;
 use raptor_sys::clock;
+use raptor_sys::retry::retry_until;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -340,12 +341,8 @@ impl Master {
     /// Whether the process runs and keeps running: when a connection breaks, its sessions end a moment before
     /// the process does.
     async fn stays_alive(&self) -> bool {
-        let ended = async {
-            while self.is_alive() {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        timeout(EXIT_TIMEOUT, ended).await.is_err()
+        let has_exited = || std::future::ready(if self.is_alive() { None } else { Some(()) });
+        retry_until(EXIT_TIMEOUT, POLL_INTERVAL, has_exited).await.is_none()
     }
 
     async fn disconnected(&self) -> SshCause {

@@ -12,8 +12,9 @@ use raptor_machines::config::Home;
 use raptor_model::NodeId;
 use raptor_model::certificate::secret_name;
 use raptor_model::gateway::{GatewayTls, ListenerReport, PrivateKeyPem, TlsCertificate};
+use raptor_sys::retry::Retryable as _;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
@@ -141,11 +142,7 @@ impl Delivery {
             tracing::warn!(%error, "the gateway cannot be started");
             return;
         }
-        let answers = async {
-            while self.client.status().await.is_err() {
-                sleep(START_INTERVAL).await;
-            }
-        };
+        let answers = (|| self.client.status()).retry(Backoff::constant(START_INTERVAL).delays());
         // The next step says what is wrong.
         let _ = timeout(START_TIMEOUT, answers).await;
     }

@@ -8,6 +8,7 @@ use raptor_model::AppSpec;
 use raptor_model::service::{Mount, Runtime};
 use raptor_planner::services::desired::volume_name;
 use raptor_runtime::TaskError;
+use raptor_sys::retry::{Backoff, retry_forever};
 use tokio::time::{Instant, sleep};
 
 use crate::tasks::known_task::KnownTask;
@@ -98,13 +99,9 @@ impl TaskRunner {
 
     async fn claim_existing_mounts(&self, revision: &Arc<AppSpec>) -> Result<(), String> {
         // An outage of the engine is no reason to replace a task.
-        let mut request = loop {
-            match self.claim_request(revision).await {
-                Ok(Some(request)) => break request,
-                Ok(None) => return Ok(()),
-                Err(_) => sleep(ENGINE_RETRY_INTERVAL).await,
-            }
-        };
+        let backoff = Backoff::constant(ENGINE_RETRY_INTERVAL);
+        let request = retry_forever(backoff, || self.claim_request(revision), |_, _| {}).await;
+        let Some(mut request) = request else { return Ok(()) };
         if self.task.borrow().is_finished() {
             return Ok(());
         }

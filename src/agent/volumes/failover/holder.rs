@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, io};
@@ -54,8 +55,8 @@ pub(crate) struct Holders(Mutex<BTreeMap<String, Arc<SharedHolder>>>);
 
 struct SharedHolder {
     holder: tokio::sync::Mutex<LeaseHolder>,
-    /// While it has clones, the lease is released and no other begins.
-    suspensions: Arc<()>,
+    /// The number of [`Suspension`]s.
+    suspensions: AtomicUsize,
     /// No lease begins before this time, because a command is about to remove the app.
     removal_deadline: Mutex<Option<Instant>>,
     changed: Notify,
@@ -63,8 +64,26 @@ struct SharedHolder {
 
 impl SharedHolder {
     fn is_suspended(&self) -> bool {
-        Arc::strong_count(&self.suspensions) > 1
+        self.suspensions.load(Ordering::SeqCst) > 0
             || lock(&self.removal_deadline).is_some_and(|deadline| Instant::now() < deadline)
+    }
+}
+
+/// While this exists, the app's lease is released and no other lease begins.
+#[must_use]
+pub(crate) struct Suspension(Arc<SharedHolder>);
+
+impl Suspension {
+    fn begin(shared: &Arc<SharedHolder>) -> Self {
+        shared.suspensions.fetch_add(1, Ordering::SeqCst);
+        shared.changed.notify_one();
+        Self(Arc::clone(shared))
+    }
+}
+
+impl Drop for Suspension {
+    fn drop(&mut self) {
+        self.0.suspensions.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -93,27 +112,22 @@ fn shared_holder(agent: &VolumeContext, app: &str) -> Arc<SharedHolder> {
         let holder = LeaseHolder::new(record, file.as_ref().map(lease_file::expiry));
         Arc::new(SharedHolder {
             holder: holder.into(),
-            suspensions: Arc::default(),
+            suspensions: AtomicUsize::new(0),
             removal_deadline: Mutex::default(),
             changed: Notify::new(),
         })
     };
     let mut all = lock(&agent.copies.holders.0);
-    all.retain(|name, it| {
-        name == app || Arc::strong_count(it) > 1 || Arc::strong_count(&it.suspensions) > 1
-    });
+    // Forget the holders that neither a keeper nor a suspension uses.
+    all.retain(|name, shared| name == app || Arc::strong_count(shared) > 1);
     Arc::clone(all.entry(app.to_owned()).or_insert_with(load))
 }
 
 /// Nothing of the app fails over from this member until the result is dropped. Otherwise grantors that have
 /// not heard of a move could give the data to a third member.
-pub(crate) async fn suspend(
-    agent: &VolumeContext,
-    app: &str,
-) -> Result<impl Send + use<>, AgentError> {
+pub(crate) async fn suspend(agent: &VolumeContext, app: &str) -> Result<Suspension, AgentError> {
     let shared = shared_holder(agent, app);
-    let suspension = Arc::clone(&shared.suspensions);
-    shared.changed.notify_one();
+    let suspension = Suspension::begin(&shared);
     let is_released =
         || ready(shared.holder.try_lock().is_ok_and(|it| it.lease().is_none()).then_some(()));
     let why = "neither its standby nor its witness releases its lease";

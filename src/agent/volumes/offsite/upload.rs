@@ -16,8 +16,9 @@ use raptor_planner::services::copies::volume_groups;
 use raptor_snapshots::FileKind;
 use raptor_store::secrets::age;
 use raptor_sys::clock::{random, wall_clock};
+use raptor_sys::retry::retry_until;
 use tokio::io::AsyncReadExt as _;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use zeroize::Zeroizing;
 
 use crate::blobs::images::local_images;
@@ -181,15 +182,15 @@ impl<'a> Upload<'a> {
 
     /// Opens a store, unless its key predates the recovery key. A thief may know such a key.
     async fn open_with_current_key(&self, store: &StoreReport) -> Result<Session<'a>, AgentError> {
-        let deadline = Instant::now() + REKEY_TIMEOUT;
-        while Instant::now() < deadline {
-            let session = self.open_store(store).await?;
-            if self.folder.accepts_password(&session.store.password) {
-                return Ok(session);
+        let open = || async {
+            match self.open_store(store).await {
+                // This drops the session, which would keep the standby from replacing the key.
+                Ok(session) if !self.folder.accepts_password(&session.store.password) => None,
+                opened => Some(opened),
             }
-            // An open session keeps the standby from replacing the key.
-            drop(session);
-            sleep(REKEY_POLL_INTERVAL).await;
+        };
+        if let Some(opened) = retry_until(REKEY_TIMEOUT, REKEY_POLL_INTERVAL, open).await {
+            return opened;
         }
 
         let why = "its standby has not encrypted its snapshots for the new recovery key yet; see `raptor status`";

@@ -9,6 +9,7 @@ use raptor_model::root_cause::innermost;
 use raptor_model::text_decoding::{self, is_invisible};
 use raptor_model::time::backoff;
 use raptor_sys::http;
+use raptor_sys::retry::Retryable as _;
 use raptor_sys::secret_string::SecretString;
 use reqwest::{Method, Url};
 use serde_json::Value;
@@ -205,23 +206,19 @@ impl ApiClient {
         build: &(dyn Fn(&reqwest::Client) -> reqwest::RequestBuilder + Send + Sync),
     ) -> Result<Vec<u8>, CloudCause> {
         let http = self.http()?;
-        for attempt in 1.. {
-            let (reason, cause) = match self.attempt(build(http), title).await {
-                Ok(answer) => return Ok(answer),
-                Err(missed) => missed,
-            };
-            match next(&self.policy, reason, is_repeatable, attempt, chance()) {
-                Some(wait) => {
-                    tracing::debug!(request = title, %cause, ?wait, "asking again");
-                    tokio::time::sleep(wait).await;
-                }
-                None => return Err(cause),
-            }
-        }
-        Err(CloudCause::Unanswered {
-            request: title.to_owned(),
-            why: "too many attempts".to_owned(),
-        })
+        let mut attempts = 0;
+        // The delay depends on the response, so `adjust` chooses it.
+        (|| self.attempt(build(http), title))
+            .retry(std::iter::empty())
+            .adjust(|(reason, _), _| {
+                attempts += 1;
+                next(&self.policy, *reason, is_repeatable, attempts, chance())
+            })
+            .notify(
+                |(_, cause), wait| tracing::debug!(request = title, %cause, ?wait, "asking again"),
+            )
+            .await
+            .map_err(|(_, cause)| cause)
     }
 
     async fn attempt(
