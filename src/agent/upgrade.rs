@@ -9,8 +9,10 @@ mod state;
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io;
 use std::time::Duration;
 
+use raptor_api::error::chain;
 use raptor_api::{AgentError, ApiClient, DocumentChange, WriteRequest};
 use raptor_gateway::client::GatewayClient;
 use raptor_machines::config::{ArtefactStore, Home, load};
@@ -21,7 +23,7 @@ use raptor_planner::upgrade::{
     ProgramFile, REFUSED, Upgrade, UpgradeMember, UpgradePhase, UpgradeProgress,
 };
 use raptor_store::document::UPGRADES;
-use raptor_sys::files::{OWN_PROGRAM, sha256};
+use raptor_sys::files::{FileError, OWN_PROGRAM, sha256};
 use raptor_sys::task::spawn_blocking;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
@@ -34,7 +36,7 @@ use crate::cluster::handle::Command;
 use crate::cluster::observations::UpgradeObservation;
 use crate::cluster::view::ClusterView;
 use crate::ingress::gateway::{is_outdated, start_gateway};
-use crate::process::file_job::FileJob;
+use crate::process::file_job::{FileJob, FileJobError};
 use crate::process::supervisor;
 use crate::tasks::handle::TasksHandle;
 use crate::upgrade::library::{AddRelease, Library};
@@ -47,6 +49,32 @@ const GATEWAY_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// How long a new agent must be healthy without a break.
 pub const MIN_HEALTHY_TIME: Duration = Duration::from_secs(5);
+
+/// Why this member takes no part in an upgrade.
+#[derive(Debug, thiserror::Error)]
+enum SkipReason {
+    #[error("{REFUSED}")]
+    Refused,
+    #[error("it has raptor {build} already")]
+    UpToDate { build: String },
+    #[error("there is no program for {architecture}")]
+    NoBinary { architecture: String },
+}
+
+/// Why an upgrade has failed on this member. [`launcher`] has the failures of the trial.
+#[derive(Debug, thiserror::Error)]
+enum UpgradeError {
+    #[error("the new program cannot be installed")]
+    Install(#[source] FileJobError),
+    #[error("the new program cannot be installed")]
+    SaveState(#[source] FileError),
+    #[error("it runs its old program; its log says why")]
+    OldBinary,
+    #[error("the new gateway does not start: {0}")]
+    GatewayNotStarted(io::Error),
+    #[error("its agent is upgraded, but the new gateway does not take over")]
+    GatewayTimedOut,
+}
 
 /// The parts of the agent that an upgrade uses.
 #[derive(Clone)]
@@ -112,7 +140,7 @@ impl Upgrader {
             let failure = if self.own_sha256().await == trial.sha256 {
                 self.replace_gateway(trial.timeout_ms).await.err()
             } else {
-                Some("it runs its old program; its log says why".to_owned())
+                Some(UpgradeError::OldBinary)
             };
             self.end(failure).await?;
         }
@@ -141,13 +169,16 @@ impl Upgrader {
         let program = match self.program_for(upgrade, me) {
             Ok(program) => program,
             Err(reason) => {
-                return self.report(UpgradePhase::Skipped, &reason).await.map(|()| false);
+                return self
+                    .report(UpgradePhase::Skipped, &reason.to_string())
+                    .await
+                    .map(|()| false);
             }
         };
         if program.sha256 == self.own_sha256().await {
             let outcome = match self.replace_gateway(upgrade.timeout_ms).await {
                 Ok(()) => UpgradeState::unchanged(&upgrade.id),
-                Err(failure) => UpgradeState::ended(&upgrade.id, Some(failure)),
+                Err(failure) => UpgradeState::ended(&upgrade.id, Some(chain(&failure))),
             };
             return self.end_with(outcome).await.map(|()| true);
         }
@@ -161,29 +192,28 @@ impl Upgrader {
         } else if !seen.is_settled || seen.view.predecessor(me.id).is_some() {
             self.report(UpgradePhase::Waiting, "").await?;
         } else if let Err(failure) = self.prepare_trial(upgrade, program, &seen).await {
-            self.end(Some(format!("the new program cannot be installed: {failure}"))).await?;
+            self.end(Some(failure)).await?;
         } else {
             self.restart().await?;
         }
         Ok(true)
     }
 
-    /// The error says why this member is skipped.
     fn program_for<'u>(
         &self,
         upgrade: &'u Upgrade,
         me: &UpgradeMember,
-    ) -> Result<&'u ProgramFile, String> {
+    ) -> Result<&'u ProgramFile, SkipReason> {
         // The files count at once: their owner may have just closed the machine.
         let accept = load::accept(&self.home).and(load::accept(&sibling_home(&self.home)));
         if !accept.and(self.agent.tasks.accept).takes_upgrades() {
-            return Err(REFUSED.to_owned());
+            return Err(SkipReason::Refused);
         }
         if !upgrade.concerns(me) {
-            return Err(format!("it has raptor {} already", me.build));
+            return Err(SkipReason::UpToDate { build: me.build.clone() });
         }
         let program = upgrade.programs.get(&me.architecture);
-        program.ok_or_else(|| format!("there is no program for {}", me.architecture))
+        program.ok_or_else(|| SkipReason::NoBinary { architecture: me.architecture.clone() })
     }
 
     async fn own_sha256(&self) -> &str {
@@ -196,12 +226,13 @@ impl Upgrader {
         upgrade: &Upgrade,
         ProgramFile { sha256, .. }: &ProgramFile,
         seen: &UpgradeObservation,
-    ) -> Result<(), String> {
+    ) -> Result<(), UpgradeError> {
         let (library, release) = (Library::of(&self.home), release_name(&upgrade.version, sha256));
         let (file, sha256) = (self.agent.artefacts.folder().join(sha256), sha256.clone());
         AddRelease { library, release: release.clone(), file, sha256: sha256.clone() }
             .run()
-            .await?;
+            .await
+            .map_err(UpgradeError::Install)?;
         let tasks = self.agent.tasks.task_readiness().unwrap_or_default();
         (self.state.progress.phase, self.state.progress.reason) =
             (UpgradePhase::Restarting, String::new());
@@ -216,7 +247,7 @@ impl Upgrader {
             known_faults: seen.faults.keys().cloned().collect(),
             ..Trial::default()
         });
-        self.state.save(&self.home)
+        self.state.save(&self.home).map_err(UpgradeError::SaveState)
     }
 
     /// The old program ends this one if that takes too long.
@@ -244,7 +275,7 @@ impl Upgrader {
     }
 
     /// Waits until the gateway runs this program, too.
-    async fn replace_gateway(&self, timeout_ms: u64) -> Result<(), String> {
+    async fn replace_gateway(&self, timeout_ms: u64) -> Result<(), UpgradeError> {
         let (gateway, began) = (GatewayClient::new(&self.home.gateway_folder()), Instant::now());
         let mut is_retried = false;
         // Without apps a gateway ends by itself.
@@ -252,13 +283,10 @@ impl Upgrader {
             && gateway.status().await.is_ok_and(|status| is_outdated(&self.home, &status))
         {
             if began.elapsed() > Duration::from_millis(timeout_ms) {
-                return Err(
-                    "its agent is upgraded, but the new gateway does not take over".to_owned()
-                );
+                return Err(UpgradeError::GatewayTimedOut);
             }
             if began.elapsed() > GATEWAY_RETRY_DELAY && !std::mem::replace(&mut is_retried, true) {
-                start_gateway(&self.home, true)
-                    .map_err(|error| format!("the new gateway does not start: {error}"))?;
+                start_gateway(&self.home, true).map_err(UpgradeError::GatewayNotStarted)?;
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -274,14 +302,15 @@ impl Upgrader {
     }
 
     /// Remembers the outcome, so that this upgrade does not undo what a person installs here later.
-    async fn end(&mut self, failure: Option<String>) -> Result<(), AgentError> {
+    async fn end(&mut self, failure: Option<UpgradeError>) -> Result<(), AgentError> {
+        let failure = failure.map(|error| chain(&error));
         self.end_with(UpgradeState::ended(&self.state.progress.upgrade, failure)).await
     }
 
     async fn end_with(&mut self, outcome: UpgradeState) -> Result<(), AgentError> {
         self.state = outcome;
         if let Err(error) = self.state.save(&self.home) {
-            tracing::warn!(error, "the outcome of the upgrade is not on disk");
+            tracing::warn!(error = chain(&error), "the outcome of the upgrade is not on disk");
         }
         let UpgradeProgress { phase, reason, .. } = self.state.progress.clone();
         tracing::info!(?phase, reason, "the upgrade has ended here");

@@ -216,7 +216,7 @@ impl DockerRuntime {
         if profile.is_podman {
             self.create_volumes(spec).await?;
         }
-        Ok(self.run_create(&container).await?)
+        self.run_create(&container).await.map_err(TaskCause::of_create)
     }
 
     /// The newest container of a service, whose network another service uses.

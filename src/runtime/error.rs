@@ -21,6 +21,9 @@ pub enum TaskCause {
     /// The service asks for something that cannot be done here. `path` is the setting or a mount's target.
     #[error("{path}: {message}")]
     Settings { path: String, message: String },
+    /// The engine rejects the mount of [`crate::BOOT_MARKER`], because it sees other files than the agent.
+    #[error(transparent)]
+    BootMarkerHidden(DockerError),
     #[error(transparent)]
     Docker(#[from] DockerError),
     #[error(transparent)]
@@ -30,6 +33,17 @@ pub enum TaskCause {
 impl From<FileError> for TaskCause {
     fn from(error: FileError) -> Self {
         Self::System(error.into())
+    }
+}
+
+impl TaskCause {
+    /// Classifies an error of `docker create`. Only the engine's message says which mount it rejects.
+    pub(crate) fn of_create(error: DockerError) -> Self {
+        if error.refusal().is_some_and(|message| message.contains(crate::BOOT_MARKER_PREFIX)) {
+            Self::BootMarkerHidden(error)
+        } else {
+            Self::Docker(error)
+        }
     }
 }
 
@@ -48,7 +62,7 @@ impl TaskError {
             TaskCause::Docker(DockerError::System(SystemError::ProgramMissing { program })) => {
                 format!("install {program} on the machine, or run the service on another one")
             }
-            TaskCause::Docker(cause) => cause.hint(),
+            TaskCause::Docker(cause) | TaskCause::BootMarkerHidden(cause) => cause.hint(),
             TaskCause::System(cause) => cause.hint(),
         }
     }
@@ -60,5 +74,23 @@ impl fmt::Display for TaskError {
             write!(formatter, "task {task}: ")?;
         }
         write!(formatter, "could not {}", self.step)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejected_boot_marker_differs_from_other_rejected_mounts() {
+        let is_marker = |path: &str| {
+            let stderr = format!("invalid mount config: bind source path does not exist: {path}");
+            let command = "docker create".to_owned();
+            let error = SystemError::Command { command, exit_code: Some(125), stderr };
+            matches!(TaskCause::of_create(error.into()), TaskCause::BootMarkerHidden(_))
+        };
+
+        assert!(is_marker("/dev/shm/raptor-boot-1000"));
+        assert!(!is_marker("/srv/data"));
     }
 }

@@ -36,7 +36,10 @@ pub const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Where a container mounts the file without which the engine cannot start it after a boot.
 pub const BOOT_MARKER: &str = "/dev/.raptor-boot";
 
-/// The same for [`TaskSpec::lease`], which is removed when the lease expires.
+/// The beginning of the name that the file of [`BOOT_MARKER`] has on the host.
+pub const BOOT_MARKER_PREFIX: &str = "raptor-boot";
+
+/// Like [`BOOT_MARKER`], for [`TaskSpec::lease`], which is removed when the lease expires.
 pub const LEASE_MARKER: &str = "/dev/.raptor-lease";
 
 /// Why a task does not run while that file is missing.

@@ -12,19 +12,19 @@ use raptor_machines::config::{BackupTarget, Home};
 use raptor_machines::executor::create::sibling_home;
 use raptor_model::{NodeId, Role, Status, Timestamp};
 use raptor_store::backup::{
-    ArchiveHeader, BackupLocation, BackupReceipt, Credentials, StoreAccess, catalog, store,
+    ArchiveHeader, BackupLocation, BackupReceipt, BackupStoreError, Credentials, StoreAccess,
+    catalog, store,
 };
 use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
 use raptor_sys::clock::wall_clock;
-use zeroize::Zeroizing;
 
-use crate::backups;
+use crate::backups::{self, BackupError};
 use crate::cluster::Cluster;
 use crate::cluster::backups::BackupState;
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::observations::FleetObservation;
 use crate::cluster::view::ClusterView;
-use crate::secrets::Vault;
+use crate::secrets::{Vault, VaultError};
 
 /// Time between two checks while a backup is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,21 +43,59 @@ pub(crate) fn backup_member(fleet: &FleetObservation) -> Option<NodeId> {
     lowest.filter(|_| fleet.not_synced.is_none())
 }
 
-/// Connects to nothing yet. The error is for people.
+/// Why a backup target cannot be opened or written.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TargetError {
+    #[error("the secret {name:?}: {error}")]
+    Secret { name: String, error: VaultError },
+    #[error(transparent)]
+    Store(#[from] BackupStoreError),
+}
+
+/// Why there is no archive to write.
+#[derive(Debug, thiserror::Error)]
+enum ArchiveError {
+    #[error(transparent)]
+    Agent(#[from] AgentError),
+    #[error(transparent)]
+    Create(#[from] BackupError),
+}
+
+/// Why one target has not got its backup.
+#[derive(Debug, thiserror::Error)]
+enum AttemptError {
+    /// All targets share this error.
+    #[error(transparent)]
+    Archive(Arc<ArchiveError>),
+    #[error(transparent)]
+    Target(TargetError),
+}
+
+struct Attempt {
+    target: String,
+    result: Result<BackupReceipt, AttemptError>,
+}
+
+/// Connects to nothing yet.
+///
+/// # Errors
+///
+/// Fails if the target's URL is invalid, or if this member cannot read the target's secret.
 pub(crate) fn open_target(
     target: &BackupTarget,
     vault: &Vault,
     home: &Home,
-) -> Result<BackupLocation, String> {
-    let secret = target.secret.as_ref().map(|name| -> Result<Zeroizing<String>, String> {
-        vault.open(name).map_err(|error| format!("the secret {name:?}: {error}"))
-    });
-    let access = StoreAccess {
-        credentials: secret.transpose()?.map(|text| Credentials::new(&text)),
-        known_hosts: home.known_hosts_file(),
-        identity_file: None,
-    };
-    store::open(&target.url, access).map_err(|error| chain(&error))
+) -> Result<BackupLocation, TargetError> {
+    let mut credentials = None;
+    if let Some(name) = &target.secret {
+        let secret =
+            vault.open(name).map_err(|error| TargetError::Secret { name: name.clone(), error })?;
+        credentials = Some(Credentials::new(&secret));
+    }
+
+    let access =
+        StoreAccess { credentials, known_hosts: home.known_hosts_file(), identity_file: None };
+    Ok(store::open(&target.url, access)?)
 }
 
 pub(crate) struct BackupScheduler {
@@ -91,24 +129,27 @@ impl Controller for BackupScheduler {
         let due: Vec<(String, BackupTarget)> = due
             .filter_map(|name| Some((name.clone(), spec.config.targets.get(&name)?.clone())))
             .collect();
-        let made = self.make().await;
+        let made = self.make().await.map_err(Arc::new);
         let keep = spec.config.keep;
         let writing = due.into_iter().map(|(name, target)| {
             let made = &made;
             let scheduler = &*self;
             async move {
-                let outcome = match made {
-                    Ok((head, archive)) => scheduler.write(&target, head, archive, keep).await,
-                    Err(why) => Err(why.clone()),
+                let result = match made {
+                    Ok((head, archive)) => scheduler
+                        .write(&target, head, archive, keep)
+                        .await
+                        .map_err(AttemptError::Target),
+                    Err(error) => Err(AttemptError::Archive(Arc::clone(error))),
                 };
-                (name, outcome)
+                Attempt { target: name, result }
             }
         });
-        let outcomes: Vec<_> =
+        let attempts: Vec<_> =
             futures_util::stream::iter(writing).buffered(CONCURRENT).collect().await;
 
         // The document holds the error of each target, so that every member can report it.
-        self.note(spec, me, outcomes).await.context("cannot record the result of a backup")?;
+        self.note(spec, me, attempts).await.context("cannot record the result of a backup")?;
         Ok(Requeue::After(POLL_INTERVAL))
     }
 
@@ -129,14 +170,13 @@ impl BackupScheduler {
         backup_member(&fleet).filter(|node| *node == fleet.me)
     }
 
-    async fn make(&self) -> Result<(ArchiveHeader, Vec<u8>), String> {
-        let unavailable = |error: AgentError| error.to_string();
-        let document = self.cluster.export_document().await.map_err(unavailable)?;
-        let status = self.cluster.agent_status().await.map_err(unavailable)?;
+    async fn make(&self) -> Result<(ArchiveHeader, Vec<u8>), ArchiveError> {
+        let document = self.cluster.export_document().await?;
+        let status = self.cluster.agent_status().await?;
         let home = sibling_home(&self.home);
         let proof = self.vault.open(PROOF_SECRET).ok();
         let proof = proof.and_then(|text| BackupMacKey::from_text(&text));
-        backups::create(&document, &status, &home, proof.as_ref()).map_err(|error| chain(&error))
+        Ok(backups::create(&document, &status, &home, proof.as_ref())?)
     }
 
     async fn write(
@@ -145,9 +185,9 @@ impl BackupScheduler {
         head: &ArchiveHeader,
         archive: &[u8],
         keep: u32,
-    ) -> Result<BackupReceipt, String> {
+    ) -> Result<BackupReceipt, TargetError> {
         let target = open_target(target, &self.vault, &self.home)?;
-        catalog::write(&target, head, archive, keep).await.map_err(|error| chain(&error))
+        Ok(catalog::write(&target, head, archive, keep).await?)
     }
 
     /// Records the result, so that all members know when the next backup is due.
@@ -155,20 +195,21 @@ impl BackupScheduler {
         &self,
         spec: &BackupState,
         me: NodeId,
-        outcomes: Vec<(String, Result<BackupReceipt, String>)>,
+        attempts: Vec<Attempt>,
     ) -> Result<(), AgentError> {
         let now = wall_clock();
-        let change = |(target, outcome): (String, Result<BackupReceipt, String>)| {
+        let change = |Attempt { target, result }| {
             let before = spec.record(&target);
             let mut record = before.clone();
             record.tried_at = Some(now);
             record.by = Some(me);
-            match outcome {
+            match result {
                 Ok(written) => {
                     record.left = written.left.map(|error| chain(&error));
                     (record.at, record.name, record.error) = (Some(now), Some(written.name), None);
                 }
-                Err(why) => {
+                Err(error) => {
+                    let why = chain(&error);
                     tracing::warn!(%target, %why, "the backup failed");
                     record.error = Some(why);
                 }
@@ -177,7 +218,7 @@ impl BackupScheduler {
         };
         let request = WriteRequest {
             note: "backup".to_owned(),
-            changes: outcomes.into_iter().flat_map(change).collect(),
+            changes: attempts.into_iter().flat_map(change).collect(),
         };
         self.cluster.write(request).await
     }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use raptor_model::TaskSpec;
 use raptor_model::service::{RestartCondition, Runtime};
-use raptor_runtime::BOOT_MARKER;
+use raptor_runtime::{BOOT_MARKER, BOOT_MARKER_PREFIX};
 use raptor_sys::memory_folder::is_tmpfs;
 use raptor_sys::pinned_mounts::PINS_DIRECTORY;
 use rustix::process::geteuid;
@@ -49,7 +49,7 @@ pub(super) async fn ensure() -> Option<PathBuf> {
 }
 
 fn path_in(folder: &Path) -> PathBuf {
-    folder.join(format!("raptor-boot-{}", geteuid().as_raw()))
+    folder.join(format!("{BOOT_MARKER_PREFIX}-{}", geteuid().as_raw()))
 }
 
 /// All members of a user share the file. `/run` comes first, because other users cannot write there.

@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use raptor_api::VolumeDriver;
-use raptor_api::error::chain;
 use raptor_machines::config::Home;
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec};
@@ -22,13 +21,14 @@ use raptor_model::{AppRecord, Labels, TaskSpec, Timestamp};
 use raptor_planner::services::volumes::{
     driver_change_error, name_unnamed_volumes, project_volume, restore_marker,
 };
-use raptor_runtime::TaskRuntime;
+use raptor_runtime::{TaskError, TaskRuntime};
 use raptor_sys::async_fs;
 use raptor_sys::files::{FileError, create_folder, sync_folder, write_atomic};
 use raptor_sys::task::spawn_blocking;
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinError;
 
-use crate::process::file_job::FileJob;
+use crate::process::file_job::{FileJob, FileJobError};
 use crate::tasks::runtime_watch::explain;
 use crate::tasks::task_directories::TaskDirectories;
 
@@ -38,7 +38,40 @@ const ENGINE_MARKER: &str = "has-docker-volumes";
 /// As Docker creates a missing path.
 const PATH_MODE: u32 = 0o755;
 
-/// Errors are for people.
+/// Why a task must not start on its data, or why the guard cannot tell.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DataError {
+    #[error(
+        "a restore of the volume {volume} has not ended: run `raptor volume restore` again, or accept what is \
+         there with `raptor volume rm {}`",
+        restore_marker(volume)
+    )]
+    UnfinishedRestore { volume: String },
+    #[error(
+        "the volume {volume} {}: `raptor volume recover {volume}` brings its copy back, and \
+         `raptor volume create {volume}` begins anew",
+        if *is_replaced { "was replaced by another" } else { "is missing" }
+    )]
+    VolumeLost { volume: String, is_replaced: bool },
+    #[error("{}", driver_change_error(volume, *wants_docker))]
+    DriverChanged { volume: String, wants_docker: bool },
+    #[error(
+        "{path} is missing on its member: bring it back, or begin empty with `mkdir -p {}` there",
+        hint_argument(path)
+    )]
+    PathLost { path: String },
+    #[error("{path} does not exist on its member: mount or create it there")]
+    PathNotCreated { path: String },
+    #[error("{}", explain(.0))]
+    Runtime(TaskError),
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error(transparent)]
+    Job(#[from] FileJobError),
+    #[error(transparent)]
+    Interrupted(#[from] JoinError),
+}
+
 #[derive(Debug, Clone)]
 pub(crate) struct DataGuard {
     home: PathBuf,
@@ -61,16 +94,13 @@ impl DataGuard {
         runtime: &dyn TaskRuntime,
         record: &AppRecord,
         spec: &mut TaskSpec,
-    ) -> Result<(), String> {
-        let of_image = runtime.image_volumes(spec).await.map_err(|error| explain(&error))?;
+    ) -> Result<(), DataError> {
+        let of_image = runtime.image_volumes(spec).await.map_err(DataError::Runtime)?;
         name_unnamed_volumes(spec, record, &of_image);
         for (driver, key, name) in volumes(spec) {
             let marker = restore_marker(&name);
             if self.identity(runtime, driver, &marker).await?.is_some() {
-                return Err(format!(
-                    "a restore of the volume {name} has not ended: run `raptor volume restore` again, or \
-                     accept what is there with `raptor volume rm {marker}`"
-                ));
+                return Err(DataError::UnfinishedRestore { volume: name });
             }
             self.check_driver(driver, &name, spec.id.app(), record).await?;
 
@@ -91,11 +121,7 @@ impl DataGuard {
             if (is_recorded && found.is_none())
                 || self.is_lost(&key, (spec.id.app(), record), found.as_deref()).await
             {
-                let state = if found.is_some() { "was replaced by another" } else { "is missing" };
-                return Err(format!(
-                    "the volume {name} {state}: `raptor volume recover {name}` brings its copy back, and \
-                     `raptor volume create {name}` begins anew"
-                ));
+                return Err(DataError::VolumeLost { volume: name, is_replaced: found.is_some() });
             }
         }
         let mut absent = missing_paths(spec).await?;
@@ -117,13 +143,13 @@ impl DataGuard {
         name: &str,
         app: &str,
         record: &AppRecord,
-    ) -> Result<(), String> {
+    ) -> Result<(), DataError> {
         let wants_docker = driver == VolumeDriver::Docker;
         let own_note = self.note_path(&self.key(driver, name), app, record);
         let other_note = self.note_path(&self.key(other_driver(driver), name), app, record);
 
         if exists(&other_note).await && !exists(&own_note).await {
-            return Err(driver_change_error(name, wants_docker));
+            return Err(DataError::DriverChanged { volume: name.to_owned(), wants_docker });
         }
         Ok(())
     }
@@ -134,17 +160,14 @@ impl DataGuard {
         spec: &TaskSpec,
         mount: &Mount,
         path: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), DataError> {
         let is_new = spec.service.replicas == Replicas::Global
             || record.host_paths.get(path).is_some_and(|known| known.is_new);
         if exists(&self.note_path(path, spec.id.app(), record)).await {
-            return Err(format!(
-                "{path} is missing on its member: bring it back, or begin empty with `mkdir -p {}` there",
-                hint_argument(path)
-            ));
+            return Err(DataError::PathLost { path: path.to_owned() });
         }
         if !is_new || mount.options.iter().any(|option| option == "nocreate") {
-            return Err(format!("{path} does not exist on its member: mount or create it there"));
+            return Err(DataError::PathNotCreated { path: path.to_owned() });
         }
         CreatePath { home: self.home.clone(), path: path.into() }.run().await?;
         self.note(path, (spec.id.app(), record), String::new()).await
@@ -156,11 +179,11 @@ impl DataGuard {
         runtime: &dyn TaskRuntime,
         record: &AppRecord,
         spec: &TaskSpec,
-    ) -> Result<(), String> {
+    ) -> Result<(), DataError> {
         for (driver, _, name) in volumes(spec) {
             if driver == VolumeDriver::Folder {
                 // The runtime of processes would do so only as it starts the program.
-                create_folder(&self.volumes.join(&name)).map_err(|error| chain(&error))?;
+                create_folder(&self.volumes.join(&name))?;
             }
             if let Some(identity) = self.identity(runtime, driver, &name).await? {
                 self.note(&self.key(driver, &name), (spec.id.app(), record), identity).await?;
@@ -188,7 +211,7 @@ impl DataGuard {
         key: &str,
         (app, record): (&str, &AppRecord),
         identity: String,
-    ) -> Result<(), String> {
+    ) -> Result<(), DataError> {
         let (folder, note) = (self.notes.clone(), self.note_path(key, app, record));
         blocking(move || {
             if fs::read_to_string(&note).is_ok_and(|noted| noted == identity) {
@@ -244,7 +267,7 @@ impl DataGuard {
     }
 
     /// Remembers that the Docker engine may have volumes of this member that no app uses.
-    pub(crate) async fn note_engine_use(&self) -> Result<(), String> {
+    pub(crate) async fn note_engine_use(&self) -> Result<(), DataError> {
         if self.has_used_engine() {
             return Ok(());
         }
@@ -272,12 +295,12 @@ impl DataGuard {
         runtime: &dyn TaskRuntime,
         driver: VolumeDriver,
         name: &str,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<String>, DataError> {
         if driver == VolumeDriver::Folder {
             let directory = self.volumes.join(name);
             return Ok(exists(&directory).await.then(|| directory_identity(&directory)));
         }
-        let labels = runtime.volume_labels(name).await.map_err(|error| explain(&error))?;
+        let labels = runtime.volume_labels(name).await.map_err(DataError::Runtime)?;
         Ok(labels.as_ref().map(identity_of))
     }
 }
@@ -322,7 +345,7 @@ pub(crate) fn volumes(spec: &TaskSpec) -> Vec<(VolumeDriver, String, String)> {
 }
 
 /// What the agent sees is there. Its sandbox may hide the rest.
-async fn missing_paths(spec: &TaskSpec) -> Result<BTreeSet<String>, String> {
+async fn missing_paths(spec: &TaskSpec) -> Result<BTreeSet<String>, DataError> {
     let mut unseen = BTreeSet::new();
     for mount in &spec.service.mounts {
         if let MountSource::HostPath { path } = &mount.source
@@ -331,7 +354,7 @@ async fn missing_paths(spec: &TaskSpec) -> Result<BTreeSet<String>, String> {
             unseen.insert(path.clone());
         }
     }
-    if unseen.is_empty() { Ok(unseen) } else { FindMissing(unseen).run().await }
+    if unseen.is_empty() { Ok(unseen) } else { Ok(FindMissing(unseen).run().await?) }
 }
 
 /// What this user may not look at counts as there: the engine may have more rights.
@@ -360,9 +383,8 @@ async fn exists(path: &Path) -> bool {
 
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, FileError> + Send + 'static,
-) -> Result<T, String> {
-    let done = spawn_blocking(work).await.map_err(|error| error.to_string())?;
-    done.map_err(|error| chain(&error))
+) -> Result<T, DataError> {
+    Ok(spawn_blocking(work).await??)
 }
 
 /// Returns those of the paths that do not exist.
@@ -397,6 +419,7 @@ impl FileJob for CreatePath {
 
 #[cfg(test)]
 mod tests {
+    use raptor_api::error::chain;
     use raptor_model::{ClusterId, HostPathRecord, ServiceSpec};
     use serde_json::json;
 
@@ -418,8 +441,8 @@ mod tests {
             json!({"id": "shop.db.1.1", "cluster": cluster, "revision": "a", "service": service});
         let mut spec: TaskSpec = serde_json::from_value(spec).unwrap();
         let runtime = FakeRuntime::default();
-        guard.admit(&runtime, record, &mut spec).await?;
-        guard.note_task(&runtime, record, &spec).await
+        guard.admit(&runtime, record, &mut spec).await.map_err(|error| chain(&error))?;
+        guard.note_task(&runtime, record, &spec).await.map_err(|error| chain(&error))
     }
 
     #[tokio::test]

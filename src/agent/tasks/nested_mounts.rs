@@ -18,14 +18,22 @@ use raptor_model::TaskId;
 use raptor_sys::pinned_mounts::MountPins;
 use serde::{Deserialize, Serialize};
 
-use crate::process::file_job::FileJob;
+use crate::process::file_job::{FileJob, FileJobError};
 use crate::tasks::nested_mounts::claims::MountClaims;
 use crate::tasks::task_directories::TaskDirectories;
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PinError {
+    #[error("{0}")]
+    UnreadableClaim(io::Error),
+    #[error("cannot mount a path that a service can replace")]
+    Mount(#[source] FileJobError),
+}
+
 /// Creates the pins that the claim of a task names. The task must not be running. Returns the path of each pin by
-/// the target of its mount. The error is for people.
-pub(super) async fn pin(home: &Home, task: &TaskId) -> Result<BTreeMap<String, PathBuf>, String> {
-    let pinned = match MountClaims::of(home).get(task).map_err(|error| error.to_string())? {
+/// the target of its mount.
+pub(super) async fn pin(home: &Home, task: &TaskId) -> Result<BTreeMap<String, PathBuf>, PinError> {
+    let pinned = match MountClaims::of(home).get(task).map_err(PinError::UnreadableClaim)? {
         Some(claim) if !claim.pinned.is_empty() => claim.pinned,
         _ => return Ok(BTreeMap::new()),
     };
@@ -33,9 +41,7 @@ pub(super) async fn pin(home: &Home, task: &TaskId) -> Result<BTreeMap<String, P
     let pins = MountPins::of_task(home.root(), &task.to_string());
     let sources = pinned.values().cloned().collect();
     let work = PinMounts { home: home.root().to_owned(), pins: pins.clone(), sources };
-    work.run()
-        .await
-        .map_err(|error| format!("cannot mount a path that a service can replace: {error}"))?;
+    work.run().await.map_err(PinError::Mount)?;
 
     Ok(pinned.into_keys().enumerate().map(|(index, target)| (target, pins.path(index))).collect())
 }

@@ -6,6 +6,7 @@
 pub(crate) mod parts;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, Read as _, Write};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
@@ -13,7 +14,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::error::chain;
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::config::{ArtefactStore, Home};
 use raptor_model::manifest::{
@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::process::file_job::{FileJob, LONG_TIMEOUT};
+use crate::process::file_job::{FileJob, FileJobError, LONG_TIMEOUT};
 use crate::secrets::Vault;
 use crate::tasks::handle::TasksHandle;
 use crate::tasks::known_task::OwnTasks;
@@ -49,6 +49,29 @@ const NOTICES_MAX: usize = 10;
 
 /// Beside `files`, where no mount reaches it.
 const STATE_FILE: &str = "applied.json";
+
+/// Why the files of a task are not on this member.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ArrivalError {
+    #[error(
+        "its files do not arrive: this member's disk is full, or no member that answers has them; \
+         `raptor deploy` sends them again"
+    )]
+    Stalled,
+    /// The vault does not provide the key of the app's files.
+    #[error(transparent)]
+    Key(Box<dyn Error + Send + Sync>),
+    #[error("the list of its files is refused")]
+    Manifest(#[source] Box<dyn Error + Send + Sync>),
+}
+
+/// Why the files for the mount at `target` are not in place.
+#[derive(Debug, thiserror::Error)]
+#[error("files for {target}")]
+pub(crate) struct ApplyError {
+    target: String,
+    source: io::Error,
+}
 
 #[derive(Clone)]
 pub(crate) struct ProjectFolders {
@@ -91,32 +114,33 @@ impl ProjectFolders {
         }
     }
 
-    /// Returns the app's manifest when all is here that `service` mounts. The error is for people.
+    /// Returns the app's manifest when all is here that `service` mounts.
     pub(crate) async fn wait_for_files(
         &self,
         app: &AppSpec,
         service: &str,
         vault: &Vault,
         stage: &(dyn Fn(&str) + Sync),
-    ) -> Result<Manifest, String> {
+    ) -> Result<Manifest, ArrivalError> {
         let mounts: Vec<ProjectPath<'_>> =
             app.services.get(service).into_iter().flat_map(project_paths).collect();
         let Some(digest) = app.manifest.as_deref().filter(|_| !mounts.is_empty()) else {
             return Ok(Manifest::default());
         };
         let path = self.arrival(digest, "waits for its files", stage).await?;
-        let key =
-            app.files_key.as_deref().map(|name| vault.open_for(&app.name, name)).transpose()?;
-        let read = spawn_blocking(move || {
-            let bytes = read_bounded(&path, MANIFEST_BYTES_MAX).map_err(|error| chain(&error))?;
+        let key = app.files_key.as_deref().map(|name| vault.open_for(&app.name, name));
+        let key = key.transpose().map_err(|error| ArrivalError::Key(error.into()))?;
+
+        let read = spawn_blocking(move || -> Result<Manifest, Box<dyn Error + Send + Sync>> {
+            let bytes = read_bounded(&path, MANIFEST_BYTES_MAX)?;
             match key.and_then(|text| AppKey::from_text(&text)) {
-                Some(key) => key.open_manifest(&bytes),
-                None => Manifest::parse(&bytes),
+                Some(key) => Ok(key.open_manifest(&bytes)?),
+                None => Ok(Manifest::parse(&bytes)?),
             }
         });
-        let read = read.await.unwrap_or_else(|error| Err(error.to_string()));
-        let manifest =
-            read.map_err(|reason| format!("the list of its files is refused: {reason}"))?;
+        let read = read.await.unwrap_or_else(|error| Err(error.into()));
+        let manifest = read.map_err(ArrivalError::Manifest)?;
+
         let packs = packs_of(&manifest, &mounts);
         for (index, pack) in packs.iter().enumerate() {
             let text = format!("waits for its files, part {} of {}", index + 1, packs.len());
@@ -130,7 +154,7 @@ impl ProjectFolders {
         digest: &str,
         text: &str,
         stage: &(dyn Fn(&str) + Sync),
-    ) -> Result<PathBuf, String> {
+    ) -> Result<PathBuf, ArrivalError> {
         if let Some(path) = self.store.find(digest) {
             return Ok(path);
         }
@@ -146,11 +170,7 @@ impl ProjectFolders {
                 continue;
             }
             if std::mem::replace(&mut stored, self.store.sizes()) == stored {
-                return Err(
-                    "its files do not arrive: this member's disk is full, or no member that \
-                            answers has them; `raptor deploy` sends them again"
-                        .to_owned(),
-                );
+                return Err(ArrivalError::Stalled);
             }
             since = Instant::now();
         }
@@ -160,13 +180,13 @@ impl ProjectFolders {
         self.locks.lock(app).await
     }
 
-    /// Puts the files of a task in place. Needs [`Self::lock`]. The error is for people.
+    /// Puts the files of a task in place. Needs [`Self::lock`].
     pub(crate) async fn put_in_place(
         &self,
         spec: &TaskSpec,
         manifest: Manifest,
         record: AppRecord,
-    ) -> Result<TaskFiles, String> {
+    ) -> Result<TaskFiles, FileJobError> {
         let (app, mounts) = (spec.id.app().to_owned(), spec.service.mounts.clone());
         let writes = project_paths(&spec.service).any(|mount| mount.is_written)
             || mounts
@@ -184,7 +204,7 @@ impl ProjectFolders {
         mounts: &[Mount],
         manifest: &Manifest,
         record: &AppRecord,
-    ) -> Result<TaskFiles, String> {
+    ) -> Result<TaskFiles, ApplyError> {
         let mut files = TaskFiles::default();
         for mount in mounts {
             let source =
@@ -198,7 +218,7 @@ impl ProjectFolders {
                     continue;
                 };
             let source =
-                source.map_err(|error| format!("files for {}: {}", mount.target, chain(&error)))?;
+                source.map_err(|source| ApplyError { target: mount.target.clone(), source })?;
             files.sources.insert(mount.target.clone(), source);
         }
         Ok(files)
@@ -320,7 +340,7 @@ impl ProjectFolders {
         &self,
         directory: &fs::DirEntry,
         apps: &TasksHandle,
-    ) -> Result<(), String> {
+    ) -> Result<(), FileJobError> {
         let app = directory.file_name().to_string_lossy().into_owned();
         let _guard = self.lock(&app).await;
         // A task may have got a new copy while this waited for the lock.
@@ -562,9 +582,7 @@ impl FileJob for ApplyProject {
 
     fn perform(self) -> anyhow::Result<Self::Output> {
         let projects = ProjectFolders::new(&Home::new(self.home));
-        projects
-            .apply(&self.app, &self.mounts, &self.manifest, &self.record)
-            .map_err(anyhow::Error::msg)
+        Ok(projects.apply(&self.app, &self.mounts, &self.manifest, &self.record)?)
     }
 }
 

@@ -4,6 +4,7 @@
 //! reported for as long as the future lives, and the future ends only when nothing of the task can run any
 //! more. The planner relies on this when it gives a volume to a successor.
 
+mod error;
 mod mounts;
 mod one_off;
 
@@ -13,6 +14,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::error::chain;
 use raptor_model::gateway::DRAIN_TIMEOUT;
 use raptor_model::manifest::Manifest;
 use raptor_model::service::{LifecycleCommand, Mount, Replicas, RestartCondition, Runtime};
@@ -22,7 +24,7 @@ use raptor_planner::services::Traffic;
 use raptor_planner::services::copies::{is_given_away, needs_lease};
 use raptor_planner::services::desired::{owning_service, stops_first};
 use raptor_planner::services::volumes::name_unnamed_volumes;
-use raptor_runtime::{NO_LEASE, STOP_GRACE, TaskError};
+use raptor_runtime::{STOP_GRACE, TaskCause, TaskError};
 use raptor_sys::lease_file;
 use raptor_sys::retry::retry_until;
 use raptor_sys::task::spawn_blocking;
@@ -38,6 +40,7 @@ use crate::tasks::gate::{Gates, lease_path};
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::logs::PreviousLogs;
 use crate::tasks::project_folder::TaskFiles;
+use crate::tasks::runner::error::{StartError, StepAbort};
 use crate::tasks::runtime_watch::{RuntimeWatch, explain};
 use crate::tasks::takeover::Takeovers;
 use crate::tasks::task_spec::{TaskPreparer, protect_secrets};
@@ -102,18 +105,6 @@ struct Fetched {
     manifest: Manifest,
 }
 
-/// Why a step did not reach its end.
-pub(crate) enum StepAbort {
-    Stopped,
-    Failed(String),
-}
-
-impl From<TaskError> for StepAbort {
-    fn from(error: TaskError) -> Self {
-        Self::Failed(explain(&error))
-    }
-}
-
 impl TaskRunner {
     /// Runs a task that the coordinator has ordered.
     pub(crate) async fn run_new(self, app: Arc<AppSpec>) {
@@ -122,7 +113,7 @@ impl TaskRunner {
             Ok(spec) => self.run_prepared(&spec).await,
             Err(StepAbort::Stopped) => {}
             // The runtime has nothing of it, and may be missing. So a stop does not ask it.
-            Err(StepAbort::Failed(reason)) => drop(self.show_failure(reason).await),
+            Err(StepAbort::Failed(error)) => drop(self.show_failure(chain(&error)).await),
         }
         self.context.preparer.forget(&self.id).await;
     }
@@ -163,8 +154,8 @@ impl TaskRunner {
                 self.update(|task| task.is_starting = false);
                 FETCH_VALIDITY
             }
-            Err(StepAbort::Failed(reason)) => {
-                self.update(|task| task.start_error = Some(reason));
+            Err(StepAbort::Failed(error)) => {
+                self.update(|task| task.start_error = Some(chain(&error)));
                 START_RETRY_DELAY
             }
             Err(StepAbort::Stopped) => return,
@@ -189,13 +180,11 @@ impl TaskRunner {
         let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
         let arrival =
             preparer.projects.wait_for_files(&app, self.id.service(), &preparer.vault, &stage);
-        let manifest = self.unless_stopped(arrival).await?.map_err(StepAbort::Failed)?;
+        let manifest = self.unless_stopped(arrival).await??;
         // A thread cannot be cancelled. It would write secrets after they have been removed.
         let task = self.task.borrow().clone();
-        let joined = spawn_blocking(move || preparer.prepare(&task, &app)).await;
-        let outcome = joined.unwrap_or_else(|error| Err(error.to_string()));
-        let mut spec = outcome.map_err(StepAbort::Failed)?;
-        protect_secrets(&spec).await.map_err(StepAbort::Failed)?;
+        let mut spec = spawn_blocking(move || preparer.prepare(&task, &app)).await??;
+        protect_secrets(&spec).await?;
         // A job runs again only if its file asks for that after a failure.
         if self.task.borrow().is_job
             && spec.service.restart.condition != RestartCondition::OnFailure
@@ -212,24 +201,23 @@ impl TaskRunner {
         self.pass_gate(&spec).await?;
         let (runtime, record) = (self.watch.runtime.as_ref(), self.record());
         let admitted = self.context.guard.admit(runtime, &record, &mut spec);
-        self.unless_stopped(admitted).await?.map_err(StepAbort::Failed)?;
+        self.unless_stopped(admitted).await??;
         if needs_lease(&revision, &spec.service) && !volumes(&spec).is_empty() {
             self.update(|task| task.needs_lease = true);
-            spec.lease =
-                Some(self.unless_stopped(self.await_lease()).await?.map_err(StepAbort::Failed)?);
+            spec.lease = Some(self.unless_stopped(self.await_lease()).await??);
         }
         if spec.lease.is_none() && spec.service.has_own_volume() {
-            self.unless_stopped(self.await_release()).await?.map_err(StepAbort::Failed)?;
+            self.unless_stopped(self.await_release()).await??;
         }
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
         self.claim_mounts(&revision).await?;
 
         let takeovers = &self.context.takeovers;
-        takeovers.make_room(&revision, self.id.service()).await.map_err(StepAbort::Failed)?;
+        takeovers.make_room(&revision, self.id.service()).await?;
         self.apply_files(&mut spec, manifest).await?;
 
         let pinned = nested_mounts::pin(&self.context.preparer.home, &self.id).await;
-        spec.carried.extend(pinned.map_err(StepAbort::Failed)?);
+        spec.carried.extend(pinned?);
         Ok(spec)
     }
 
@@ -255,36 +243,34 @@ impl TaskRunner {
                     return Ok(());
                 }
                 if timeout(OWNER_TIMEOUT, view.wait_for_apps(is_here)).await.is_err() {
-                    return Err(StepAbort::Failed(
-                        "its data has gone to another member".to_owned(),
-                    ));
+                    return Err(StepAbort::Failed(StartError::DataMoved));
                 }
             }
         })
         .await?
     }
 
-    /// Returns the lease's file. The error is for people.
-    async fn await_lease(&self) -> Result<PathBuf, String> {
+    /// Returns the lease's file.
+    async fn await_lease(&self) -> Result<PathBuf, StartError> {
         let path = lease_path(
             &self.context.preparer.home.services_folder(),
             self.context.me,
             self.id.app(),
         );
         let is_held = || std::future::ready(lease_file::is_held(&path).then_some(()));
-        retry_until(OWNER_TIMEOUT, LEASE_POLL_INTERVAL, is_held).await.ok_or(NO_LEASE)?;
+        retry_until(OWNER_TIMEOUT, LEASE_POLL_INTERVAL, is_held)
+            .await
+            .ok_or(StartError::NoLease)?;
         Ok(path)
     }
 
     /// No fence would end a task without `failover`, so the lease of an earlier revision must be over first.
-    async fn await_release(&self) -> Result<(), String> {
+    async fn await_release(&self) -> Result<(), StartError> {
         let mut copies = self.context.copies.subscribe();
         let is_over =
             |it: &CopyReport| it.leases.get(self.id.app()).is_none_or(|it| it.grantors.is_none());
         let waited = timeout(OWNER_TIMEOUT, copies.wait_for(is_over)).await;
-        waited.map(drop).map_err(|_| {
-            "its member cannot end `failover` until its standby or witness answers; bring one back, or evict them".to_owned()
-        })
+        waited.map(drop).map_err(|_| StartError::LeaseNotReleased)
     }
 
     /// Whether the task was probably started with a lease. The engine refuses one that lacks it.
@@ -303,7 +289,7 @@ impl TaskRunner {
         self.update(|task| "puts its files in place".clone_into(&mut task.stage));
         let _guard = self.unless_stopped(projects.lock(self.id.app())).await?;
         let files = projects.put_in_place(spec, manifest, AppRecord::clone(&self.record())).await;
-        let TaskFiles { sources, notices } = files.map_err(StepAbort::Failed)?;
+        let TaskFiles { sources, notices } = files?;
         spec.carried = sources;
         self.update(|task| (task.stage, task.notices) = (String::new(), notices));
         Ok(())
@@ -312,7 +298,7 @@ impl TaskRunner {
     async fn run_prepared(&self, spec: &TaskSpec) {
         let ended = match self.start(spec).await {
             Ok(()) => self.unless_stopped(self.supervise(&spec.service.post_start)).await,
-            Err(StepAbort::Failed(reason)) => self.show_failure(reason).await,
+            Err(StepAbort::Failed(error)) => self.show_failure(chain(&error)).await,
             Err(StepAbort::Stopped) => Err(StepAbort::Stopped),
         };
         if ended.is_err() {
@@ -341,7 +327,7 @@ impl TaskRunner {
         }
         let (runtime, record) = (self.watch.runtime.as_ref(), self.record());
         let noted = self.context.guard.note_task(runtime, &record, spec);
-        self.unless_stopped(noted).await?.map_err(StepAbort::Failed)
+        Ok(self.unless_stopped(noted).await??)
     }
 
     async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {
@@ -351,7 +337,7 @@ impl TaskRunner {
             marked.service.engine_options.push(option);
             match self.watch.runtime.create(&marked).await {
                 // The engine sees other files than the agent, as that of Docker Desktop does.
-                Err(error) if explain(&error).contains("raptor-boot") => {}
+                Err(error) if matches!(*error.cause, TaskCause::BootMarkerHidden(_)) => {}
                 created => return created,
             }
         }
@@ -361,8 +347,8 @@ impl TaskRunner {
     /// Starts the program again each time that the coordinator says so.
     async fn resume(&self) {
         self.wait_for(|task| (task.must_resume || task.service().is_some()).then_some(())).await;
-        if let Err(reason) = self.restore_secrets().await {
-            self.update(|task| task.start_error = Some(reason));
+        if let Err(error) = self.restore_secrets().await {
+            self.update(|task| task.start_error = Some(chain(&error)));
         }
         loop {
             self.wait_for(|task| task.must_resume.then_some(())).await;
@@ -371,7 +357,7 @@ impl TaskRunner {
             }
             boot_marker::ensure().await;
             self.context.gates.pass(self.id.app()).await;
-            let error = self.start_again().await.err();
+            let error = self.start_again().await.err().map(|error| chain(&error));
             self.watch.status(&self.id).await;
             self.update(|task| {
                 (task.must_resume, task.may_resume, task.start_error) = (false, false, error);
@@ -379,16 +365,16 @@ impl TaskRunner {
         }
     }
 
-    /// Restores what a boot has removed, and starts the task's container. The error is for people.
-    async fn start_again(&self) -> Result<(), String> {
+    /// Restores what a boot has removed, and starts the task's container.
+    async fn start_again(&self) -> Result<(), StartError> {
         self.restore_secrets().await?;
         nested_mounts::pin(&self.context.preparer.home, &self.id).await?;
-        self.watch.runtime.resume(&self.id).await.map_err(|error| explain(&error))
+        Ok(self.watch.runtime.resume(&self.id).await?)
     }
 
-    async fn restore_secrets(&self) -> Result<(), String> {
+    async fn restore_secrets(&self) -> Result<(), StartError> {
         let service = self.task.borrow().service().cloned().unwrap_or_default();
-        self.context.preparer.restore_secrets(&self.id, &service).await
+        Ok(self.context.preparer.restore_secrets(&self.id, &service).await?)
     }
 
     /// Returns when it is time for another try. What the runtime has kept of the task, such as a container

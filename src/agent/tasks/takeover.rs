@@ -20,11 +20,12 @@ use raptor_planner::services::survey::written_data;
 use raptor_runtime::STOP_GRACE;
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
-use raptor_sys::files::{create_folder, read_bounded, write_atomic};
+use raptor_sys::files::{FileError, create_folder, read_bounded, write_atomic};
 use raptor_sys::task::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
+use tokio::task::JoinError;
 
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
@@ -61,15 +62,39 @@ pub(crate) struct StoppedContainer {
     depth: usize,
 }
 
+/// Why Compose's containers could not be stopped or brought back. The message includes the causes, because it becomes
+/// a part of other messages.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TakeoverError {
+    #[error("the takeover from Compose has ended")]
+    Ended,
+    #[error("Compose's container {container} writes {data}; `docker stop {container}` ends it")]
+    StillWritten { container: String, data: String },
+    #[error("cannot stop Compose's containers: {0}")]
+    NotStopped(Box<Self>),
+    #[error("{container}: {}", chain(error))]
+    NotChanged { container: String, error: DockerError },
+    #[error("{}", chain(.0))]
+    Engine(DockerError),
+    #[error("{path} is damaged: {error}; remove it")]
+    DamagedNotes { path: PathBuf, error: serde_json::Error },
+    #[error("{}", chain(.0))]
+    NotesFile(FileError),
+    #[error("{0}")]
+    EncodeNotes(serde_json::Error),
+    #[error("{0}")]
+    Interrupted(JoinError),
+}
+
 type Notes = BTreeMap<String, Note>;
 
-pub(crate) fn read_notes(folder: &Path) -> Result<Notes, String> {
+pub(crate) fn read_notes(folder: &Path) -> Result<Notes, TakeoverError> {
     let path = folder.join(NOTES_FILE);
     match read_bounded(&path, NOTES_SIZE_MAX) {
         Ok(text) => serde_json::from_slice(&text)
-            .map_err(|error| format!("{} is damaged: {error}; remove it", path.display())),
+            .map_err(|error| TakeoverError::DamagedNotes { path, error }),
         Err(error) if error.source.kind() == ErrorKind::NotFound => Ok(Notes::new()),
-        Err(error) => Err(chain(&error)),
+        Err(error) => Err(TakeoverError::NotesFile(error)),
     }
 }
 
@@ -106,7 +131,7 @@ impl Controller for TakeoverController {
         drop(lock);
 
         let mut requeue = Requeue::OnChange;
-        let mut problems = Vec::from_iter(notes.as_ref().err().cloned());
+        let mut problems = Vec::from_iter(notes.as_ref().err().map(ToString::to_string));
         for (app, _) in notes.iter().flatten() {
             match self.takeovers.follow(app).await {
                 Ok(next) => requeue = requeue.min(next),
@@ -144,18 +169,22 @@ impl Takeovers {
 
     /// Returns when no container of Compose writes the data of `service`. It must not be dropped: the engine
     /// would finish a stop after the container has been brought back.
-    pub(crate) async fn make_room(&self, app: &AppSpec, service: &str) -> Result<(), String> {
+    pub(crate) async fn make_room(
+        &self,
+        app: &AppSpec,
+        service: &str,
+    ) -> Result<(), TakeoverError> {
         // Also without a takeover: the deploy may not have seen this member, or Compose was started later.
         let mut project = app.name.clone();
         if self.record(&app.name).is_some() {
             let _lock = self.lock.lock().await;
             let known = self.record(&app.name).filter(|(record, _)| !record.is_takeover_failed());
             let Some((record, takeover)) = known else {
-                return Err("the takeover from Compose has ended".to_owned());
+                return Err(TakeoverError::Ended);
             };
             if record.last_good.is_none() {
                 let stopped = self.stop_project(app, &takeover).await;
-                stopped.map_err(|why| format!("cannot stop Compose's containers: {why}"))?;
+                stopped.map_err(|error| TakeoverError::NotStopped(Box::new(error)))?;
             }
             project = takeover.project;
         } else if app.services.get(service).is_some_and(|it| it.runtime == Runtime::Process) {
@@ -173,7 +202,7 @@ impl Takeovers {
     }
 
     /// Repeating it changes nothing, and finishes what a crash has interrupted.
-    async fn stop_project(&self, app: &AppSpec, takeover: &Takeover) -> Result<(), String> {
+    async fn stop_project(&self, app: &AppSpec, takeover: &Takeover) -> Result<(), TakeoverError> {
         let before = read_notes(&self.folder)?.remove(&app.name);
         let mut note = Note {
             takeover: takeover.clone(),
@@ -183,14 +212,14 @@ impl Takeovers {
             stopped: before.as_ref().map(|it| it.stopped.clone()).unwrap_or_default(),
         };
         let depths = depths(app);
-        let engine = self.docker.engine().await.map_err(|error| chain(&error))?;
+        let engine = self.docker.engine().await.map_err(TakeoverError::Engine)?;
         for found in self.list().await? {
             let container = &found.container;
             if !found.is_of(takeover) || note.stopped.iter().any(|it| it.id == container.id) {
                 continue;
             }
             let details = foreign_containers::inspect(engine, &container.id).await;
-            let details = details.map_err(|error| chain(&error))?;
+            let details = details.map_err(TakeoverError::Engine)?;
             let grace = details["Config"]["StopTimeout"].as_u64();
             note.stopped.push(StoppedContainer {
                 id: container.id.clone(),
@@ -212,7 +241,7 @@ impl Takeovers {
             for container in level {
                 stops.push(self.change(container, json!({"Name": "no"}), Some("stop")));
             }
-            join_all(stops).await.into_iter().collect::<Result<(), String>>()?;
+            join_all(stops).await.into_iter().collect::<Result<(), TakeoverError>>()?;
         }
         Ok(())
     }
@@ -223,7 +252,7 @@ impl Takeovers {
         container: &StoppedContainer,
         policy: Value,
         action: Option<&'static str>,
-    ) -> Result<(), String> {
+    ) -> Result<(), TakeoverError> {
         let StoppedContainer { id, name, grace_seconds, .. } = container;
         let change = async {
             let engine = self.docker.engine().await?;
@@ -241,32 +270,33 @@ impl Takeovers {
             }
             Ok::<(), DockerError>(())
         };
-        change.await.map_err(|error| format!("{name}: {}", chain(&error)))
+        change.await.map_err(|error| TakeoverError::NotChanged { container: name.clone(), error })
     }
 
-    async fn list(&self) -> Result<Vec<ForeignContainer>, String> {
+    async fn list(&self) -> Result<Vec<ForeignContainer>, TakeoverError> {
         let engine = match self.docker.engine().await {
             Err(DockerError::System(SystemError::ProgramMissing { .. })) => return Ok(Vec::new()),
-            found => found.map_err(|error| chain(&error))?,
+            found => found.map_err(TakeoverError::Engine)?,
         };
-        foreign_containers::list(engine, self.cluster).await.map_err(|error| chain(&error))
+        foreign_containers::list(engine, self.cluster).await.map_err(TakeoverError::Engine)
     }
 
-    async fn save(&self, app: &str, note: &Note) -> Result<(), String> {
+    async fn save(&self, app: &str, note: &Note) -> Result<(), TakeoverError> {
         let (folder, mut notes) = (self.folder.clone(), read_notes(&self.folder)?);
         notes.insert(app.to_owned(), note.clone());
-        let text = serde_json::to_vec(&notes).map_err(|error| error.to_string())?;
+        let text = serde_json::to_vec(&notes).map_err(TakeoverError::EncodeNotes)?;
         let write = move || {
             create_folder(&folder).and_then(|()| write_atomic(&folder.join(NOTES_FILE), &text))
         };
-        let written = spawn_blocking(write).await.map_err(|error| error.to_string())?;
-        written.map_err(|error| chain(&error))
+        let written = spawn_blocking(write).await.map_err(TakeoverError::Interrupted)?;
+        written.map_err(TakeoverError::NotesFile)
     }
 
     /// Returns when to look again. The error is a problem for `status`.
     async fn follow(&self, app: &str) -> Result<Requeue, String> {
         let lock = self.lock.lock().await;
-        let Some(mut note) = read_notes(&self.folder)?.remove(app) else {
+        let mut notes = read_notes(&self.folder).map_err(|error| error.to_string())?;
+        let Some(mut note) = notes.remove(app) else {
             return Ok(Requeue::OnChange);
         };
         match self.record(app).filter(|(record, _)| !record.is_takeover_failed()) {
@@ -274,7 +304,7 @@ impl Takeovers {
             Some((record, _)) => {
                 if !note.was_accepted || !note.stopped.is_empty() {
                     (note.was_accepted, note.stopped) = (true, Vec::new());
-                    self.save(app, &note).await?;
+                    self.save(app, &note).await.map_err(|error| error.to_string())?;
                 }
                 drop(lock);
                 self.check_stopped(app, &record, &note.takeover)
@@ -303,7 +333,7 @@ impl Takeovers {
     }
 
     /// A container that does not start holds no other back, and stays in the note.
-    async fn bring_back(&self, app: &str, mut note: Note) -> Result<(), String> {
+    async fn bring_back(&self, app: &str, mut note: Note) -> Result<(), TakeoverError> {
         let (mut outcome, count) = (Ok(()), note.stopped.len());
         for container in std::mem::take(&mut note.stopped).into_iter().rev() {
             let action = container.was_running.then_some("start");
@@ -348,18 +378,18 @@ async fn check_writers<F: Future<Output = Result<Value, DockerError>>>(
     project: &str,
     data: &[String],
     inspect: impl Fn(String) -> F,
-) -> Result<(), String> {
+) -> Result<(), TakeoverError> {
     for ForeignContainer { container, project: own, .. } in found {
         let Some(key) = data.iter().find(|key| own == project && container.writes(key)) else {
             continue;
         };
         // The engine's list still calls a container running for a moment after its stop has returned.
-        let details = inspect(container.id.clone()).await.map_err(|error| chain(&error))?;
+        let details = inspect(container.id.clone()).await.map_err(TakeoverError::Engine)?;
         if details["State"]["Running"] == true {
-            let name = &container.name;
-            return Err(format!(
-                "Compose's container {name} writes {key}; `docker stop {name}` ends it"
-            ));
+            return Err(TakeoverError::StillWritten {
+                container: container.name.clone(),
+                data: key.clone(),
+            });
         }
     }
     Ok(())
@@ -419,15 +449,15 @@ mod tests {
                 |_: String| std::future::ready(Ok(json!({"State": {"Running": is_running}})));
             let checked = check_writers(&found, project, &[key.to_owned()], inspect).await;
             assert_eq!(checked.is_err(), is_refused, "{project} {key} {is_running}");
-            assert!(checked.err().is_none_or(|error| error.contains("writes shop_db")));
+            assert!(checked.err().is_none_or(|error| error.to_string().contains("writes shop_db")));
         }
     }
 
     #[test]
     fn damaged_notes_are_not_taken_for_none() {
         let folder = tempfile::tempdir().unwrap();
-        assert_eq!(read_notes(folder.path()), Ok(Notes::new()));
+        assert_eq!(read_notes(folder.path()).unwrap(), Notes::new());
         std::fs::write(folder.path().join(NOTES_FILE), "{").unwrap();
-        assert!(read_notes(folder.path()).unwrap_err().contains("is damaged"));
+        assert!(read_notes(folder.path()).unwrap_err().to_string().contains("is damaged"));
     }
 }

@@ -7,7 +7,6 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use raptor_api::error::chain;
 use raptor_machines::config::Home;
 use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
 use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
@@ -18,7 +17,7 @@ use raptor_sys::sync::lock;
 use serde::{Deserialize, Serialize};
 
 use crate::blobs::images::RegistryLogin;
-use crate::process::file_job::FileJob;
+use crate::process::file_job::{FileJob, FileJobError};
 use crate::secrets::Vault;
 use crate::tasks::data_directories::RemoveDirectory;
 use crate::tasks::known_task::KnownTask;
@@ -38,6 +37,32 @@ pub(crate) fn in_memory_folder(
     memory_folder::create(&services.join("memory")).and_then(|()| write())
 }
 
+/// Why a task does not get its secrets.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SecretsError {
+    /// The app may not have the secret, or this member cannot decrypt it.
+    #[error(transparent)]
+    Vault(Box<dyn std::error::Error + Send + Sync>),
+    #[error("the secret {secret} lacks values of the service; deploy it again")]
+    Incomplete { secret: String },
+    #[error("secret {secret}: it is not Base64")]
+    NotBase64 { secret: String },
+    #[error("secret {secret}")]
+    WriteSecret { secret: String, source: io::Error },
+    #[error("cannot write its secrets to {path}")]
+    WriteVariables { path: PathBuf, source: io::Error },
+    #[error("the login for {registry}")]
+    WriteLogin { registry: String, source: io::Error },
+    #[error("cannot create a folder in memory for its secrets")]
+    CreateMemoryFolder(#[source] io::Error),
+    #[error("{folder}")]
+    ReplaceFolder { folder: PathBuf, source: io::Error },
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error(transparent)]
+    SetOwners(#[from] FileJobError),
+}
+
 #[derive(Clone)]
 pub(crate) struct TaskPreparer {
     pub(crate) cluster: ClusterId,
@@ -48,12 +73,17 @@ pub(crate) struct TaskPreparer {
 
 impl TaskPreparer {
     /// Writes the task's secrets and returns what its runtime needs, but for its hosts and its files. Blocks.
-    /// The error is for people.
-    pub(crate) fn prepare(&self, task: &KnownTask, app: &AppSpec) -> Result<TaskSpec, String> {
+    pub(crate) fn prepare(
+        &self,
+        task: &KnownTask,
+        app: &AppSpec,
+    ) -> Result<TaskSpec, SecretsError> {
         let mut service = app.services.get(task.id.service()).cloned().unwrap_or_default();
         if let Some(name) = &service.sealed {
-            self.vault.open_for(&app.name, name)?;
-            return Err(format!("the secret {name} lacks values of the service; deploy it again"));
+            self.vault
+                .open_for(&app.name, name)
+                .map_err(|error| SecretsError::Vault(error.into()))?;
+            return Err(SecretsError::Incomplete { secret: name.clone() });
         }
         hidden_home::hide_with_stores(self.home.root(), app, &mut service);
         Ok(TaskSpec {
@@ -107,12 +137,12 @@ impl TaskPreparer {
         self.stop_note(id).exists()
     }
 
-    /// Writes the secrets of a task again if a boot has removed them. The error is for people.
+    /// Writes the secrets of a task again if a boot has removed them.
     pub(crate) async fn restore_secrets(
         &self,
         id: &TaskId,
         service: &ServiceSpec,
-    ) -> Result<(), String> {
+    ) -> Result<(), SecretsError> {
         if memory_folder::find(&self.memory()).is_none() || !self.variables_file(id).exists() {
             self.write_secret_variables(id, service)?;
         }
@@ -129,7 +159,7 @@ impl TaskPreparer {
         };
         protect_folder(new.clone(), service).await?;
         let _ = fs::remove_dir_all(&folder);
-        fs::rename(new, &folder).map_err(|error| format!("{}: {error}", folder.display()))
+        fs::rename(new, &folder).map_err(|source| SecretsError::ReplaceFolder { folder, source })
     }
 
     fn remove_secrets(&self, id: &TaskId) {
@@ -167,15 +197,17 @@ impl TaskPreparer {
         self.in_memory("variables", id)
     }
 
-    fn secret(&self, app: &str, name: &str) -> Result<String, String> {
-        self.vault.open_for(app, name).map(|text| text.to_string())
+    fn secret(&self, app: &str, name: &str) -> Result<String, SecretsError> {
+        let text =
+            self.vault.open_for(app, name).map_err(|error| SecretsError::Vault(error.into()))?;
+        Ok(text.to_string())
     }
 
     fn environment(
         &self,
         app: &str,
         service: &ServiceSpec,
-    ) -> Result<BTreeMap<String, String>, String> {
+    ) -> Result<BTreeMap<String, String>, SecretsError> {
         let mut variables = service.environment.clone();
         variables.retain(|_, value| !value.starts_with(SECRET_REFERENCE));
         if !matches!(service.runtime, Runtime::Process) {
@@ -189,7 +221,7 @@ impl TaskPreparer {
         &self,
         app: &str,
         service: &ServiceSpec,
-    ) -> Result<BTreeMap<String, String>, String> {
+    ) -> Result<BTreeMap<String, String>, SecretsError> {
         let mut variables = BTreeMap::new();
         for (name, value) in &service.environment {
             if let Some(secret) = value.strip_prefix(SECRET_REFERENCE) {
@@ -204,7 +236,7 @@ impl TaskPreparer {
         &self,
         id: &TaskId,
         service: &ServiceSpec,
-    ) -> Result<Option<PathBuf>, String> {
+    ) -> Result<Option<PathBuf>, SecretsError> {
         if !matches!(service.runtime, Runtime::Process) {
             return Ok(None);
         }
@@ -217,8 +249,7 @@ impl TaskPreparer {
         let written = in_memory_folder(&self.home.services_folder(), || {
             write_atomic(&path, &serde_json::to_vec(&variables)?).map_err(|error| error.source)
         });
-        written
-            .map_err(|error| format!("cannot write its secrets to {}: {error}", path.display()))?;
+        written.map_err(|source| SecretsError::WriteVariables { path: path.clone(), source })?;
         Ok(Some(path))
     }
 
@@ -227,7 +258,7 @@ impl TaskPreparer {
         id: &TaskId,
         service: &ServiceSpec,
         folder: PathBuf,
-    ) -> Result<Option<PathBuf>, String> {
+    ) -> Result<Option<PathBuf>, SecretsError> {
         if service.secrets.is_empty() {
             return Ok(None);
         }
@@ -236,12 +267,15 @@ impl TaskPreparer {
             let mut content = self.secret(id.app(), &mount.secret)?.into_bytes();
             if mount.is_base64 {
                 let decoded = data_encoding::BASE64.decode(&content);
-                content =
-                    decoded.map_err(|_| format!("secret {}: it is not Base64", mount.secret))?;
+                content = decoded
+                    .map_err(|_| SecretsError::NotBase64 { secret: mount.secret.clone() })?;
             }
             let path = folder.join(&name);
             let written = is_plain(Path::new(&name)).and_then(|()| fs::write(&path, content));
-            written.map_err(|error| format!("secret {}: {error}", mount.secret))?;
+            written.map_err(|source| SecretsError::WriteSecret {
+                secret: mount.secret.clone(),
+                source,
+            })?;
         }
         Ok(Some(folder))
     }
@@ -251,7 +285,7 @@ impl TaskPreparer {
         &self,
         id: &TaskId,
         service: &ServiceSpec,
-    ) -> Result<Option<PathBuf>, String> {
+    ) -> Result<Option<PathBuf>, SecretsError> {
         let Runtime::Docker { image, .. } = &service.runtime else { return Ok(None) };
         let Some(login) = RegistryLogin::of(&self.vault, image) else { return Ok(None) };
         let folder = self.in_memory("logins", id);
@@ -259,37 +293,35 @@ impl TaskPreparer {
         let path = folder.join("config.json");
         let written = fs::write(&path, login.client_config().as_bytes())
             .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o600)));
-        written.map_err(|error| format!("the login for {}: {error}", login.host))?;
+        written
+            .map_err(|source| SecretsError::WriteLogin { registry: login.host.clone(), source })?;
         Ok(Some(folder))
     }
 
     /// An empty folder that only this user can open.
-    fn new_folder(&self, folder: &Path) -> Result<(), String> {
+    fn new_folder(&self, folder: &Path) -> Result<(), SecretsError> {
         let _alone = lock(&MEMORY);
-        create_folder(&self.home.services_folder()).map_err(|error| chain(&error))?;
-        let created = memory_folder::create(&self.memory());
-        created.map_err(|error| {
-            format!("cannot create a folder in memory for its secrets: {error}")
-        })?;
+        create_folder(&self.home.services_folder())?;
+        memory_folder::create(&self.memory()).map_err(SecretsError::CreateMemoryFolder)?;
         let _ = fs::remove_dir_all(folder);
-        create_folder(folder).map_err(|error| chain(&error))
+        Ok(create_folder(folder)?)
     }
 }
 
-/// Gives the secrets of a prepared task their owners and modes. The error is for people.
-pub(super) async fn protect_secrets(spec: &TaskSpec) -> Result<(), String> {
+/// Gives the secrets of a prepared task their owners and modes.
+pub(super) async fn protect_secrets(spec: &TaskSpec) -> Result<(), SecretsError> {
     let Some(folder) = spec.secrets.clone() else { return Ok(()) };
     protect_folder(folder, &spec.service).await
 }
 
-async fn protect_folder(folder: PathBuf, service: &ServiceSpec) -> Result<(), String> {
+async fn protect_folder(folder: PathBuf, service: &ServiceSpec) -> Result<(), SecretsError> {
     let (user, group) = user_of(service);
     let needs_rights = service.secrets.iter().any(|mount| {
         let owners = [mount.uid.or(user), mount.gid.or(group)];
         mount.mode > 0o777 || owners.into_iter().flatten().any(|id| id != 0)
     });
     let service = Box::new(service.clone());
-    GiveSecrets { folder, service }.run_with_rights(needs_rights).await
+    Ok(GiveSecrets { folder, service }.run_with_rights(needs_rights).await?)
 }
 
 fn give_secrets(folder: &Path, service: &ServiceSpec) -> Result<(), FileError> {

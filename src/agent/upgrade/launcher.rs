@@ -6,9 +6,10 @@
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use raptor_api::error::chain;
 use raptor_machines::config::Home;
 use raptor_sys::files::OWN_PROGRAM;
 use raptor_sys::task::spawn;
@@ -17,7 +18,7 @@ use tokio::process::{ChildStderr, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
-use crate::process::file_job::FileJob;
+use crate::process::file_job::{FileJob, FileJobError};
 use crate::process::supervisor::{
     self, EXIT_RESTART, Ending, SUPERVISOR, TRIAL, is_child_of, is_trial,
 };
@@ -34,6 +35,27 @@ const STARTS_MAX: u32 = 3;
 /// How long to wait for the last output of a program that has ended, and how many bytes of it to keep.
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(200);
 const OUTPUT_KEPT: usize = 4096;
+
+/// Why the new binary is not kept. The message completes "it went back to its old program, because".
+#[derive(Debug, thiserror::Error)]
+enum TrialError {
+    #[error("the machine or the agent went down during {STARTS_MAX} trials of the new one")]
+    TooManyStarts,
+    #[error("the new one does not start: {0}")]
+    NotStarted(io::Error),
+    /// `log` is the end of its standard error.
+    #[error("the new one ended ({status}){}", last_words(log))]
+    Exited { status: ExitStatus, log: Vec<u8> },
+    /// `fault` is the last fault that the new agent has stored.
+    #[error(
+        "the new one was not healthy within {} s: {}",
+        limit.as_secs(),
+        fault.as_deref().unwrap_or("it does not answer")
+    )]
+    Unhealthy { limit: Duration, fault: Option<String> },
+    #[error(transparent)]
+    NotSelected(FileJobError),
+}
 
 /// Replaces this process with the program of the home's last upgrade, if that is another one.
 pub fn use_upgraded_program(home: &Home) {
@@ -92,45 +114,47 @@ pub async fn try_new_program(home: &Home) -> Option<Ending> {
     // Without the count, a full disk could make this repeat for ever.
     state
         .save(home)
-        .inspect_err(|error| tracing::warn!(error, "the new program is not tried"))
+        .inspect_err(|error| tracing::warn!(error = chain(error), "the new program is not tried"))
         .ok()?;
     tracing::info!(release = trial.release, "trying the new program");
     let failure = match run_trial(home, &program, &trial).await {
         Ok(Ending::Stop) => return Some(Ending::Stop),
-        Ok(Ending::Restart) => SelectRelease { library, release: trial.release }.run().await.err(),
+        Ok(Ending::Restart) => SelectRelease { library, release: trial.release }
+            .run()
+            .await
+            .err()
+            .map(TrialError::NotSelected),
         Err(failure) => Some(failure),
     };
     if let Some(failure) = failure {
-        tracing::warn!(failure, "going back to the old program");
+        tracing::warn!(%failure, "going back to the old program");
         let failure = format!("it went back to its old program, because {failure}");
         UpgradeState::ended(&state.progress.upgrade, Some(failure)).save(home).ok()?;
     }
     Some(Ending::Restart)
 }
 
-async fn run_trial(home: &Home, program: &Path, trial: &Trial) -> Result<Ending, String> {
+async fn run_trial(home: &Home, program: &Path, trial: &Trial) -> Result<Ending, TrialError> {
     if trial.starts > STARTS_MAX {
-        return Err(format!(
-            "the machine or the agent went down during {STARTS_MAX} trials of the new one"
-        ));
+        return Err(TrialError::TooManyStarts);
     }
-    let failed = |error: io::Error| format!("the new one does not start: {error}");
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+
+    let mut terminate = signal(SignalKind::terminate()).map_err(TrialError::NotStarted)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(TrialError::NotStarted)?;
     let mut command = Command::from(same_call(program));
     command.env(TRIAL, std::process::id().to_string()).stderr(Stdio::piped()).kill_on_drop(true);
-    let mut child = command.spawn().map_err(failed)?;
+    let mut child = command.spawn().map_err(TrialError::NotStarted)?;
     let output = spawn(pass_on(child.stderr.take()));
     let limit = Duration::from_millis(trial.timeout_ms);
     let is_late = tokio::select! {
         status = child.wait() => {
-            let status = status.map_err(failed)?;
+            let status = status.map_err(TrialError::NotStarted)?;
             return match status.code() {
                 Some(EXIT_RESTART) => Ok(Ending::Restart),
                 Some(EXIT_STOPPED) => Ok(Ending::Stop),
                 _ => {
                     let output = timeout(OUTPUT_TIMEOUT, output).await.ok().and_then(Result::ok);
-                    Err(format!("the new one ended ({status}){}", last_words(&output.unwrap_or_default())))
+                    Err(TrialError::Exited { status, log: output.unwrap_or_default() })
                 }
             };
         }
@@ -138,13 +162,12 @@ async fn run_trial(home: &Home, program: &Path, trial: &Trial) -> Result<Ending,
         _ = terminate.recv() => false,
         _ = interrupt.recv() => false,
     };
-    supervisor::end(child).await.map_err(failed)?;
+    supervisor::end(child).await.map_err(TrialError::NotStarted)?;
     if !is_late {
         return Ok(Ending::Stop);
     }
     let fault = UpgradeState::load(home).trial.and_then(|trial| trial.fault);
-    let fault = fault.unwrap_or_else(|| "it does not answer".to_owned());
-    Err(format!("the new one was not healthy within {} s: {fault}", limit.as_secs()))
+    Err(TrialError::Unhealthy { limit, fault })
 }
 
 /// Copies the child's log into this process's, and returns its end.
@@ -160,7 +183,8 @@ async fn pass_on(log: Option<ChildStderr>) -> Vec<u8> {
     end
 }
 
-/// The line of a log that most likely says why its program has ended.
+/// Picks the line of a log that most likely says why its program has exited. The result is only shown: a binary that
+/// fails at its start, perhaps in the dynamic loader, cannot be expected to speak a protocol.
 fn last_words(log: &[u8]) -> String {
     let log = String::from_utf8_lossy(log);
     let mut lines =

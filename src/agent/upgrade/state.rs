@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use raptor_api::error::chain;
 use raptor_machines::config::Home;
 use raptor_planner::upgrade::{UpgradePhase, UpgradeProgress};
-use raptor_sys::files::{read_bounded, write_atomic};
+use raptor_sys::files::{FileError, read_bounded, write_atomic};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -55,9 +55,11 @@ impl UpgradeState {
         })
     }
 
-    pub(crate) fn save(&self, home: &Home) -> Result<(), String> {
-        let text = serde_json::to_vec_pretty(self).map_err(|error| error.to_string())?;
-        write_atomic(&file_of(home), &text).map_err(|error| chain(&error))
+    pub(crate) fn save(&self, home: &Home) -> Result<(), FileError> {
+        let path = file_of(home);
+        let text = serde_json::to_vec_pretty(self)
+            .map_err(|error| FileError::new("write", &path)(error.into()))?;
+        write_atomic(&path, &text)
     }
 
     /// The state after the upgrade has ended here, with `failure` if it has one.

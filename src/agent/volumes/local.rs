@@ -208,7 +208,7 @@ impl OwnVolumes {
                 declared.driver_options.iter().map(|(key, value)| format!("--opt={key}={value}")),
             );
             let options: Vec<&str> = options.iter().map(String::as_str).collect();
-            self.guard.note_engine_use().await.map_err(AgentError::Unavailable)?;
+            self.guard.note_engine_use().await.map_err(|error| volumes::unavailable(&error))?;
             self.docker(&[&["volume", "create"], options.as_slice(), &["--", name]].concat())
                 .await?;
         }
@@ -231,13 +231,13 @@ impl OwnVolumes {
         if uses.is_empty() {
             // The note keeps the machine from being destroyed while it is unreachable.
             let noted = self.guard.note(&key, ("", &AppRecord::default()), identity).await;
-            return noted.map_err(AgentError::Unavailable);
+            return noted.map_err(|error| volumes::unavailable(&error));
         }
 
         for volume in uses {
             let Some(record) = self.apps.get(&volume.app) else { continue };
             let noted = self.guard.note(&key, (&volume.app, record), identity.clone()).await;
-            noted.map_err(AgentError::Unavailable)?;
+            noted.map_err(|error| volumes::unavailable(&error))?;
         }
         Ok(())
     }

@@ -101,7 +101,7 @@ pub(crate) async fn answer(
     SurveyMember(survey): SurveyMember,
 ) -> Result<Inventory, AgentError> {
     let note = read_notes(&agent.home.services_folder())
-        .map_err(AgentError::Unavailable)?
+        .map_err(|error| AgentError::Unavailable(error.to_string()))?
         .remove(&survey.app);
     let mut inventory = Inventory {
         computer: file_id(Path::new("/")).unwrap_or_else(|| agent.cluster.me().to_string()),

@@ -19,7 +19,7 @@ use raptor_sys::untrusted_files::{ResolvedPath, resolve};
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
-use crate::process::file_job::FileJob;
+use crate::process::file_job::{FileJob, FileJobError};
 use crate::tasks::nested_mounts::claims::{
     MountClaim, MountClaims, MountConflict, PathDependency, PinObstacle,
 };
@@ -87,8 +87,8 @@ impl ClaimRequest {
         })
     }
 
-    /// Stores the task's claim, or returns the conflict that prevents it. The error is for people.
-    pub(crate) async fn submit(&self) -> Result<Option<MountConflict>, String> {
+    /// Stores the task's claim, or returns the conflict that prevents it.
+    pub(crate) async fn submit(&self) -> Result<Option<MountConflict>, FileJobError> {
         let mut sources = self.mounts.iter().map(|mount| &mount.source).chain(&self.written_by_app);
         let leaves_home = sources.any(|source| is_host_path(source));
         self.clone().run_with_rights(leaves_home).await

@@ -4,6 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::error::chain;
 use raptor_model::AppSpec;
 use raptor_model::service::{Mount, Runtime};
 use raptor_planner::services::desired::volume_name;
@@ -14,7 +15,8 @@ use tokio::time::{Instant, sleep};
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::nested_mounts::claims::MountClaims;
 use crate::tasks::nested_mounts::request::ClaimRequest;
-use crate::tasks::runner::{StepAbort, TaskRunner};
+use crate::tasks::runner::TaskRunner;
+use crate::tasks::runner::error::{StartError, StepAbort};
 
 /// How long a task waits for a deploy to replace an old task whose mounts conflict with its own.
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(45);
@@ -32,9 +34,9 @@ impl TaskRunner {
 
         let deadline = Instant::now() + CONFLICT_TIMEOUT;
         // A stop waits for each attempt, which would otherwise write its claim after the task is gone.
-        while let Some(conflict) = request.submit().await.map_err(StepAbort::Failed)? {
+        while let Some(conflict) = request.submit().await? {
             if !conflict.may_end_with_deploy(&self.id) || Instant::now() >= deadline {
-                return Err(StepAbort::Failed(conflict.to_string()));
+                return Err(StartError::MountConflict(conflict).into());
             }
             self.update(|task| {
                 "waits for an old task that shares its paths".clone_into(&mut task.stage);
@@ -89,15 +91,15 @@ impl TaskRunner {
     pub(crate) async fn restore_claim(&self) {
         let revision = self.wait_for(KnownTask::shared_app).await;
         if MountClaims::of(&self.context.preparer.home).is_missing(&self.id)
-            && let Err(reason) = self.claim_existing_mounts(&revision).await
+            && let Err(error) = self.claim_existing_mounts(&revision).await
         {
-            tracing::warn!(task = %self.id, %reason, "replacing a task whose mounts are not protected");
+            tracing::warn!(task = %self.id, reason = chain(&error), "replacing a task whose mounts are not protected");
             self.update(KnownTask::stop);
         }
         pending::<()>().await;
     }
 
-    async fn claim_existing_mounts(&self, revision: &Arc<AppSpec>) -> Result<(), String> {
+    async fn claim_existing_mounts(&self, revision: &Arc<AppSpec>) -> Result<(), StartError> {
         // An outage of the engine is no reason to replace a task.
         let backoff = Backoff::constant(ENGINE_RETRY_INTERVAL);
         let request = retry_forever(backoff, || self.claim_request(revision), |_, _| {}).await;
@@ -108,7 +110,7 @@ impl TaskRunner {
 
         request.may_pin = false;
         match request.submit().await? {
-            Some(conflict) => Err(conflict.to_string()),
+            Some(conflict) => Err(StartError::MountConflict(conflict)),
             None => Ok(()),
         }
     }

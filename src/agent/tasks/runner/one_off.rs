@@ -5,6 +5,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::error::chain;
 use raptor_api::one_off::RunProgress;
 use raptor_model::{TaskPhase, TaskSpec};
 use raptor_planner::services::Traffic;
@@ -13,7 +14,8 @@ use tokio::time::timeout;
 
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::one_off::OneOff;
-use crate::tasks::runner::{StepAbort, TaskRunner};
+use crate::tasks::runner::TaskRunner;
+use crate::tasks::runner::error::{StartError, StepAbort};
 
 /// How long a task that is created waits for its client to start it.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,8 +23,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 impl TaskRunner {
     pub(crate) async fn run_one_off(self, OneOff { app, updates, .. }: OneOff) {
         let fail = |abort: StepAbort| {
-            if let StepAbort::Failed(reason) = abort {
-                updates.send_modify(|update| update.error = Some(reason));
+            if let StepAbort::Failed(error) = abort {
+                updates.send_modify(|update| update.error = Some(chain(&error)));
             }
         };
         let work = async {
@@ -66,7 +68,7 @@ impl TaskRunner {
             // The engine may have been too busy to tell.
             let status = self.unless_stopped(self.watch.status(&self.id)).await?;
             if status.is_none_or(|status| status.phase == TaskPhase::Starting) {
-                return Err(StepAbort::Failed("nobody started it within a minute".to_owned()));
+                return Err(StartError::NotAttached.into());
             }
         }
         self.unless_stopped(pending::<()>()).await

@@ -40,7 +40,7 @@ impl BackupFolder {
                 "this member lacks the secret {PROOF_SECRET}; `raptor secret recovery --new` creates it"
             ))
         })?;
-        let target = target.map_err(AgentError::Unavailable)?;
+        let target = target.map_err(|error| unavailable(&error))?;
         let mut folder = Self { target, key, path: String::new() };
         folder.path = format!("volumes/{}", folder.name_for(&format!("cluster {cluster}")));
         Ok(folder)

@@ -1,0 +1,65 @@
+//! Why a task does not start.
+
+use raptor_runtime::{NO_LEASE, TaskError};
+use tokio::task::JoinError;
+
+use crate::process::file_job::FileJobError;
+use crate::tasks::data_guard::DataError;
+use crate::tasks::nested_mounts::PinError;
+use crate::tasks::nested_mounts::claims::MountConflict;
+use crate::tasks::project_folder::ArrivalError;
+use crate::tasks::runtime_watch::explain;
+use crate::tasks::takeover::TakeoverError;
+use crate::tasks::task_spec::SecretsError;
+
+/// The task's report shows this error with all its sources.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    #[error("{}", explain(.0))]
+    Runtime(TaskError),
+    #[error(transparent)]
+    Files(#[from] ArrivalError),
+    #[error(transparent)]
+    Secrets(#[from] SecretsError),
+    #[error(transparent)]
+    Data(#[from] DataError),
+    #[error(transparent)]
+    Takeover(#[from] TakeoverError),
+    #[error(transparent)]
+    Pin(#[from] PinError),
+    #[error("{0}")]
+    MountConflict(MountConflict),
+    #[error(transparent)]
+    Job(#[from] FileJobError),
+    #[error(transparent)]
+    Interrupted(#[from] JoinError),
+    #[error("its data has gone to another member")]
+    DataMoved,
+    #[error("{NO_LEASE}")]
+    NoLease,
+    #[error(
+        "its member cannot end `failover` until its standby or witness answers; bring one back, or evict them"
+    )]
+    LeaseNotReleased,
+    /// The client of a one-off task has not attached to it.
+    #[error("nobody started it within a minute")]
+    NotAttached,
+}
+
+impl From<TaskError> for StartError {
+    fn from(error: TaskError) -> Self {
+        Self::Runtime(error)
+    }
+}
+
+/// Why a step did not finish.
+pub(crate) enum StepAbort {
+    Stopped,
+    Failed(StartError),
+}
+
+impl<E: Into<StartError>> From<E> for StepAbort {
+    fn from(error: E) -> Self {
+        Self::Failed(error.into())
+    }
+}
