@@ -109,7 +109,7 @@ impl PluginDriver {
         let mut attempts = 0;
         // The driver names the delay, so `adjust` chooses it.
         let answer = (|| self.ask_once(verb, &parameters, left()))
-            .retry(std::iter::empty())
+            .retry(std::iter::empty::<Duration>())
             .adjust(|cause, _| {
                 attempts += 1;
                 let ComputeCause::Plugin(PluginCause::Refused { retry, .. }) = cause else {

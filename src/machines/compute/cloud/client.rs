@@ -209,7 +209,7 @@ impl ApiClient {
         let mut attempts = 0;
         // The delay depends on the response, so `adjust` chooses it.
         (|| self.attempt(build(http), title))
-            .retry(std::iter::empty())
+            .retry(std::iter::empty::<Duration>())
             .adjust(|(reason, _), _| {
                 attempts += 1;
                 next(&self.policy, *reason, is_repeatable, attempts, chance())
