@@ -23,16 +23,18 @@ use raptor_planner::services::volumes::{AppVolume, app_data, occupying_app};
 use raptor_snapshots::{Privileges, SourceVolume, is_exhausted};
 use raptor_sys::async_fs;
 use raptor_sys::clock::wall_clock;
+use raptor_sys::retry::{Backoff, Retryable as _};
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::host::copier::CopierJob;
+use crate::host::copier::UnpackJob;
 use crate::host::disk_space::MeasureSpace;
 use crate::process::file_job::FileJob;
 use crate::scheduler::membership::ClusterMember;
 use crate::tasks::data_directories::FindObstructingMount;
 use crate::tasks::known_task::OwnTasks;
+use crate::volumes::copier::CopyJob;
 use crate::volumes::forks::{check_complete, fork_name};
 use crate::volumes::guard::check_unwritten;
 use crate::volumes::local::{Content, OwnVolumes, check_name};
@@ -104,18 +106,19 @@ async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
 /// Removes what a restore has left when the last agent was killed, or a move when its source was.
 pub(super) async fn clean_up(agent: VolumeContext, app: String) {
     let list = staged_list(&agent, &app);
-    for _ in (0..CLEAN_UP_TRIES).take_while(|_| list.exists()) {
-        let alone = agent.copies.work.lock(&app).await;
+    let attempt = || async {
+        if !list.exists() {
+            return Ok(());
+        }
+        let _alone = agent.copies.work.lock(&app).await;
         if lock(&agent.copies.staged).contains_key(&app) {
-            return;
+            return Ok(());
         }
         let own = OwnVolumes::of(&agent);
-        if remove_staged(&own, &list).await {
-            return;
-        }
-        drop(alone);
-        sleep(CLEAN_UP_INTERVAL).await;
-    }
+        if remove_staged(&own, &list).await { Ok(()) } else { Err(()) }
+    };
+    let delays = Backoff::constant(CLEAN_UP_INTERVAL).delays().take(CLEAN_UP_TRIES - 1);
+    let _ = attempt.retry(delays).await;
 }
 
 pub(crate) async fn restore(
@@ -361,7 +364,7 @@ async fn unpack(
     check_replaceable(own, volume, &folder).await?;
     let author = volume.store.owner;
     let is_trusted = author == agent.cluster.me() || agent.peers.table().is_trusted_author(author);
-    let job = |password: &str, new_ids: &BTreeMap<String, String>| CopierJob::Unpack {
+    let job = |password: &str, new_ids: &BTreeMap<String, String>| UnpackJob {
         password: password.to_owned(),
         scratch: agent.copies.scratch(&request.app),
         base: base.map(|id| new_ids.get(&id).cloned().unwrap_or(id)),
@@ -393,7 +396,7 @@ async fn check_replaceable(
         return Ok(());
     }
     let work = FindObstructingMount { old: own.folder_of(driver, name).await?, new: new.into() };
-    let found: Option<PathBuf> = work.run().await.map_err(AgentError::Unavailable)?;
+    let found: Option<PathBuf> = work.run().await.map_err(|error| unavailable(&error))?;
     found.map_or(Ok(()), |point| {
         Err(AgentError::Conflict(format!(
             "the volume {name} cannot be replaced, because a file system is mounted at {}; unmount it, or \

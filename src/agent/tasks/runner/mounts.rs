@@ -4,16 +4,19 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::error::chain;
 use raptor_model::AppSpec;
 use raptor_model::service::{Mount, Runtime};
 use raptor_planner::services::desired::volume_name;
 use raptor_runtime::TaskError;
+use raptor_sys::retry::{Backoff, retry_forever};
 use tokio::time::{Instant, sleep};
 
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::nested_mounts::claims::MountClaims;
 use crate::tasks::nested_mounts::request::ClaimRequest;
-use crate::tasks::runner::{StepAbort, TaskRunner};
+use crate::tasks::runner::TaskRunner;
+use crate::tasks::runner::error::{StartError, StepAbort};
 
 /// How long a task waits for a deploy to replace an old task whose mounts conflict with its own.
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(45);
@@ -31,9 +34,9 @@ impl TaskRunner {
 
         let deadline = Instant::now() + CONFLICT_TIMEOUT;
         // A stop waits for each attempt, which would otherwise write its claim after the task is gone.
-        while let Some(conflict) = request.submit().await.map_err(StepAbort::Failed)? {
+        while let Some(conflict) = request.submit().await? {
             if !conflict.may_end_with_deploy(&self.id) || Instant::now() >= deadline {
-                return Err(StepAbort::Failed(conflict.to_string()));
+                return Err(StartError::MountConflict(conflict).into());
             }
             self.update(|task| {
                 "waits for an old task that shares its paths".clone_into(&mut task.stage);
@@ -88,30 +91,26 @@ impl TaskRunner {
     pub(crate) async fn restore_claim(&self) {
         let revision = self.wait_for(KnownTask::shared_app).await;
         if MountClaims::of(&self.context.preparer.home).is_missing(&self.id)
-            && let Err(reason) = self.claim_existing_mounts(&revision).await
+            && let Err(error) = self.claim_existing_mounts(&revision).await
         {
-            tracing::warn!(task = %self.id, %reason, "replacing a task whose mounts are not protected");
+            tracing::warn!(task = %self.id, reason = chain(&error), "replacing a task whose mounts are not protected");
             self.update(KnownTask::stop);
         }
         pending::<()>().await;
     }
 
-    async fn claim_existing_mounts(&self, revision: &Arc<AppSpec>) -> Result<(), String> {
+    async fn claim_existing_mounts(&self, revision: &Arc<AppSpec>) -> Result<(), StartError> {
         // An outage of the engine is no reason to replace a task.
-        let mut request = loop {
-            match self.claim_request(revision).await {
-                Ok(Some(request)) => break request,
-                Ok(None) => return Ok(()),
-                Err(_) => sleep(ENGINE_RETRY_INTERVAL).await,
-            }
-        };
+        let backoff = Backoff::constant(ENGINE_RETRY_INTERVAL);
+        let request = retry_forever(backoff, || self.claim_request(revision), |_, _| {}).await;
+        let Some(mut request) = request else { return Ok(()) };
         if self.task.borrow().is_finished() {
             return Ok(());
         }
 
         request.may_pin = false;
         match request.submit().await? {
-            Some(conflict) => Err(conflict.to_string()),
+            Some(conflict) => Err(StartError::MountConflict(conflict)),
             None => Ok(()),
         }
     }
