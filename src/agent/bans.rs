@@ -14,12 +14,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use raptor_api::AgentError;
+use raptor_api::bans::BanFault;
 use raptor_api::error::chain;
 use raptor_machines::config::Home;
-use raptor_machines::initialise;
+use raptor_machines::initialise::{self, HomeError};
 use raptor_mesh::interfaces;
 use raptor_mesh::tun::ban_filter::BanFilter;
-use raptor_model::display::abridged_list;
 use raptor_model::{ClusterId, Name, NodeId, Timestamp};
 use raptor_store::bans::{BanEntry, BanList, ENTRIES_MAX};
 use raptor_sys::clock::wall_clock;
@@ -34,7 +34,8 @@ use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{
     Backoff, Controller, ControllerDriver, ReconcileResult, Requeue,
 };
-use crate::cluster::facts::{Fact, Subsystem};
+use crate::cluster::facts::Fact;
+use crate::cluster::faults::{Fault, Subsystem, some_names};
 use crate::cluster::handle::Command;
 use crate::cluster::observations::BanView;
 use crate::cluster::view::ClusterView;
@@ -53,12 +54,6 @@ const LOGINS_WAIT: Duration = Duration::from_secs(5);
 
 const FILE_VERSION: u32 = 1;
 const FILE_SIZE_MAX: u64 = 256 * 1024 * 1024;
-
-/// Members that a warning names.
-const NAMES_MAX: usize = 5;
-
-pub(crate) const SHARED: &str =
-    "not enforced: a machine that shares its computer leaves the firewall alone";
 
 /// The parts of the agent that bans use.
 #[derive(Clone)]
@@ -98,7 +93,7 @@ pub struct Bans {
     /// None after an eviction.
     filter: Mutex<Option<BanFilter>>,
     /// What the last round found.
-    problem: Mutex<Option<String>>,
+    faults: Mutex<Vec<BanFault>>,
     rounds: Trigger,
     logins: Trigger,
     has_unsent: Notify,
@@ -113,15 +108,15 @@ struct Progress {
 
 impl Bans {
     pub(crate) fn new(home: &Home, me: NodeId) -> Self {
-        let (list, problem) = match load(home) {
-            Ok(list) => (list, None),
-            Err(why) => (BanList::default(), Some(format!("the stored list is lost: {why}"))),
+        let (list, faults) = match load(home) {
+            Ok(list) => (list, Vec::new()),
+            Err(error) => (BanList::default(), vec![BanFault::ListLost { cause: chain(&error) }]),
         };
         Self {
             home: home.clone(),
             list: Mutex::new(list),
             filter: Mutex::new(Some(BanFilter::new(me.address()))),
-            problem: Mutex::new(problem),
+            faults: Mutex::new(faults),
             rounds: Trigger::default(),
             logins: Trigger::default(),
             has_unsent: Notify::new(),
@@ -139,7 +134,7 @@ impl Bans {
     }
 
     /// Brings the packet filter and the file in line with the list. Returns the problems.
-    fn apply(&self, view: &BanView, progress: &mut Progress) -> Vec<String> {
+    fn apply(&self, view: &BanView, progress: &mut Progress) -> Vec<BanFault> {
         let mut filter = lock(&self.filter);
         let Some(filter) = filter.as_mut() else { return Vec::new() };
         let (mut list, now) = (self.list(), wall_clock());
@@ -153,7 +148,7 @@ impl Bans {
         if let Some(entries) = unsaved.filter(|_| is_in_use) {
             match save(&self.home, view.cluster, entries) {
                 Ok(()) => progress.saved = Some(revision),
-                Err(error) => problems.push(format!("not on disk: {}", chain(&error))),
+                Err(error) => problems.push(BanFault::NotSaved { cause: chain(&error) }),
             }
         }
         problems.extend(enforce(filter, view, wanted, now));
@@ -162,7 +157,7 @@ impl Bans {
             let _ = std::fs::remove_file(file_of(&self.home));
         }
         if is_full {
-            problems.push(format!("the list is full ({ENTRIES_MAX}), so the oldest end early"));
+            problems.push(BanFault::ListFull { entries: ENTRIES_MAX });
         }
         problems
     }
@@ -173,7 +168,7 @@ pub(crate) async fn run(agent: BanContext, driver: ControllerDriver) {
     let enforcer = BanEnforcer {
         agent: &agent,
         progress: Progress::default(),
-        load_problem: lock(&agent.bans.problem).clone(),
+        load_problem: lock(&agent.bans.faults).first().cloned(),
         // Even without a ban, a file means that the last agent may have left rules.
         is_active: file_of(&agent.bans.home).exists(),
     };
@@ -185,7 +180,7 @@ struct BanEnforcer<'a> {
     agent: &'a BanContext,
     progress: Progress,
     /// Why the stored list was lost. This is reported until the list is in use again.
-    load_problem: Option<String>,
+    load_problem: Option<BanFault>,
     /// Whether the list is in use, or there may be rules to remove.
     is_active: bool,
 }
@@ -193,12 +188,14 @@ struct BanEnforcer<'a> {
 impl BanEnforcer<'_> {
     async fn enforce(&mut self) -> Result<(), AgentError> {
         let bans = &self.agent.bans;
-        let problems = Box::pin(round(self.agent, &mut self.progress)).await?;
+        let mut faults = Box::pin(round(self.agent, &mut self.progress)).await?;
+        if faults.is_empty() {
+            faults.extend(self.load_problem.clone());
+        }
 
-        let problem =
-            if problems.is_empty() { self.load_problem.clone() } else { Some(problems.join("; ")) };
-        lock(&bans.problem).clone_from(&problem);
-        self.agent.cluster.announce(Fact::Problem(Subsystem::Bans, problem)).await;
+        lock(&bans.faults).clone_from(&faults);
+        let faults = faults.into_iter().map(Fault::Bans).collect();
+        self.agent.cluster.announce(Fact::Faults(Subsystem::Bans, faults)).await;
 
         self.is_active = bans.list().is_in_use();
         bans.has_unsent.notify_one();
@@ -242,11 +239,11 @@ impl Controller for BanEnforcer<'_> {
     }
 
     fn lasting_failure(&self) -> Option<String> {
-        lock(&self.agent.bans.problem).clone()
+        describe(&lock(&self.agent.bans.faults))
     }
 }
 
-async fn round(agent: &BanContext, progress: &mut Progress) -> Result<Vec<String>, AgentError> {
+async fn round(agent: &BanContext, progress: &mut Progress) -> Result<Vec<BanFault>, AgentError> {
     let bans = Arc::clone(&agent.bans);
     let revision = bans.list().revision();
     let is_fresh = |(read, at): (u64, Instant)| read == revision && at.elapsed() < LOGINS_INTERVAL;
@@ -257,7 +254,7 @@ async fn round(agent: &BanContext, progress: &mut Progress) -> Result<Vec<String
     }
     let mut view = agent.cluster.event_loop().ask(Command::BanView).await?;
     if let Err(error) = add_networks(&mut view) {
-        return Ok(vec![format!("not enforced: {error}")]);
+        return Ok(vec![BanFault::NetworksUnknown { cause: error.to_string() }]);
     }
     let mut moved = std::mem::take(progress);
     let applied = spawn_blocking(move || (bans.apply(&view, &mut moved), moved)).await;
@@ -285,26 +282,35 @@ fn enforce(
     view: &BanView,
     wanted: BTreeMap<IpAddr, Timestamp>,
     now: Timestamp,
-) -> Option<String> {
+) -> Option<BanFault> {
     let is_needed = !wanted.is_empty();
     if view.shares_computer {
-        return is_needed.then(|| SHARED.to_owned());
+        return is_needed.then_some(BanFault::SharesComputer);
     }
     let error = filter.set(wanted, view.mesh_port, now).err()?;
     if is_needed {
         return Some(not_enforced(&error));
     }
     let has_rules = filter.is_installed().unwrap_or(false);
-    has_rules
-        .then(|| format!("ended bans stay until they expire: nftables keeps the rules ({error})"))
+    has_rules.then(|| BanFault::NotLifted { cause: error.to_string() })
 }
 
-fn not_enforced(error: &io::Error) -> String {
+fn not_enforced(error: &io::Error) -> BanFault {
     if error.kind() == io::ErrorKind::PermissionDenied {
-        "not enforced: the agent may not change the firewall; run it as root, with NET_ADMIN".into()
+        BanFault::Forbidden
     } else {
-        format!("not enforced: nftables refuses the rules ({error}); `modprobe nf_tables` may help")
+        BanFault::RulesRefused { cause: error.to_string() }
     }
+}
+
+/// Describes the faults of one member with their remedies. Returns `None` if there are no faults.
+fn describe(faults: &[BanFault]) -> Option<String> {
+    let mut parts = Vec::new();
+    for fault in faults {
+        parts.push(fault.to_string());
+        parts.extend(fault.remedy().map(str::to_owned));
+    }
+    (!parts.is_empty()).then(|| parts.join("; "))
 }
 
 /// One sentence for each problem, with the members that have it.
@@ -314,13 +320,7 @@ fn warnings(problems: impl IntoIterator<Item = (Name, String)>) -> Vec<String> {
         members.entry(problem).or_default().push(name);
     }
     let sentences = members.into_iter();
-    sentences.map(|(problem, names)| format!("bans on {}: {problem}", some_names(names))).collect()
-}
-
-/// `a, b, c, d, e and 3 more`.
-pub(crate) fn some_names(mut names: Vec<Name>) -> String {
-    names.sort();
-    abridged_list(names, NAMES_MAX)
+    sentences.map(|(problem, names)| format!("bans on {}: {problem}", some_names(&names))).collect()
 }
 
 /// Removes the rules of the member in `home`, whose agent must not make new ones.
@@ -339,15 +339,25 @@ fn file_of(home: &Home) -> PathBuf {
     home.agent_folder().join("bans.json")
 }
 
-fn load(home: &Home) -> Result<BanList, String> {
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error(transparent)]
+    Read(#[from] FileError),
+    #[error("{} is not valid", path.display())]
+    Invalid { path: PathBuf, source: serde_json::Error },
+    #[error(transparent)]
+    Home(#[from] HomeError),
+}
+
+fn load(home: &Home) -> Result<BanList, LoadError> {
     let (mut list, path) = (BanList::default(), file_of(home));
     if !path.exists() {
         return Ok(list);
     }
-    let text = read_bounded(&path, FILE_SIZE_MAX).map_err(|error| chain(&error))?;
-    let invalid = |error| format!("{} is not valid: {error}", path.display());
+    let text = read_bounded(&path, FILE_SIZE_MAX)?;
+    let invalid = |source| LoadError::Invalid { path, source };
     let file: BanFile = serde_json::from_slice(&text).map_err(invalid)?;
-    let genesis = initialise::load(home).map_err(|error| chain(&error))?.1.genesis;
+    let genesis = initialise::load(home)?.1.genesis;
     // The machine may have moved to another cluster.
     if genesis.is_some_and(|genesis| genesis.cluster_id() == file.cluster) {
         let now = wall_clock();

@@ -8,6 +8,7 @@ pub mod configuration_problems;
 pub(crate) mod controller_driver;
 pub(crate) mod document;
 pub(crate) mod facts;
+pub(crate) mod faults;
 pub(crate) mod handle;
 pub(crate) mod observations;
 pub(crate) mod view;

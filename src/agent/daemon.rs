@@ -363,12 +363,11 @@ async fn names(
 }
 
 /// Damage that was found on disk, for the log and `raptor status`.
-fn repairs(notes: &[RepairNote]) -> Vec<String> {
-    let problems: Vec<String> = notes.iter().map(ToString::to_string).collect();
-    for problem in &problems {
+fn repairs(notes: &[RepairNote]) -> Vec<RepairNote> {
+    for problem in notes {
         tracing::warn!(%problem, "the document was repaired");
     }
-    problems
+    notes.to_vec()
 }
 
 impl StartedAgent {

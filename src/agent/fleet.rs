@@ -18,7 +18,7 @@ use raptor_machines::executor::create::sibling_home;
 use raptor_machines::executor::{ExecutorContext, ExecutorSettings, MachineExecutor};
 use raptor_machines::infrastructure::Infrastructure;
 use raptor_machines::ssh::SudoAuth;
-use raptor_model::{ClusterId, EventKind, Moment, NoProgress, NodeId, Problem, ProblemKind};
+use raptor_model::{ClusterId, EventKind, Moment, NoProgress, NodeId, Problem, Reason, Subject};
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::{BlockReason, FleetExecutor, FleetView, OperationId, StepOutcome};
 use raptor_sys::clock::{Clock, wall_clock};
@@ -29,7 +29,8 @@ use crate::cluster::Cluster;
 use crate::cluster::configuration_problems::{is_of_absent_module, to_cluster_problem};
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::document::DocumentView;
-use crate::cluster::facts::{Fact, Subsystem};
+use crate::cluster::facts::Fact;
+use crate::cluster::faults::Subsystem;
 use crate::cluster::view::ClusterView;
 use crate::fleet::fingerprint::DriverFingerprints;
 use crate::fleet::hooks::{HookQueue, MembershipWatcher};
@@ -129,7 +130,7 @@ impl Controller for FleetController {
         if self.runner.is_none() {
             return self.context.faults.borrow().first().map(ToString::to_string);
         }
-        self.step_events.failing(self.clock.now())
+        self.step_events.failing(self.clock.now()).map(|fault| fault.to_string())
     }
 }
 
@@ -165,8 +166,8 @@ impl FleetController {
         let plan = reconcile(&view);
         self.spare_hosts.update(&view, self.runner.as_ref(), &self.context.cluster);
         self.step_events.forget_obsolete(&view, &plan);
-        let failing = self.step_events.failing(now);
-        self.context.cluster.announce(Fact::Problem(Subsystem::Fleet, failing)).await;
+        let failing = Vec::from_iter(self.step_events.failing(now));
+        self.context.cluster.announce(Fact::Faults(Subsystem::Fleet, failing)).await;
         if view.has_nothing_to_tend() {
             return if self.membership.is_unsteady() { BUSY_INTERVAL } else { IDLE_INTERVAL };
         }
@@ -215,8 +216,14 @@ impl FleetController {
             Ok(loaded) => loaded,
             Err(error) => {
                 // Only a local file can be the reason. Report it and read it again later.
-                let why = format!("this member does not manage the fleet: {error}");
-                let why = Problem::new(ProblemKind::Configuration, why, "correct that file");
+                let name = self.context.cluster.own_name();
+                let why = format!("{name} does not manage the fleet: {error}");
+                let why = Problem::new(
+                    Reason::LocalFileInvalid,
+                    [Subject::member(name)],
+                    why,
+                    "correct that file",
+                );
                 if *self.context.faults.borrow() != [why.clone()] {
                     tracing::warn!("{why}");
                     self.context.faults.send_replace(vec![why]);

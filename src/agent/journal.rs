@@ -18,7 +18,8 @@ use raptor_api::request::ListEvents;
 use raptor_api::{AgentError, MetricFamily, MetricKind};
 use raptor_machines::config::Home;
 use raptor_model::{
-    ClusterId, EVENT_SIZE_MAX, Event, EventKind, NewEvent, NodeId, Role, SecretKey, Timestamp,
+    ClusterId, EVENT_SIZE_MAX, Event, EventKind, Name, NewEvent, NodeId, Problem, Reason, Role,
+    SecretKey, Subject, Timestamp,
 };
 use raptor_store::journal::{EventError, JournalStore, Selection, SeriesId, SignedEvent};
 use raptor_sys::clock::value_id;
@@ -219,14 +220,35 @@ impl JournalHandle {
         });
     }
 
-    pub(crate) fn problems(&self) -> Vec<String> {
+    pub(crate) fn problems(&self, name: &Name) -> Vec<Problem> {
         let state = self.0.state.borrow();
-        let disk = state.disk_problem.iter().map(|why| {
-            format!("this member takes no events until its disk works or has room again: {why}")
-        });
-        let damage = "the journal's file was damaged; the lost events return from other members, if \
-                      there are any; check this machine's disk";
-        disk.chain(state.is_damaged.then(|| damage.to_owned())).collect()
+        let subjects = || [Subject::member(name)];
+
+        let mut problems = Vec::new();
+        if let Some(why) = &state.disk_problem {
+            let message =
+                format!("{name} takes no events until its disk works or has room again: {why}");
+            problems.push(Problem::new(
+                Reason::JournalNotSaved,
+                subjects(),
+                message,
+                "check that disk",
+            ));
+        }
+        if state.is_damaged {
+            let message = "the journal's file was damaged";
+            let remedy = format!(
+                "the lost events return from other members, if there are any; check {name}'s disk"
+            );
+            problems.push(Problem::new(Reason::JournalDamaged, subjects(), message, remedy));
+        }
+        problems
+    }
+
+    /// Returns true if the journal is damaged or cannot be written.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        let state = self.0.state.borrow();
+        state.disk_problem.is_some() || state.is_damaged
     }
 
     pub(crate) fn metrics(&self) -> [MetricFamily; 3] {

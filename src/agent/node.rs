@@ -39,15 +39,17 @@ use raptor_mesh::gossip::Gossip;
 use raptor_mesh::{
     EchoToken, JoinRequestId, LocalEndpoints, Mesh, PacketChannelDriver, StreamEndpoint,
 };
-use raptor_model::{Genesis, Moment, Name, NodeId, SecretKey, Timestamp};
+use raptor_model::{Genesis, Moment, Name, NodeId, Problem, SecretKey, Timestamp};
 use raptor_planner::machines::{Capacity, UnknownHolders};
 use raptor_planner::upgrade::UpgradeProgress;
+use raptor_store::document::store::RepairNote;
 use raptor_store::document::{Document, Records};
 use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::cluster::document::DocumentView;
-use crate::cluster::facts::{ModuleReport, Subsystem};
+use crate::cluster::facts::ModuleReport;
+use crate::cluster::faults::{Fault, Faults};
 use crate::cluster::handle::{AgentHandle, ReplySender};
 use crate::cluster::observations::INITIAL_SYNC_MAX;
 use crate::cluster::view::ViewWriter;
@@ -64,7 +66,7 @@ use crate::node::endpoints::EndpointTracker;
 use crate::node::initial_sync::InitialSync;
 use crate::node::join::JoinResponse;
 use crate::node::membership::{AgentInstance, LeaveState};
-use crate::node::storage::Storage;
+use crate::node::storage::{Storage, StorageError};
 use crate::node::suspension::{ClockReading, SuspensionDetector};
 use crate::peers::client::{PeerClient, SyncResult};
 use crate::peers::table::PeerTable;
@@ -95,7 +97,7 @@ pub struct FeatureHandles {
     pub(crate) tasks: TasksHandle,
     pub(crate) journal: JournalHandle,
     /// Why this member's gateway cannot serve `https`.
-    pub(crate) https_problems: watch::Sender<Vec<String>>,
+    pub(crate) https_problems: watch::Sender<Vec<Fault>>,
 }
 
 pub struct CoreParts {
@@ -130,7 +132,7 @@ pub struct CoreParts {
     pub seed: u64,
     pub instance: AgentInstance,
     /// Repairs of the document, until another member has the same.
-    pub repairs: Vec<String>,
+    pub repairs: Vec<RepairNote>,
     /// The clock's time when an agent last saved the endpoints of the others.
     pub last_ran_at: Option<Timestamp>,
     /// The last known endpoints of the other members.
@@ -184,14 +186,14 @@ pub struct Core {
     /// A member that does not take the latest changes yet, because this machine's clock is ahead.
     ahead_of: Option<NodeId>,
     /// What happened to the document lately, for `raptor status`.
-    notices: VecDeque<(Timestamp, String)>,
-    disk_problem: Option<String>,
+    notices: VecDeque<(Timestamp, Problem)>,
+    disk_problem: Option<StorageError>,
     instance: AgentInstance,
     /// True if another machine with the same key was seen.
     is_copied: bool,
     facts_problem: Option<String>,
     /// What this member tells the others in its facts.
-    problems: BTreeMap<Subsystem, String>,
+    faults: Faults,
     module_reports: Vec<ModuleReport>,
     /// The parsed records from which `staged` is derived.
     records: Records,
@@ -287,7 +289,7 @@ impl Core {
             instance: parts.instance.clone(),
             is_copied: false,
             facts_problem: None,
-            problems: BTreeMap::new(),
+            faults: Faults::default(),
             module_reports: Vec::new(),
             records: Records::default(),
             parsed_record_count: 0,

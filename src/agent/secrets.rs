@@ -16,7 +16,7 @@ use raptor_api::request::StoredSecrets;
 use raptor_machines::cluster_key::{ClusterKeyError, full_members};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::recovery_key;
-use raptor_model::secret::{OWN_KEYS, refusal};
+use raptor_model::secret::{OWN_KEYS, SecretRefusal, refusal};
 use raptor_model::{
     AppSpec, FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecord, SecretRecords,
     Timestamp,
@@ -51,6 +51,15 @@ pub enum VaultError {
     NotForUs,
     #[error("it cannot be decrypted: {0}")]
     Broken(SealError),
+}
+
+/// Why an app does not get a secret.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AppSecretError {
+    #[error(transparent)]
+    Refused(SecretRefusal),
+    #[error("secret {name}: {error}")]
+    Unreadable { name: String, error: VaultError },
 }
 
 impl Vault {
@@ -104,13 +113,18 @@ impl Vault {
         Err(refused)
     }
 
-    /// Refuses what `app` may not have. The error is for people.
-    pub fn open_for(&self, app: &str, name: &str) -> Result<Zeroizing<String>, String> {
+    /// Decrypts a secret for the tasks of `app`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `app` may not have the secret, or if this member cannot decrypt it.
+    pub fn open_for(&self, app: &str, name: &str) -> Result<Zeroizing<String>, AppSecretError> {
         let records = self.records();
         if let Some(reason) = refusal(&records, name, app) {
-            return Err(reason);
+            return Err(AppSecretError::Refused(reason));
         }
-        self.open_in(&records, name).map_err(|error| format!("secret {name}: {error}"))
+        self.open_in(&records, name)
+            .map_err(|error| AppSecretError::Unreadable { name: name.to_owned(), error })
     }
 
     /// `app` with the sealed values of one service in their places, if this member can read them.
@@ -316,13 +330,24 @@ chown "$owner" "$new"
 mv "$new" "$file"
 "#;
 
+/// Why `authorized_keys` was not updated.
+#[derive(Debug, thiserror::Error)]
+pub enum AuthorizeError {
+    /// The script could not be started, or has timed out.
+    #[error("{cause}")]
+    NotRun { cause: String },
+    #[error("exit status {status}: {}", output.trim())]
+    Failed { status: i32, output: String },
+}
+
 /// Allows the key in `line` to log in as `user`. It replaces an earlier key with the same last word.
 /// `revoked` has the Base64 of a key in each line.
-pub async fn keep_authorized(user: &str, line: &str, revoked: &str) -> Result<(), String> {
+pub async fn keep_authorized(user: &str, line: &str, revoked: &str) -> Result<(), AuthorizeError> {
     let argv = ["sh", "-c", SCRIPT, "sh", user, line, revoked].map(str::to_owned);
-    match program::output(&argv, Stdio::null(), TIMEOUT, OUTPUT_LENGTH_MAX).await? {
+    let ended = program::output(&argv, Stdio::null(), TIMEOUT, OUTPUT_LENGTH_MAX).await;
+    match ended.map_err(|cause| AuthorizeError::NotRun { cause })? {
         (0, _) => Ok(()),
-        (status, output) => Err(format!("exit status {status}: {}", output.trim())),
+        (status, output) => Err(AuthorizeError::Failed { status, output }),
     }
 }
 

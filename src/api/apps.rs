@@ -8,8 +8,8 @@ use raptor_model::gateway::{ListenerError, ListenerReport};
 use raptor_model::service::PortProtocol;
 use raptor_model::snapshot::{CopyReport, CopyStatus};
 use raptor_model::{
-    Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Problem, Revision, ServiceSpec,
-    Severity, Stamp, TaskId, Timestamp, UnnamedVolume,
+    Attempt, Failure, Fingerprint, JobState, LogStream, Name, NodeId, Problem, Reason, Revision,
+    ServiceSpec, Severity, Stamp, Subject, TaskId, Timestamp, UnnamedVolume,
 };
 use raptor_planner::services::evacuation::{FoundVolume, VolumeListing};
 use raptor_planner::services::plan::{FetchState, ProgramState};
@@ -57,10 +57,16 @@ pub struct AppStatus {
 }
 
 impl AppStatus {
-    /// Returns false if the coordinator has not responded. The services then have no tasks, and their counts are
-    /// meaningless.
+    /// Returns false if the coordinator has not responded. The services then have no tasks and no counts.
     pub fn has_known_tasks(&self) -> bool {
         self.state != AppState::Unreachable
+    }
+
+    /// Returns the service because of which the last deploy has failed.
+    pub fn blamed_service(&self) -> Option<&ServiceReport> {
+        // The app's record stores the failure as `SERVICE: REASON`.
+        let (blamed, _) = self.error.as_ref()?.split_once(": ")?;
+        self.services.iter().find(|service| service.service == blamed)
     }
 }
 
@@ -156,10 +162,9 @@ pub struct TaskCommand {
 pub struct ServiceReport {
     /// Its name.
     pub service: String,
-    /// Number of ready tasks.
-    pub ready: u32,
-    /// Number of wanted tasks.
-    pub replicas: u32,
+    /// `None` while the coordinator does not respond. In JSON, `ready` and `replicas` are then `null`.
+    #[serde(flatten, with = "nullable_counts")]
+    pub counts: Option<TaskCounts>,
     /// Whether it may move.
     pub kind: ServiceKind,
     /// Where the gateways publish it: a URL or `ADDRESS:PORT/PROTOCOL`.
@@ -173,10 +178,9 @@ pub struct ServiceReport {
     /// The ports that some or all members could not open.
     #[serde(default)]
     pub unpublished: Vec<UnpublishedPort>,
-    /// For each member that has or must have its containers, and whose Docker engine does not answer: the
-    /// member, why, and the remedy.
+    /// One problem for each member that has or must have its containers, and whose Docker engine does not answer.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub engine_problems: BTreeSet<String>,
+    pub engine_problems: BTreeSet<Problem>,
     /// The unreachable members on which it was last seen. Their tasks are not listed, and may still run.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable_nodes: BTreeSet<Name>,
@@ -190,6 +194,60 @@ pub struct ServiceReport {
     pub is_uneven: bool,
     /// Its tasks.
     pub tasks: Vec<TaskReport>,
+}
+
+impl ServiceReport {
+    /// Returns the number of wanted tasks, if it is known.
+    pub fn replicas(&self) -> Option<u32> {
+        self.counts.map(|counts| counts.replicas)
+    }
+
+    /// Returns true if the service is known to want at least one task.
+    pub fn wants_tasks(&self) -> bool {
+        self.counts.is_some_and(|counts| counts.replicas > 0)
+    }
+
+    /// Returns true if all wanted tasks are known to be ready.
+    pub fn is_ready(&self) -> bool {
+        self.counts.is_some_and(|counts| counts.ready >= counts.replicas)
+    }
+}
+
+/// How many tasks of a service are ready, and how many it must have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TaskCounts {
+    pub ready: u32,
+    pub replicas: u32,
+}
+
+/// Writes `Option<TaskCounts>` as two keys that are both numbers or both `null`.
+mod nullable_counts {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::TaskCounts;
+
+    #[derive(Serialize, Deserialize)]
+    struct Keys {
+        ready: Option<u32>,
+        replicas: Option<u32>,
+    }
+
+    #[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
+    pub(super) fn serialize<S: Serializer>(
+        counts: &Option<TaskCounts>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        let ready = counts.map(|counts| counts.ready);
+        let replicas = counts.map(|counts| counts.replicas);
+        Keys { ready, replicas }.serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<TaskCounts>, D::Error> {
+        let Keys { ready, replicas } = Keys::deserialize(deserializer)?;
+        Ok(ready.zip(replicas).map(|(ready, replicas)| TaskCounts { ready, replicas }))
+    }
 }
 
 /// The last run of a job.
@@ -268,6 +326,9 @@ pub struct TaskReport {
     /// How bad that is; none if it is long ago.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub severity: Option<Severity>,
+    /// True if several attempts to stop it have failed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unstoppable: bool,
 }
 
 /// Why some members do not publish a port.
@@ -356,7 +417,7 @@ pub struct MemberReport {
     /// Its runtime plug-ins.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub plugins: BTreeSet<Name>,
-    /// Why its engine does not list its containers, with the remedy. Plans go by their last known state.
+    /// Why its engine does not list its containers. Plans go by their last known state.
     pub docker_problem: Option<RuntimeProblem>,
     /// Why the member cannot list its process tasks. The report then has their last known state.
     pub process_problem: Option<RuntimeProblem>,
@@ -391,7 +452,7 @@ pub struct MemberReport {
     pub stamp: Stamp,
 }
 
-/// Why a runtime does not list its tasks. In JSON it is a string: `hangs`, or the error.
+/// Why a runtime does not list its tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum RuntimeProblem {
@@ -401,7 +462,21 @@ pub enum RuntimeProblem {
     /// It is missing, or has answered with this error.
     #[error("{0}")]
     #[serde(untagged)]
-    Failed(String),
+    Failed(Failure),
+}
+
+impl RuntimeProblem {
+    /// Describes this as the problem of the Docker engine on `member`.
+    pub fn of_engine(&self, member: &Name) -> Problem {
+        let (cause, remedy) = match self {
+            Self::Hangs => ("it hangs", "restart it there"),
+            Self::Failed(Failure { cause, remedy }) => {
+                (cause.as_str(), remedy.as_deref().unwrap_or("restart it"))
+            }
+        };
+        let message = format!("Docker does not answer on {member}: {cause}");
+        Problem::new(Reason::EngineUnreachable, [Subject::member(member)], message, remedy)
+    }
 }
 
 /// A task for the coordinator.

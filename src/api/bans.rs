@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use raptor_model::Timestamp;
+use raptor_model::{Reason, Timestamp};
 use raptor_store::bans::BanEntry;
 use serde::{Deserialize, Serialize};
 
@@ -73,7 +73,64 @@ pub struct CheckBans {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BanCheck {
     pub refused: BTreeMap<IpAddr, String>,
-    pub problem: Option<String>,
+    /// Why the member does not enforce bans, or not as it should.
+    #[serde(default)]
+    pub faults: Vec<BanFault>,
+}
+
+/// What is wrong with the bans on one member. Each `cause` is the text of an error.
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
+)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub enum BanFault {
+    #[error("not enforced: a machine that shares its computer leaves the firewall alone")]
+    SharesComputer,
+    #[error("not enforced: the agent may not change the firewall")]
+    Forbidden,
+    #[error("not enforced: nftables refuses the rules ({cause})")]
+    RulesRefused { cause: String },
+    /// The member cannot list its own networks, which it must not shut out.
+    #[error("not enforced: {cause}")]
+    NetworksUnknown { cause: String },
+    #[error("ended bans stay until they expire: nftables keeps the rules ({cause})")]
+    NotLifted { cause: String },
+    #[error("not on disk: {cause}")]
+    NotSaved { cause: String },
+    #[error("the stored list is lost: {cause}")]
+    ListLost { cause: String },
+    #[error("the list is full ({entries}), so the oldest end early")]
+    ListFull { entries: usize },
+    #[error("sshd's log is still being read, so an operator may be shut out for a while")]
+    LoginsUnread,
+    #[error("a newer version of raptor reports a problem")]
+    #[serde(other)]
+    Unknown,
+}
+
+impl BanFault {
+    pub fn reason(&self) -> Reason {
+        match self {
+            Self::SharesComputer
+            | Self::Forbidden
+            | Self::RulesRefused { .. }
+            | Self::NetworksUnknown { .. } => Reason::BansNotEnforced,
+            Self::NotLifted { .. } => Reason::BansNotLifted,
+            Self::NotSaved { .. } => Reason::BansNotSaved,
+            Self::ListLost { .. } => Reason::BanListLost,
+            Self::ListFull { .. } => Reason::BanListFull,
+            Self::LoginsUnread => Reason::LoginsUnread,
+            Self::Unknown => Reason::Unknown,
+        }
+    }
+
+    pub fn remedy(&self) -> Option<&'static str> {
+        match self {
+            Self::Forbidden => Some("run it as root, with NET_ADMIN"),
+            Self::RulesRefused { .. } => Some("`modprobe nf_tables` may help"),
+            _ => None,
+        }
+    }
 }
 
 /// Entries of the sender's list.

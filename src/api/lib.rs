@@ -34,7 +34,8 @@ pub use apps::{
     ANY_ADDRESS, AppReport, AppState, AppStatus, BlockedPort, CertificateStatus, CommandRequest,
     FetchOrder, FetchReport, JobReport, LogRecord, LogsRequest, MemberReport, MemberTask,
     PlanRequest, ReportedState, RuntimeProblem, ServiceKind, ServiceReport, TaskAction,
-    TaskCommand, TaskReport, UnpublishedPort, VolumeDriver, VolumeReport, VolumeRequest,
+    TaskCommand, TaskCounts, TaskReport, UnpublishedPort, VolumeDriver, VolumeReport,
+    VolumeRequest,
 };
 pub use client::{ApiClient, UpgradedStream};
 pub use controllers::{ControllerRun, ControllerStatus};

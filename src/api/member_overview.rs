@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use raptor_model::display::printable_prefix;
 use raptor_model::{
-    Facts, Labels, MachineRecord, MachineRecords, Member, Name, NatKind, NodeId, Problem,
-    ProblemKind, Role, Selectable, Status, Timestamp,
+    Facts, Labels, MachineRecord, MachineRecords, Member, Name, NatKind, NodeId, Problem, Reason,
+    Role, Selectable, Status, Subject, Timestamp,
 };
 use raptor_store::document::{MemberRecord, TicketRecord};
 
@@ -140,39 +140,54 @@ pub enum RecoveryForecast {
 
 /// The problem of a member for `raptor status`; `None` if it is alive.
 pub fn trouble(member: &Member, outlook: RecoveryForecast) -> Option<Problem> {
-    let (name, kind) = (&member.name, ProblemKind::Member);
+    let name = &member.name;
+    let subjects = || [Subject::member(name)];
     let failed = format!("{name} failed: no member can reach it");
     let start = "`raptor agent start` on its computer starts its agent, `raptor prune` removes it unless it has data";
-    let ping = |message: String, effect: &str| {
-        Problem::with_command(kind, message, &format!("net ping {name}"), effect)
+    let ping = |reason, message: String, effect: &str| {
+        Problem::with_command(reason, subjects(), message, &format!("net ping {name}"), effect)
     };
     Some(match (member.status, outlook) {
         (Status::Alive, _) => return None,
         (Status::Failed | Status::Left, RecoveryForecast::Replaced) => {
             let message = format!("{name} failed, and has been replaced");
             let remedy = "if it will not return, `raptor prune` removes it, unless it has data";
-            Problem::new(kind, message, remedy).warning()
+            Problem::new(Reason::MemberReplaced, subjects(), message, remedy).warning()
         }
         (_, RecoveryForecast::Restarts) => {
             let effect = format!(
                 "shows when it is back; if it will not return, `raptor prune {name}` removes it, unless it has data"
             );
-            ping(format!("{name} was shut down or is restarting"), &effect)
+            ping(
+                Reason::MemberRestarting,
+                format!("{name} was shut down or is restarting"),
+                &effect,
+            )
         }
-        (Status::Failed, RecoveryForecast::WillBeReplaced) => {
-            Problem::with_command(kind, failed, "plan", "says when a rule replaces it")
-        }
+        (Status::Failed, RecoveryForecast::WillBeReplaced) => Problem::with_command(
+            Reason::MemberFailed,
+            subjects(),
+            failed,
+            "plan",
+            "says when a rule replaces it",
+        ),
         (Status::Failed, _) => {
             let remedy = format!("{start}; if UDP is blocked there, see `raptor help net relay`");
-            Problem::new(kind, failed, remedy)
+            Problem::new(Reason::MemberFailed, subjects(), failed, remedy)
         }
-        (Status::Suspect, _) => {
-            ping(format!("{name} does not answer, so its state is unknown"), "tries to reach it")
-        }
-        (Status::Left, _) => {
-            Problem::new(kind, format!("{name} left: its agent was stopped"), start)
-        }
+        (Status::Suspect, _) => ping(
+            Reason::MemberSuspect,
+            format!("{name} does not answer, so its state is unknown"),
+            "tries to reach it",
+        ),
+        (Status::Left, _) => Problem::new(
+            Reason::MemberLeft,
+            subjects(),
+            format!("{name} left: its agent was stopped"),
+            start,
+        ),
         (Status::Booting, _) => ping(
+            Reason::MemberNotSeen,
             format!("{name} has joined but has not been seen yet"),
             "tries to reach it; check that its agent runs and that UDP reaches it",
         ),
@@ -196,7 +211,7 @@ pub fn evicted_machines<'a>(
         let remedy = format!(
             "`raptor destroy {name}` removes it, and needs `--force` if data is left there"
         );
-        Problem::new(ProblemKind::Fleet, message, remedy).warning()
+        Problem::new(Reason::MachineEvicted, [Subject::member(name)], message, remedy).warning()
     })
 }
 

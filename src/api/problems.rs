@@ -1,11 +1,14 @@
 //! The cluster's list of problems, which `status`, `plan` and the web page show. Pure.
 
+use std::fmt::Display;
+
 use raptor_model::gateway::ListenerError;
-use raptor_model::{JobState, Problem, ProblemKind, Severity};
+use raptor_model::{JobState, Name, Problem, Reason, Severity, Subject, SubjectKind};
 use raptor_planner::machines::{BlockReason, BlockedAction, FleetPlan};
 
 use crate::{
-    AgentStatus, AppState, AppStatus, JobReport, ReportedState, ServiceReport, UnpublishedPort,
+    AgentStatus, AppState, AppStatus, JobReport, ReportedState, ServiceReport, TaskCounts,
+    UnpublishedPort,
 };
 
 /// For a port that nobody has agreed to open on a public address.
@@ -22,55 +25,85 @@ pub fn cluster_problems(
     fleet: Option<&FleetPlan>,
     apps: Option<&[AppStatus]>,
 ) -> Vec<Problem> {
-    let untold = |what: &str| vec![unknown(what, &format!("{} did not tell in time", agent.name))];
-    let mut problems = agent.own_problems();
-    problems.extend(fleet.map_or_else(|| untold("the machines"), fleet_problems));
-    problems.extend(
-        apps.map_or_else(
-            || untold("the apps"),
-            |apps| apps.iter().flat_map(app_problems).collect(),
-        ),
-    );
+    let too_late = format!("{} did not tell in time", agent.name);
+    let mut problems = agent.details.clone();
+    match fleet {
+        Some(fleet) => problems.extend(fleet_problems(fleet)),
+        None => problems.push(unknown(Reason::MachinesUnknown, None, "the machines", &too_late)),
+    }
+    match apps {
+        Some(apps) => problems.extend(apps.iter().flat_map(app_problems)),
+        None => problems.push(unknown(Reason::AppsUnknown, None, "the apps", &too_late)),
+    }
+
     problems.sort();
     problems.dedup();
     problems
 }
 
-/// For what could not be checked.
-pub fn unknown(what: &str, why: &str) -> Problem {
+/// Returns the only problem that a client knows after it has lost its agent.
+pub fn lost_agent(why: &str) -> Problem {
+    unknown(Reason::AgentUnreachable, None, "the cluster", why)
+}
+
+/// Returns the problem of a reachable member that does not report its tasks.
+pub fn unreported_tasks(member: &Name) -> Problem {
+    let what = format!("the tasks on {member}");
+    unknown(Reason::TasksUnknown, Some(Subject::member(member)), &what, "it does not report them")
+}
+
+fn unknown(reason: Reason, subject: Option<Subject>, what: &str, why: &str) -> Problem {
     let message = format!("the state of {what} is unknown: {why}");
-    Problem::with_command(ProblemKind::Unknown, message, "members", "shows who answers")
+    Problem::with_command(reason, subject, message, "members", "shows who answers")
 }
 
 fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
-    let problem = |message: String, remedy: Option<(&str, &str)>| {
-        let (command, effect) = remedy.unwrap_or(("plan", "shows what the members do about it"));
-        Problem::with_command(ProblemKind::Fleet, message, command, effect)
-    };
+    let problem =
+        |reason, subject: Option<Subject>, message: String, remedy: Option<(&str, &str)>| {
+            let (command, effect) =
+                remedy.unwrap_or(("plan", "shows what the members do about it"));
+            Problem::with_command(reason, subject, message, command, effect)
+        };
+    let rule_subject = |rule: &String| Subject::new(SubjectKind::Rule, rule);
+
     let mut problems = Vec::new();
     for rule in fleet.rules.iter().filter(|rule| !rule.holds()) {
         let mut waits =
             fleet.waits.iter().filter(|wait| wait.rule.iter().all(|of| *of == rule.rule));
         let remedy = waits.find_map(fleet_remedy);
-        problems.push(problem(rule.to_string(), remedy).warning_if(rule.alive >= rule.min));
+        let not_met =
+            problem(Reason::RuleNotMet, Some(rule_subject(&rule.rule)), rule.to_string(), remedy);
+        problems.push(not_met.warning_if(rule.alive >= rule.min));
     }
     // A rule that does not hold stands for what it waits for. Without rules, nobody has asked for anything.
     let are_waits_news = problems.is_empty() && !fleet.rules.is_empty();
     for rule in fleet.rules.iter().filter(|rule| rule.holds()) {
         if let Some(warning) = rule.replacement_warning() {
             let message = format!("rule {}: {warning}", rule.rule);
-            problems.push(Problem::new(ProblemKind::Fleet, message, REPLACEMENT_REMEDY).warning());
+            let subjects = [rule_subject(&rule.rule)];
+            problems.push(
+                Problem::new(Reason::RuleCannotReplace, subjects, message, REPLACEMENT_REMEDY)
+                    .warning(),
+            );
         }
     }
     for name in &fleet.overdue {
-        let (message, command) =
-            (format!("{name} has expired, but is not destroyed"), format!("destroy {name}"));
-        problems.push(problem(message, Some((&command, "destroys it, or says why it cannot"))));
+        let message = format!("{name} has expired, but is not destroyed");
+        let command = format!("destroy {name}");
+        let remedy = Some((command.as_str(), "destroys it, or says why it cannot"));
+        problems.push(problem(
+            Reason::MachineOverdue,
+            Some(Subject::member(name)),
+            message,
+            remedy,
+        ));
     }
     for wait in &fleet.waits {
         let is_planned = matches!(wait.why, BlockReason::NotExpiring | BlockReason::Expiring);
         if wait.why == BlockReason::HasData || (are_waits_news && !is_planned) {
-            problems.push(problem(wait.message.clone(), fleet_remedy(wait)).warning());
+            let rule = wait.rule.as_ref().map(rule_subject);
+            let waits = problem(Reason::FleetWaits, rule, wait.message.clone(), fleet_remedy(wait));
+            problems.push(waits.warning());
         }
     }
     problems
@@ -102,123 +135,172 @@ fn fleet_remedy(wait: &BlockedAction) -> Option<(&'static str, &'static str)> {
 }
 
 fn app_problems(app: &AppStatus) -> Vec<Problem> {
-    let (name, why) = (&app.app, app.error.as_deref().unwrap_or_default());
-    let deploy = |message: String| {
-        let (command, effect) =
-            (format!("logs {name} --previous"), "shows more; then deploy again");
-        Problem::with_command(ProblemKind::Deploy, message, &command, effect)
+    let name = &app.app;
+    let why = app.error.as_deref().unwrap_or_default();
+    let deploy = |reason, message: String| {
+        let command = format!("logs {name} --previous");
+        let effect = "shows more; then deploy again";
+        Problem::with_command(reason, [Subject::app(name)], message, &command, effect)
     };
+
     let mut problems = app.problems.clone();
     match app.state {
         AppState::Unreachable => {
-            return vec![unknown("the apps", "the coordinator is slow or unreachable")];
+            let why = "the coordinator is slow or unreachable";
+            return vec![unknown(Reason::AppsUnknown, None, "the apps", why)];
         }
-        AppState::Failed => problems.push(deploy(format!("{name} has never been ready: {why}"))),
+        AppState::Failed => {
+            problems
+                .push(deploy(Reason::NeverReady, format!("{name} has never been ready: {why}")));
+        }
         AppState::RollingBack | AppState::RolledBack => {
-            problems.push(deploy(format!("the last deploy of {name} failed: {why}")).warning());
+            let message = format!("the last deploy of {name} failed: {why}");
+            problems.push(deploy(Reason::RolledBack, message).warning());
         }
         AppState::Deploying | AppState::Ready | AppState::Degraded | AppState::Removing => {}
     }
+
     for service in &app.services {
-        let name = format!("{name}/{}", service.service);
-        let engine = |error: &String| Problem::from_error(ProblemKind::Engine, error, "restart it");
-        problems.extend(service.engine_problems.iter().map(engine));
-        problems.extend(task_problems(&name, service));
-        match &service.job {
-            Some(job) => problems.extend(job_problem(&name, app, service, job)),
-            None => problems.extend(readiness_problem(&name, app, service)),
-        }
-        problems.extend(service.unpublished.iter().map(|port| port_problem(&name, port)));
-        for closed in service.open.iter().filter(|ports| ports.awaits_consent) {
-            let message = format!("{name}: {} is closed to the internet", closed.place());
-            problems.push(Problem::new(ProblemKind::Port, message, CONSENT_REMEDY).warning());
-        }
-        if service.is_uneven {
-            let message = format!(
-                "{name}: one member or computer has several replicas that another could take"
-            );
-            let remedy = "they are spread again when the cluster is quiet";
-            problems.push(Problem::new(ProblemKind::Spread, message, remedy).warning());
-        }
+        problems.extend(service_problems(app, service));
     }
     problems
 }
 
-fn port_problem(name: &str, port: &UnpublishedPort) -> Problem {
-    let remedy = match port.cause {
-        ListenerError::Taken { .. } => {
-            "stop the program that has the port, or publish another port"
-        }
-        ListenerError::Conflict { .. } => "give one of the two services another port, host or path",
-        ListenerError::Denied { .. } => {
-            "publish port 1024 or higher, or name members with root in the port's `x-machines`"
-        }
-        ListenerError::Failed { .. } => {
-            "check the address, or name the members that have it in the port's `x-machines`"
-        }
-    };
-    Problem::new(ProblemKind::Port, format!("{name}: {}", port.message), remedy)
+fn service_problems(app: &AppStatus, service: &ServiceReport) -> Vec<Problem> {
+    let subject = Subject::service(&app.app, &service.service);
+    let name = &subject.name;
+
+    let mut problems: Vec<Problem> = service.engine_problems.iter().cloned().collect();
+    problems.extend(task_problem(&subject, service));
+    match &service.job {
+        Some(job) => problems.extend(job_problem(&subject, app, service, job)),
+        None => problems.extend(readiness_problem(&subject, app, service)),
+    }
+    problems.extend(service.unpublished.iter().map(|port| port_problem(&subject, port)));
+
+    for closed in service.open.iter().filter(|ports| ports.awaits_consent) {
+        let message = format!("{name}: {} is closed to the internet", closed.place());
+        let ports = closed.ports.iter().map(|port| Subject::new(SubjectKind::Port, port));
+        let members = closed.members.iter().map(Subject::member);
+        let subjects = ports.chain(members).chain([subject.clone()]);
+        problems.push(
+            Problem::new(Reason::PortAwaitsConsent, subjects, message, CONSENT_REMEDY).warning(),
+        );
+    }
+    if service.is_uneven {
+        let message =
+            format!("{name}: one member or computer has several replicas that another could take");
+        let remedy = "they are spread again when the cluster is quiet";
+        problems.push(Problem::new(Reason::ReplicasUneven, [subject], message, remedy).warning());
+    }
+    problems
 }
 
-fn with_logs(kind: ProblemKind, message: String, name: &str) -> Problem {
-    Problem::with_command(kind, message, &format!("logs {name}"), "usually says why")
+fn port_problem(service: &Subject, port: &UnpublishedPort) -> Problem {
+    let problem = |reason, place: &dyn Display, remedy: &str| {
+        let subjects = [service.clone(), Subject::new(SubjectKind::Port, place)];
+        Problem::new(reason, subjects, format!("{}: {}", service.name, port.message), remedy)
+    };
+
+    match &port.cause {
+        ListenerError::Taken { port, .. } => problem(
+            Reason::PortTaken,
+            port,
+            "stop the program that has the port, or publish another port",
+        ),
+        ListenerError::Conflict { address, .. } => problem(
+            Reason::PortConflict,
+            address,
+            "give one of the two services another port, host or path",
+        ),
+        ListenerError::Denied { address } => problem(
+            Reason::PortDenied,
+            address,
+            "publish port 1024 or higher, or name members with root in the port's `x-machines`",
+        ),
+        ListenerError::Failed { address, .. } => problem(
+            Reason::PortFailed,
+            address,
+            "check the address, or name the members that have it in the port's `x-machines`",
+        ),
+    }
 }
 
 /// The worst of its tasks stands for all of them.
-fn task_problems(name: &str, service: &ServiceReport) -> Option<Problem> {
+fn task_problem(subject: &Subject, service: &ServiceReport) -> Option<Problem> {
     let troubled = service.tasks.iter().filter_map(|task| Some((task.severity?, task)));
     let (severity, task) = troubled.min_by_key(|(severity, _)| *severity)?;
+
+    let name = &subject.name;
     let place = task.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
-    let problem = with_logs(ProblemKind::Task, format!("{name}{place}: {}", task.note), name);
+    let message = format!("{name}{place}: {}", task.note);
+    let subjects = task.node.iter().map(Subject::member).chain([subject.clone()]);
+    let command = format!("logs {name}");
+    let reason = if task.is_unstoppable { Reason::TaskNotStopped } else { Reason::TaskRestarts };
+    let problem = Problem::with_command(reason, subjects, message, &command, "usually says why");
     Some(problem.warning_if(severity == Severity::Warning))
 }
 
-fn readiness_problem(name: &str, app: &AppStatus, service: &ServiceReport) -> Option<Problem> {
-    let ServiceReport { ready, replicas, note, tasks, .. } = service;
+fn readiness_problem(
+    subject: &Subject,
+    app: &AppStatus,
+    service: &ServiceReport,
+) -> Option<Problem> {
+    let ServiceReport { note, tasks, .. } = service;
+    let TaskCounts { ready, replicas } = service.counts?;
     if ready >= replicas || app.state == AppState::Failed {
         return None;
     }
+
     // `ready` leaves out the tasks that are being replaced, although they serve.
     let serving = tasks.iter().filter(|task| task.state == ReportedState::Ready).count();
     let is_deploying = app.state == AppState::Deploying;
-    let is_harmless = serving >= *replicas as usize || (is_deploying && serving > 0);
+    let is_harmless = serving >= replicas as usize || (is_deploying && serving > 0);
+
+    let name = &subject.name;
     let why = if note.is_empty() { "its tasks are on their way" } else { note };
     let message = format!("{name} {ready}/{replicas}: {why}");
-    let problem = if tasks.is_empty() || !service.engine_problems.is_empty() {
-        let command = format!("service inspect {name}");
-        Problem::with_command(ProblemKind::Service, message, &command, "shows what it waits for")
+    let (command, effect) = if tasks.is_empty() || !service.engine_problems.is_empty() {
+        (format!("service inspect {name}"), "shows what it waits for")
     } else {
-        with_logs(ProblemKind::Service, message, name)
+        (format!("logs {name}"), "usually says why")
     };
+    let problem =
+        Problem::with_command(Reason::TooFewReady, [subject.clone()], message, &command, effect);
     Some(problem.warning_if(is_harmless))
 }
 
 fn job_problem(
-    name: &str,
+    subject: &Subject,
     app: &AppStatus,
     service: &ServiceReport,
     job: &JobReport,
 ) -> Option<Problem> {
+    let name = &subject.name;
+    let subjects = [subject.clone()];
     let is_blamed = matches!(app.state, AppState::RollingBack | AppState::RolledBack)
-        && app.error.as_ref().is_some_and(|why| why.starts_with(&format!("{}: ", service.service)));
-    let what = match job.state {
-        Some(JobState::Unknown) => "the outcome of its last run is unknown",
-        Some(JobState::Failed) if !is_blamed => "its last run has failed",
+        && app.blamed_service().is_some_and(|blamed| blamed.service == service.service);
+
+    let (reason, what) = match job.state {
+        Some(JobState::Unknown) => {
+            (Reason::JobOutcomeUnknown, "the outcome of its last run is unknown")
+        }
+        Some(JobState::Failed) if !is_blamed => (Reason::JobFailed, "its last run has failed"),
         Some(JobState::Running) if job.is_missed => {
             let message =
                 format!("{name}: a scheduled run was skipped, because the last one goes on");
             let command = format!("service stop {name}");
-            return Some(
-                Problem::with_command(ProblemKind::Job, message, &command, "ends it").warning(),
-            );
+            let skipped =
+                Problem::with_command(Reason::JobSkipped, subjects, message, &command, "ends it");
+            return Some(skipped.warning());
         }
-        _ if job.is_missed => "it could not begin at its last scheduled time",
+        _ if job.is_missed => (Reason::JobMissed, "it could not begin at its last scheduled time"),
         _ => return None,
     };
     let remedy = format!(
         "`raptor service restart {name}` runs it again, `raptor service stop {name}` gives it up"
     );
-    Some(Problem::new(ProblemKind::Job, format!("{name}: {what}"), remedy))
+    Some(Problem::new(reason, subjects, format!("{name}: {what}"), remedy))
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use raptor_model::{
-    ClusterId, Genesis, Labels, Name, NodeId, Problem, ProblemKind, RequestId, Role, Selector,
-    Timestamp, is_mass_failure,
+    ClusterId, Genesis, Labels, Name, NodeId, Problem, RequestId, Role, Selector, Timestamp,
+    is_mass_failure,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -96,13 +96,6 @@ impl AgentStatus {
         };
         (self.problems, self.warnings) = (texts(false), texts(true));
         self.details = details;
-    }
-
-    /// [`Self::details`], also of an older agent, which sends only sentences.
-    pub fn own_problems(&self) -> Vec<Problem> {
-        let untyped = self.problems.iter().filter(|_| self.details.is_empty());
-        let typed = |text: &String| Problem::from_error(ProblemKind::Unknown, text, "see its log");
-        untyped.map(typed).chain(self.details.iter().cloned()).collect()
     }
 
     /// Whether this member misses so many others that it may be cut off itself.

@@ -85,7 +85,7 @@ pub async fn examine(
         machines,
         status,
         document: targets.document.clone(),
-        config: config.map(|loaded| loaded.config).map_err(|error| error.on_one_line()),
+        config: config.map(|loaded| loaded.config),
         key_file: key_file.filter(|path| path.exists()),
         raptor: session.command(),
         now: wall_clock(),

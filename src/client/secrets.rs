@@ -11,8 +11,8 @@ use raptor_machines::executor::proof_of;
 use raptor_machines::recovery_key;
 use raptor_model::secret::APP_NOTE;
 use raptor_model::{
-    AppRecord, ClusterId, EventKind, FieldPath, Member, Name, NodeId, Problem, ProblemKind,
-    SecretRecord, SecretRecords, Selector,
+    AppRecord, ClusterId, EventKind, FieldPath, Member, Name, NodeId, Problem, Reason,
+    SecretRecord, SecretRecords, Selector, Subject, SubjectKind,
 };
 use raptor_planner::machines::RecipientCandidate;
 use raptor_store::document::{CONFIG, RECOVERY, SECRETS};
@@ -108,7 +108,8 @@ pub fn foreign_key_warning(key: &str) -> Problem {
         format!("this computer lacks the recovery key {key}, which opens all secrets and backups");
     let remedy =
         "`raptor config log` shows who added it, and `raptor secret recovery --new` replaces it";
-    Problem::new(ProblemKind::Theft, message, remedy).warning()
+    let subjects = [Subject::new(SubjectKind::RecoveryKey, key)];
+    Problem::new(Reason::ForeignRecoveryKey, subjects, message, remedy).warning()
 }
 
 /// What the keys of settings that name a secret end with.

@@ -72,7 +72,7 @@ pub use machine::{
 pub use member::{Member, MemberAttributes, Role, Status, is_mass_failure};
 pub use name::Name;
 pub use platform::Platform;
-pub use problem::{Problem, ProblemKind, Severity};
+pub use problem::{Failure, Problem, ProblemKind, Reason, Severity, Subject, SubjectKind};
 pub use progress::{AnnotatedProgress, NoProgress, Progress};
 pub use scaling_rule::{DEFAULT_RULE, FleetLimits, ScalingRule, ScalingRules, UNSELECTABLE_WORDS};
 pub use schedule::Schedule;

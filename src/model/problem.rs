@@ -1,9 +1,18 @@
 //! What is wrong with a cluster. Every view shows these values, and none words a problem of its own.
 
+mod reason;
+mod subject;
+
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::problem::reason::Reason;
+pub use crate::problem::subject::{Subject, SubjectKind};
+
+/// Programs identify a problem by its `kind`, `reason` and `subjects`. Its `message` and `remedy` are only
+/// for people, and may change while the problem lasts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Problem {
     pub severity: Severity,
@@ -14,6 +23,11 @@ pub struct Problem {
     /// What follows `raptor` in the remedy, if a person can paste it on any computer and lose nothing.
     #[serde(default)]
     pub command: Option<String>,
+    #[serde(default)]
+    pub reason: Reason,
+    /// Empty if the problem is about the whole cluster.
+    #[serde(default)]
+    pub subjects: BTreeSet<Subject>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -57,14 +71,27 @@ pub enum ProblemKind {
 }
 
 impl Problem {
-    pub fn new(kind: ProblemKind, message: impl Into<String>, remedy: impl Into<String>) -> Self {
-        let (message, remedy) = (message.into(), remedy.into());
-        Self { severity: Severity::Problem, kind, message, remedy, command: None }
+    pub fn new(
+        reason: Reason,
+        subjects: impl IntoIterator<Item = Subject>,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self {
+            severity: Severity::Problem,
+            kind: reason.kind(),
+            message: message.into(),
+            remedy: remedy.into(),
+            command: None,
+            reason,
+            subjects: subjects.into_iter().collect(),
+        }
     }
 
     /// The remedy is "`raptor COMMAND` EFFECT".
     pub fn with_command(
-        kind: ProblemKind,
+        reason: Reason,
+        subjects: impl IntoIterator<Item = Subject>,
         message: impl Into<String>,
         command: &str,
         effect: &str,
@@ -74,14 +101,8 @@ impl Problem {
         let offered = command.bytes().all(is_plain).then(|| command.to_owned());
         Self {
             command: offered,
-            ..Self::new(kind, message, format!("`raptor {command}` {effect}"))
+            ..Self::new(reason, subjects, message, format!("`raptor {command}` {effect}"))
         }
-    }
-
-    /// From an error, whose hint follows its first semicolon. `remedy` is for one without a hint.
-    pub fn from_error(kind: ProblemKind, error: &str, remedy: &str) -> Self {
-        let (message, remedy) = error.split_once("; ").unwrap_or((error, remedy));
-        Self::new(kind, message, remedy)
     }
 
     pub fn warning(self) -> Self {
@@ -96,10 +117,14 @@ impl Problem {
         self.severity == Severity::Warning
     }
 
-    /// Puts in the name of the member that has worded it: the reader sits at another machine.
-    pub fn of_member(self, name: &str) -> Self {
-        let named = |text: &str| text.replace("this machine", name).replace("this member", name);
-        Self { message: named(&self.message), remedy: named(&self.remedy), ..self }
+    /// Returns the names of the subjects of one kind.
+    pub fn names_of(&self, kind: SubjectKind) -> impl Iterator<Item = &str> {
+        let subjects = self.subjects.iter().filter(move |subject| subject.kind == kind);
+        subjects.map(|subject| subject.name.as_str())
+    }
+
+    pub fn is_about_member(&self, name: &str) -> bool {
+        self.names_of(SubjectKind::Member).any(|member| member == name)
     }
 }
 
@@ -109,27 +134,60 @@ impl fmt::Display for Problem {
     }
 }
 
+/// An error that has become text, in order to be stored or sent. Its advice stays apart from its cause, because
+/// a [`Problem`] shows them apart.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Failure {
+    pub cause: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<String>,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.remedy {
+            Some(remedy) => write!(formatter, "{}; {remedy}", self.cause),
+            None => formatter.write_str(&self.cause),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn only_a_plain_command_is_offered() {
-        let offered = |command| Problem::with_command(ProblemKind::Task, "", command, "").command;
+        let offered =
+            |command| Problem::with_command(Reason::TaskRestarts, [], "", command, "").command;
         assert_eq!(offered("logs shop/web").as_deref(), Some("logs shop/web"));
         assert_eq!(offered("logs a && reboot"), None);
     }
 
     #[test]
-    fn error_of_another_machine_gets_its_name_and_keeps_its_hint() {
-        let error = "this machine is deaf; restart this member; or not";
-        let problem = Problem::from_error(ProblemKind::Network, error, "wait").of_member("c");
-        assert_eq!([problem.message, problem.remedy], ["c is deaf", "restart c; or not"]);
-        assert_eq!(Problem::from_error(ProblemKind::Network, "deaf", "wait").remedy, "wait");
+    fn json_has_the_documented_keys() {
+        let subjects = [Subject::service("shop", "db"), Subject::member("b")];
+        let problem = Problem::new(Reason::PluginMissing, subjects, "it lacks it", "install it");
+        let expected = json!({
+            "severity": "problem", "kind": "service", "message": "it lacks it", "remedy": "install it",
+            "command": null, "reason": "plugin_missing",
+            "subjects": [{"type": "member", "name": "b"}, {"type": "service", "name": "shop/db"}],
+        });
+        assert_eq!(json!(problem), expected);
     }
 
     #[test]
-    fn kind_of_a_newer_version_is_unknown() {
-        assert_eq!(serde_json::from_str::<ProblemKind>("\"flood\"").unwrap(), ProblemKind::Unknown);
+    fn words_of_a_newer_version_are_unknown() {
+        let newer = json!({
+            "severity": "problem", "kind": "flood", "message": "b is wet", "remedy": "dry it",
+            "reason": "burst_pipe", "since": 1,
+            "subjects": [{"type": "room", "floor": 0}, {"type": "member", "name": "b"}],
+        });
+        let problem: Problem = serde_json::from_value(newer).unwrap();
+        assert_eq!(problem.kind, ProblemKind::Unknown);
+        assert_eq!(problem.reason, Reason::Unknown);
+        assert!(problem.is_about_member("b"));
     }
 }

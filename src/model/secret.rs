@@ -134,13 +134,22 @@ pub fn is_stolen(secrets: &SecretRecords, name: &str) -> bool {
 }
 
 /// Why `app` may not use the secret `name`; none if it may.
-pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<String> {
+pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<SecretRefusal> {
     let record = secrets.iter().find(|(known, _)| known.as_str() == name).map(|(_, record)| record);
     if OWN_KEYS.contains(&name) || record.is_some_and(|record| record.is_managed()) {
-        return Some(format!("the secret {name} is one of raptor's own keys"));
+        return Some(SecretRefusal::OwnKey { name: name.to_owned() });
     }
     let owner = record?.app().filter(|owner| *owner != app)?;
-    Some(format!("the secret {name} belongs to the app {owner}"))
+    Some(SecretRefusal::OtherApp { name: name.to_owned(), owner: owner.to_owned() })
+}
+
+/// Why an app may not have a secret.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SecretRefusal {
+    #[error("the secret {name} is one of raptor's own keys")]
+    OwnKey { name: String },
+    #[error("the secret {name} belongs to the app {owner}")]
+    OtherApp { name: String, owner: String },
 }
 
 impl SecretRecord {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::display::abridged_list;
 use raptor_model::version::is_newer;
-use raptor_model::{Name, NodeId, Problem, ProblemKind, Role, Status, Timestamp};
+use raptor_model::{Name, NodeId, Problem, Reason, Role, Status, Subject, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -268,7 +268,8 @@ impl UpgradeView {
             let newest = newest.map_or("", |newest| &newest.build);
             let message =
                 format!("raptor {build} on {} is older than {newest} on others", names(&members));
-            problems.push(warning(message, "`raptor upgrade` brings all members to one version"));
+            let remedy = "`raptor upgrade` brings all members to one version";
+            problems.push(warning(Reason::VersionOlder, &members, message, remedy));
         }
         problems
     }
@@ -280,14 +281,16 @@ impl UpgradeView {
             let behind =
                 behind.map(|names| format!(" (not upgraded: {names})")).unwrap_or_default();
             let remedy = "run `raptor upgrade` again, or give it up with `raptor upgrade --cancel`";
-            return vec![warning(format!("{subject} has stopped at {failure}{behind}"), remedy)];
+            let message = format!("{subject} has stopped at {failure}{behind}");
+            return vec![warning(Reason::UpgradeStopped, lagging, message, remedy)];
         }
         let mut groups = BTreeMap::<(String, &str), Vec<&UpgradeMember>>::new();
         for member in lagging {
             groups.entry(lag(upgrade, member)).or_default().push(member);
         }
         let problem = |((why, remedy), members): ((String, &str), Vec<&UpgradeMember>)| {
-            warning(format!("{subject} is not done on {}: {why}", names(&members)), remedy)
+            let message = format!("{subject} is not done on {}: {why}", names(&members));
+            warning(Reason::UpgradeUnfinished, &members, message, remedy)
         };
         groups.into_iter().map(problem).collect()
     }
@@ -327,8 +330,9 @@ pub fn lag(upgrade: &Upgrade, member: &UpgradeMember) -> (String, &'static str) 
     }
 }
 
-fn warning(message: String, remedy: &str) -> Problem {
-    Problem::new(ProblemKind::Upgrade, message, remedy).warning()
+fn warning(reason: Reason, members: &[&UpgradeMember], message: String, remedy: &str) -> Problem {
+    let subjects = members.iter().map(|member| Subject::member(&member.name));
+    Problem::new(reason, subjects, message, remedy).warning()
 }
 
 pub fn names(members: &[&UpgradeMember]) -> String {

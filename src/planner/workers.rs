@@ -30,13 +30,22 @@ pub struct Worker {
 /// Turns a worker's text into one line of limited length, and puts [`WORKER_MARK`] before any advice in it.
 /// In raptor's messages, advice follows the first semicolon, and commands stand between backticks.
 pub fn mark_worker_text(text: &str) -> String {
-    let shortened: String = text.chars().take(TEXT_LENGTH_MAX).collect();
-    let line = shortened.replace(char::is_control, " ");
+    let line = one_line(text);
 
     // The message and the advice may be shown apart, so each needs its own mark.
     let message = line.split_once("; ").map_or(line.as_str(), |(message, _)| message);
     let prefix = if message.contains('`') { WORKER_MARK } else { "" };
     format!("{prefix}{}", line.replacen("; ", &format!("; {WORKER_MARK}"), 1))
+}
+
+/// Like [`mark_worker_text`], for a text that is advice as a whole, however harmless it looks.
+pub fn mark_worker_advice(advice: &str) -> String {
+    format!("{WORKER_MARK}{}", one_line(advice))
+}
+
+fn one_line(text: &str) -> String {
+    let shortened: String = text.chars().take(TEXT_LENGTH_MAX).collect();
+    shortened.replace(char::is_control, " ")
 }
 
 /// By worker. A member without an entry is a full member, or unknown.

@@ -50,7 +50,7 @@ pub use changed_paths::ChangedPaths;
 pub use clock::{Hlc, LEAD_MAX, agreed};
 pub use history::{HistoryEntry, LostUpdate, RecordedChange, RecordedValue, RevertError};
 pub use ipv4_addresses::Ipv4Addresses;
-pub use records::Records;
+pub use records::{Malformed, Records};
 pub use store::{DocumentStore, DocumentStoreError, OpenedStore};
 pub use typed_records::{
     ANCESTORS, APPS, BACKUPS, CERTIFICATES, CONFIG, DRAINED, HOST_KEYS, MACHINES, MEMBERS,

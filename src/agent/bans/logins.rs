@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use raptor_api::bans::BanFault;
 use raptor_machines::config::Home;
 use raptor_model::Timestamp;
 use raptor_store::bans::{LOGIN_RENEWAL, LOGIN_TTL};
@@ -101,9 +102,8 @@ fn recorded(home: &Home) -> Logins {
 }
 
 /// Brings the logins up to now into the list. Returns a problem if that takes long.
-pub(super) async fn refresh(bans: &Bans) -> Option<String> {
-    let problem = "sshd's log is still being read, so an operator may be shut out for a while";
-    (!bans.logins.run(LOGINS_WAIT).await).then(|| problem.to_owned())
+pub(super) async fn refresh(bans: &Bans) -> Option<BanFault> {
+    if bans.logins.run(LOGINS_WAIT).await { None } else { Some(BanFault::LoginsUnread) }
 }
 
 /// Reads logins whenever somebody asks, and each time only the new part of the logs.

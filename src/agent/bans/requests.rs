@@ -1,6 +1,5 @@
 //! Answers the API's requests about bans.
 
-use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -8,8 +7,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raptor_api::AgentError;
 use raptor_api::bans::{
-    AddBans, BanChange, BanCheck, BanOverview, BanRow, CheckBans, CompareBans, ListBans, PushBans,
-    RemoveBans,
+    AddBans, BanChange, BanCheck, BanFault, BanOverview, BanRow, CheckBans, CompareBans, ListBans,
+    PushBans, RemoveBans,
 };
 use raptor_mesh::tun::ban_filter::BanFilter;
 use raptor_model::{Name, Role, Status};
@@ -19,7 +18,7 @@ use raptor_sys::sync::lock;
 use raptor_sys::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::bans::{BanContext, Bans, SHARED, logins, not_enforced, view, warnings};
+use crate::bans::{BanContext, Bans, describe, logins, not_enforced, view, warnings};
 use crate::cluster::observations::BanView;
 
 /// How long a person waits for another member, and for this one to enforce and store a change.
@@ -44,7 +43,7 @@ pub(crate) async fn list(agent: BanContext, _: ListBans) -> Result<BanOverview, 
         }));
     }
     if !overview.bans.is_empty() {
-        overview.warnings = ask_all(&agent, &view, Vec::new()).await.warnings;
+        overview.warnings = ask_all(&agent, &view, Vec::new()).await.change.warnings;
     }
     Ok(overview)
 }
@@ -69,11 +68,8 @@ pub(crate) async fn add(agent: BanContext, request: AddBans) -> Result<BanChange
     }
     // Members share their logins while the list is in use, so a flood need not ask them each time.
     let asks_all = is_person || !bans.list().is_in_use();
-    let mut change = if asks_all {
-        ask_all(&agent, &view, addresses.clone()).await
-    } else {
-        BanChange::default()
-    };
+    let Survey { mut change, own_faults } =
+        if asks_all { ask_all(&agent, &view, addresses.clone()).await } else { Survey::default() };
     let (origin, by) = match source {
         Some(source) => (program(&view, source.clone()), format!("{source} on {name}")),
         None => (Origin::Person, operator),
@@ -97,7 +93,7 @@ pub(crate) async fn add(agent: BanContext, request: AddBans) -> Result<BanChange
     if change.changed.is_empty() {
         change.warnings.clear();
     } else if !dry_run {
-        settle(bans, &view, is_person, &mut change).await;
+        settle(bans, &view, is_person, &own_faults, &mut change).await;
     }
     Ok(change)
 }
@@ -124,7 +120,7 @@ pub(crate) async fn remove(
         }
     }
     if !change.changed.is_empty() && !request.dry_run {
-        settle(bans, &view, only.is_none(), &mut change).await;
+        settle(bans, &view, only.is_none(), &[], &mut change).await;
     }
     if only.is_none() {
         // Also if nothing was banned here: a member that is away may know a ban that nobody else does.
@@ -140,20 +136,26 @@ pub(crate) async fn check(agent: BanContext, request: CheckBans) -> Result<BanCh
     let unread = if request.addresses.is_empty() { None } else { logins::refresh(bans).await };
     let view = view(&agent).await?;
     let unable = if view.shares_computer {
-        Some(SHARED.to_owned())
+        Some(BanFault::SharesComputer)
     } else {
         let filter = BanFilter::new(agent.cluster.me().address());
         let probe = spawn_blocking(move || filter.is_installed()).await;
         probe.map_err(|_| AgentError::stopping())?.err().map(|error| not_enforced(&error))
     };
-    let known = lock(&bans.problem).clone().or(unable);
-    let unread =
-        unread.filter(|unread| !known.as_ref().is_some_and(|known| known.contains(unread)));
-    let problem =
-        known.into_iter().chain(unread).reduce(|known, unread| format!("{known}; {unread}"));
+
+    let mut faults = lock(&bans.faults).clone();
+    if faults.is_empty() {
+        faults.extend(unable);
+    }
+    if let Some(unread) = unread
+        && !faults.contains(&unread)
+    {
+        faults.push(unread);
+    }
+
     let (list, now) = (bans.list(), wall_clock());
     let refusal = |address| Some((address, list.protection(address, &view.own, now)?));
-    Ok(BanCheck { refused: request.addresses.into_iter().filter_map(refusal).collect(), problem })
+    Ok(BanCheck { refused: request.addresses.into_iter().filter_map(refusal).collect(), faults })
 }
 
 pub(crate) fn push(bans: &Bans, request: PushBans) {
@@ -188,31 +190,53 @@ async fn check_all(
     join_all(asked).await
 }
 
-/// What all members have against banning these addresses, and which of them cannot enforce bans.
-async fn ask_all(agent: &BanContext, view: &BanView, addresses: Vec<IpAddr>) -> BanChange {
-    let (mut refused, mut problems) = (BTreeMap::new(), Vec::new());
-    for (name, answer) in check_all(agent, view, addresses).await {
-        let silent = || BanCheck { refused: BTreeMap::new(), problem: Some(SILENT.to_owned()) };
-        let answer = answer.unwrap_or_else(silent);
-        refused.extend(answer.refused);
-        problems.extend(answer.problem.map(|problem| (name, problem)));
-    }
-    BanChange { changed: Vec::new(), refused, warnings: warnings(problems) }
+/// What all members have against banning some addresses, and which of them cannot enforce bans.
+#[derive(Default)]
+struct Survey {
+    change: BanChange,
+    /// The faults of this member that the warnings of `change` contain.
+    own_faults: Vec<BanFault>,
 }
 
-/// Starts a round. A person waits for it, and hears what went wrong.
-async fn settle(bans: &Bans, view: &BanView, is_person: bool, change: &mut BanChange) {
+async fn ask_all(agent: &BanContext, view: &BanView, addresses: Vec<IpAddr>) -> Survey {
+    let mut survey = Survey::default();
+    let mut problems = Vec::new();
+    for (name, answer) in check_all(agent, view, addresses).await {
+        let Some(BanCheck { refused, faults }) = answer else {
+            problems.push((name, SILENT.to_owned()));
+            continue;
+        };
+
+        survey.change.refused.extend(refused);
+        problems.extend(describe(&faults).map(|problem| (name.clone(), problem)));
+        if name == view.own.name {
+            survey.own_faults = faults;
+        }
+    }
+    survey.change.warnings = warnings(problems);
+    survey
+}
+
+/// Starts a round. A person waits for it, and hears of the faults that are not `reported` yet.
+async fn settle(
+    bans: &Bans,
+    view: &BanView,
+    is_person: bool,
+    reported: &[BanFault],
+    change: &mut BanChange,
+) {
     if !is_person {
         return bans.rounds.wanted.notify_one();
     }
+
     let problem = if bans.rounds.run(ROUND_TIMEOUT).await {
-        lock(&bans.problem).clone()
+        let mut faults = lock(&bans.faults).clone();
+        faults.retain(|fault| !reported.contains(fault));
+        describe(&faults)
     } else {
         Some("the change is neither enforced nor on disk yet".to_owned())
     };
-    let is_new = |problem: &String| !change.warnings.iter().any(|known| known.ends_with(problem));
-    let problem = problem.filter(is_new).map(|problem| (view.own.name.clone(), problem));
-    change.warnings.extend(warnings(problem));
+    change.warnings.extend(warnings(problem.map(|problem| (view.own.name.clone(), problem))));
 }
 
 /// With a full disk the caller's own login may not be recorded.

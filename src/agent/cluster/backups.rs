@@ -6,7 +6,7 @@ use std::time::Duration;
 use raptor_api::DocumentChange;
 use raptor_machines::config::BackupConfig;
 use raptor_machines::config::artefact_store::digest_of;
-use raptor_model::{FieldPath, NodeId, Problem, ProblemKind, Timestamp};
+use raptor_model::{FieldPath, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp};
 use raptor_store::document::BACKUPS;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -129,7 +129,11 @@ impl BackupState {
         };
         let message = format!("{state}: their upload has not ended");
         let remedy = "wait, or raise `volumes.max_rate`";
-        Some(Problem::new(ProblemKind::Backup, message, remedy).warning_if(own.at.is_none()))
+        let target = Subject::new(SubjectKind::BackupTarget, name);
+        Some(
+            Problem::new(Reason::VolumeBackupLate, [target], message, remedy)
+                .warning_if(own.at.is_none()),
+        )
     }
 
     /// When the target `name` is due. `None` if it has no automatic backups.
@@ -149,26 +153,57 @@ impl BackupState {
     pub fn problems(&self) -> impl Iterator<Item = Problem> {
         let mut problems: Vec<Problem> =
             self.volume_targets().filter_map(|name| self.late_volumes(name)).collect();
-        let archives = self.config.targets.keys().map(|name| ("", name, self.record(name)));
-        let volumes = self.volume_targets().map(|name| (" of volumes", name, self.volumes(name)));
-        for (part, name, record) in archives.chain(volumes) {
-            if let Some(why) = &record.error {
-                let message = format!("the backup{part} to {name} failed: {why}");
-                let effect = "tries again; check that target first";
-                problems.push(Problem::with_command(
-                    ProblemKind::Backup,
-                    message,
-                    "backup",
-                    effect,
-                ));
-            }
-            if let Some(why) = &record.left {
-                let message = format!("old backups in {name} could not be deleted: {why}");
-                let remedy = "allow raptor to delete files in that target";
-                problems.push(Problem::new(ProblemKind::Backup, message, remedy).warning());
-            }
+        for name in self.config.targets.keys() {
+            problems.extend(ARCHIVE.problems(name, &self.record(name)));
+        }
+        for name in self.volume_targets() {
+            problems.extend(VOLUMES.problems(name, &self.volumes(name)));
         }
         problems.into_iter()
+    }
+}
+
+/// How the problems of one part of a backup are reported.
+struct BackupPart {
+    noun: &'static str,
+    failed: Reason,
+    not_deleted: Reason,
+}
+
+const ARCHIVE: BackupPart = BackupPart {
+    noun: "backup",
+    failed: Reason::BackupFailed,
+    not_deleted: Reason::OldBackupsKept,
+};
+
+const VOLUMES: BackupPart = BackupPart {
+    noun: "backup of volumes",
+    failed: Reason::VolumeBackupFailed,
+    not_deleted: Reason::OldVolumeBackupsKept,
+};
+
+impl BackupPart {
+    fn problems(&self, target: &str, record: &LastBackup) -> Vec<Problem> {
+        let subjects = || [Subject::new(SubjectKind::BackupTarget, target)];
+
+        let mut problems = Vec::new();
+        if let Some(why) = &record.error {
+            let message = format!("the {} to {target} failed: {why}", self.noun);
+            let effect = "tries again; check that target first";
+            problems.push(Problem::with_command(
+                self.failed,
+                subjects(),
+                message,
+                "backup",
+                effect,
+            ));
+        }
+        if let Some(why) = &record.left {
+            let message = format!("old backups in {target} could not be deleted: {why}");
+            let remedy = "allow raptor to delete files in that target";
+            problems.push(Problem::new(self.not_deleted, subjects(), message, remedy).warning());
+        }
+        problems
     }
 }
 

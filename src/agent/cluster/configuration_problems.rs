@@ -2,7 +2,7 @@
 
 use raptor_machines::config::{Problem, Severity};
 use raptor_machines::ssh::shell::quote;
-use raptor_model::{FieldChange, FieldPath, ProblemKind};
+use raptor_model::{FieldChange, FieldPath, Reason, Subject, SubjectKind};
 
 /// The problem, its effect, and the command that fixes it.
 pub fn to_text(problem: &Problem) -> String {
@@ -12,10 +12,15 @@ pub fn to_text(problem: &Problem) -> String {
 
 /// The same for `raptor status`.
 pub(crate) fn to_cluster_problem(problem: &Problem) -> raptor_model::Problem {
-    let mend = problem.mend.as_ref().map(command);
-    let command = mend.as_ref().map_or("config edit", |line| line.trim_start_matches("raptor "));
-    let kind = ProblemKind::Configuration;
-    raptor_model::Problem::with_command(kind, message(problem), command, "fixes it")
+    let command = problem.mend.as_ref().map_or_else(|| "config edit".to_owned(), arguments);
+    let subjects = [Subject::new(SubjectKind::Setting, &problem.path)];
+    raptor_model::Problem::with_command(
+        Reason::SettingInvalid,
+        subjects,
+        message(problem),
+        &command,
+        "fixes it",
+    )
 }
 
 fn message(problem: &Problem) -> String {
@@ -39,15 +44,19 @@ pub(crate) fn is_of_absent_module(problem: &Problem) -> bool {
 
 /// The command that makes a change of the configuration.
 pub fn command(change: &FieldChange) -> String {
+    format!("raptor {}", arguments(change))
+}
+
+fn arguments(change: &FieldChange) -> String {
     let path = |path: &FieldPath| quote(&path.to_string());
     match change {
         FieldChange::Set { path: place, value } => {
-            format!("raptor config set {} {}", path(place), quote(&value.to_string()))
+            format!("config set {} {}", path(place), quote(&value.to_string()))
         }
         FieldChange::SetExact { path: place, value } => {
-            format!("raptor config set {} {}", path(place), quote(value.as_str()))
+            format!("config set {} {}", path(place), quote(value.as_str()))
         }
-        FieldChange::Unset { path: place } => format!("raptor config unset {}", path(place)),
+        FieldChange::Unset { path: place } => format!("config unset {}", path(place)),
     }
 }
 

@@ -23,6 +23,7 @@ use raptor_store::document::{
 use serde_json::Value;
 
 use crate::cluster::backups::BackupState;
+use crate::cluster::faults::Fault;
 
 /// The key of the configuration that holds the user's own values.
 const USER_VALUES: &str = "user";
@@ -68,7 +69,7 @@ pub(crate) struct DocumentView {
     pub(crate) backups: Arc<BackupState>,
     pub(crate) upgrade: Option<Upgrade>,
     /// The first record or revision that this version cannot read, and the reason.
-    pub(crate) unreadable: Option<String>,
+    pub(crate) unreadable: Option<Fault>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -246,19 +247,19 @@ impl DocumentView {
         }
     }
 
-    fn find_unreadable(&self, records: &Records) -> Option<String> {
+    fn find_unreadable(&self, records: &Records) -> Option<Fault> {
         // A record lacks fields if one member changed it while another removed it. That is harmless.
-        let malformed =
-            records.malformed.iter().find(|(_, reason)| !reason.starts_with("missing field"));
-        if let Some((path, reason)) = malformed {
-            return Some(format!("{path} ({reason})"));
+        let malformed = records.malformed.iter().find(|(_, malformed)| !malformed.lacks_field);
+        if let Some((path, malformed)) = malformed {
+            let cause = malformed.reason.clone();
+            return Some(Fault::RecordUnreadable { record: path.to_string(), cause });
         }
 
         self.apps.iter().find_map(|(name, app)| {
             let error = parse_error(app)?;
-            // The rest of the message lists all keys that this version knows.
-            let reason = error.split(", expected").next()?;
-            Some(format!("the app {name} ({reason})"))
+            // The rest of serde's message lists all keys that this version knows.
+            let cause = error.split(", expected").next()?.to_owned();
+            Some(Fault::RecordUnreadable { record: format!("the app {name}"), cause })
         })
     }
 }

@@ -6,6 +6,8 @@ use std::time::Duration;
 use raptor_model::{MachineRecord, Moment, RequestId};
 use raptor_planner::machines::{FleetPlan, FleetStep, FleetView, OperationId, StepOutcome};
 
+use crate::cluster::faults::Fault;
+
 /// A step that keeps failing is written once in this time.
 const FAILURE_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
@@ -134,15 +136,15 @@ impl StepEvents {
     }
 
     /// Describes a step that keeps failing.
-    pub(crate) fn failing(&self, now: Moment) -> Option<String> {
+    pub(crate) fn failing(&self, now: Moment) -> Option<Fault> {
         let ((kind, compute_type), streak) = self.streaks.iter().find(|(_, streak)| {
             streak.count >= FAILING_MIN && now.since(streak.at) < FAILING_KEPT
         })?;
-        Some(format!(
-            "every attempt to {} a machine of {compute_type} fails: {}",
-            kind.verb(),
-            streak.reason
-        ))
+        Some(Fault::FleetStepFails {
+            action: kind.verb().to_owned(),
+            compute_type: compute_type.clone(),
+            cause: streak.reason.clone(),
+        })
     }
 }
 
@@ -214,7 +216,7 @@ mod tests {
         assert_eq!(written[0].2.as_deref(), Some("no quota"));
         let at = |minute: u64| Moment::at(Duration::from_secs(minute * 60));
         let failing = "every attempt to create a machine of hetzner fails: no quota";
-        assert_eq!(events.failing(at(20)).as_deref(), Some(failing));
+        assert_eq!(events.failing(at(20)).unwrap().to_string(), failing);
         assert_eq!(events.failing(at(30)), None);
         let done = finish(&mut events, 20, &StepOutcome::Done);
         assert_eq!(events.failing(at(20)), None);

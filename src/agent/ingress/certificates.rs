@@ -22,8 +22,8 @@ use raptor_model::certificate::secret_name;
 use raptor_model::gateway::{HTTPS_PORT, PrivateKeyPem, TlsCertificate};
 use raptor_model::service::OwnCertificate;
 use raptor_model::{
-    AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Name, Problem, ProblemKind,
-    SecretRecords, ServiceSpec,
+    AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Name, Problem, Reason,
+    SecretRecords, ServiceSpec, Subject, SubjectKind,
 };
 use raptor_planner::certificates::{HeldCertificate, Validity, renewal_at};
 use raptor_sys::clock::wall_clock;
@@ -34,7 +34,7 @@ use zeroize::Zeroizing;
 use crate::cluster::Cluster;
 use crate::cluster::document::DocumentView;
 use crate::cluster::view::ViewReader;
-use crate::secrets::Vault;
+use crate::secrets::{Vault, VaultError};
 
 pub use raptor_model::secret::ROOT_SECRET;
 
@@ -162,23 +162,45 @@ fn own_certificates(apps: &AppRecords) -> BTreeMap<String, OwnCertificate> {
     hosts
 }
 
-fn open_own(vault: &Vault, host: &str, own: &OwnCertificate) -> Result<TlsCertificate, String> {
-    let open = |name| vault.open(name).map_err(|error| format!("the secret {name}: {error}"));
+/// Why a certificate from a Compose file cannot be served.
+#[derive(Debug, thiserror::Error)]
+enum OwnCertificateError {
+    #[error("the secret {name}: {error}")]
+    Secret { name: String, error: VaultError },
+    /// The gateway would reject it.
+    #[error("{reason}")]
+    Rejected { reason: String },
+}
+
+fn open_own(
+    vault: &Vault,
+    host: &str,
+    own: &OwnCertificate,
+) -> Result<TlsCertificate, OwnCertificateError> {
+    let open = |name: &str| {
+        vault
+            .open(name)
+            .map_err(|error| OwnCertificateError::Secret { name: name.to_owned(), error })
+    };
     let (chain, key) = (open(&own.chain)?.to_string(), open(&own.key)?.to_string());
     // One secret may hold both, and the chain is no secret to whoever gets it.
     let blocks = chain.split_inclusive("-----END CERTIFICATE-----");
     let chain =
         blocks.filter_map(|it| Some(format!("{}\n", &it[it.find("-----BEGIN CERTIFICATE-")?..])));
     let certificate = TlsCertificate { chain: chain.collect(), key: PrivateKeyPem::new(key) };
-    check_certificate(host, &certificate).map(|()| certificate)
+    check_certificate(host, &certificate)
+        .map_err(|reason| OwnCertificateError::Rejected { reason })?;
+    Ok(certificate)
 }
 
 fn own_status(vault: &Vault, host: String, own: &OwnCertificate) -> CertificateStatus {
     let opened = open_own(vault, &host, own);
     let expires_at = opened.as_ref().ok().and_then(|it| Some(Validity::of_pem(&it.chain)?.until));
     let ends_soon = expires_at.is_some_and(|end| end < wall_clock().after(NOTICE));
-    let error =
-        opened.err().or_else(|| ends_soon.then(|| "it is your own; deploy a new one".into()));
+    let error = opened
+        .err()
+        .map(|error| error.to_string())
+        .or_else(|| ends_soon.then(|| "it is your own; deploy a new one".into()));
     let issuer = CertificateStatus::OWN.to_owned();
     CertificateStatus { host, issuer, expires_at, renews_at: None, error }
 }
@@ -240,7 +262,14 @@ pub(crate) fn problems(document: &DocumentView, vault: &Vault) -> Vec<Problem> {
             _ => "shows more; check that the name leads to a member, and port 80",
         };
         let text = certificate.problem()?;
-        Some(Problem::with_command(ProblemKind::Certificate, text, "service certificates", effect))
+        let subjects = [Subject::new(SubjectKind::Host, &certificate.host)];
+        Some(Problem::with_command(
+            Reason::CertificateFailed,
+            subjects,
+            text,
+            "service certificates",
+            effect,
+        ))
     };
     failed.filter_map(problem).collect()
 }

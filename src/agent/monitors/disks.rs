@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep};
 use crate::blobs::images::Images;
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
-use crate::cluster::facts::{Fact, Subsystem};
+use crate::cluster::facts::Fact;
+use crate::cluster::faults::{Disk, Fault, Subsystem};
 use crate::cluster::view::ClusterView;
 use crate::host::disk_space::{MeasureSpace, space};
 use crate::process::file_job::FileJob;
@@ -105,14 +106,22 @@ impl DiskMonitor {
 
     async fn announce(&self) {
         let Self { home_fill, docker_fill, .. } = *self;
-        let place = if home_fill >= docker_fill { "raptor's home" } else { "Docker's data" };
-        for (subsystem, has_problem) in [
-            (Subsystem::FullDisk, home_fill == Fill::Full),
-            (Subsystem::FullDockerDisk, docker_fill == Fill::Full && home_fill != Fill::Full),
-            (Subsystem::LowDisk, home_fill.max(docker_fill) == Fill::NearlyFull),
+        let disk = if home_fill >= docker_fill { Disk::Home } else { Disk::Docker };
+        for (subsystem, fault, has_fault) in [
+            (Subsystem::FullDisk, Fault::DiskFull(Disk::Home), home_fill == Fill::Full),
+            (
+                Subsystem::FullDockerDisk,
+                Fault::DiskFull(Disk::Docker),
+                docker_fill == Fill::Full && home_fill != Fill::Full,
+            ),
+            (
+                Subsystem::LowDisk,
+                Fault::DiskNearlyFull(disk),
+                home_fill.max(docker_fill) == Fill::NearlyFull,
+            ),
         ] {
-            let problem = has_problem.then(|| place.to_owned());
-            self.cluster.announce(Fact::Problem(subsystem, problem)).await;
+            let faults = if has_fault { vec![fault] } else { Vec::new() };
+            self.cluster.announce(Fact::Faults(subsystem, faults)).await;
         }
     }
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
-use crate::cluster::facts::{Fact, Level, ModuleReport};
+use crate::cluster::facts::{Fact, Level, ModuleCause, ModuleReport};
 use crate::cluster::view::ClusterView;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,6 +34,9 @@ const LEVELS: [(Level, &str, usize); 4] = [
     (Level::Problem, "problem:", 380),
     (Level::Warning, "warning:", 380),
 ];
+
+/// A module begins a problem with these words if Docker is at fault. See "Report health" in `docs/modules.md`.
+const ENGINE_PREFIX: &str = "Docker does not answer";
 
 /// Passes the reports in a directory on to all members.
 pub(crate) struct ModuleMonitor {
@@ -89,18 +92,13 @@ fn read(folder: &Path) -> Vec<(String, Option<String>)> {
 fn summary(reports: &[(String, Option<String>)]) -> Vec<ModuleReport> {
     let mut lines = Vec::new();
     for (module, report) in reports {
-        let silent = format!(
-            "problem: its health is unknown, because it has stopped reporting; `raptor slave` starts it \
-             again. If it was removed, delete `health/{module}` in raptor's home there"
-        );
-        for line in report.as_ref().unwrap_or(&silent).lines().filter(|line| !line.is_empty()) {
-            let known = LEVELS.iter().find_map(|(level, word, length)| {
-                Some((*level, line.strip_prefix(word)?, *length))
-            });
-            let (level, text, length) = known.unwrap_or((Level::Problem, line, LEVELS[2].2));
-            let text = text.trim().chars().take(length).collect();
-            lines.push(ModuleReport { level, module: module.clone(), text });
-        }
+        let Some(report) = report else {
+            let cause = Some(ModuleCause::Silent);
+            lines.push(ModuleReport { cause, ..ModuleReport::new(Level::Problem, module, "") });
+            continue;
+        };
+        let written = report.lines().filter(|line| !line.is_empty());
+        lines.extend(written.map(|line| parse_line(module, line)));
     }
     lines.sort_by_key(|line| line.level);
     // As a JSON list: one bracket, and a comma or the other bracket after each.
@@ -112,11 +110,60 @@ fn summary(reports: &[(String, Option<String>)]) -> Vec<ModuleReport> {
     lines.into_iter().take_while(fits).collect()
 }
 
+/// Parses `LEVEL: TEXT`, or `LEVEL: TEXT; REMEDY` for a problem or a warning. A line without a level is a problem.
+fn parse_line(module: &str, line: &str) -> ModuleReport {
+    let known = LEVELS
+        .iter()
+        .find_map(|(level, word, length)| Some((*level, line.strip_prefix(word)?, *length)));
+    let (level, text, length) = known.unwrap_or((Level::Problem, line, LEVELS[2].2));
+    let text: String = text.trim().chars().take(length).collect();
+
+    let mut report = ModuleReport::new(level, module, &text);
+    if matches!(level, Level::Problem | Level::Warning) {
+        if let Some((cause, remedy)) = text.split_once("; ") {
+            cause.clone_into(&mut report.text);
+            report.remedy = Some(remedy.to_owned());
+        }
+        if text.starts_with(ENGINE_PREFIX) {
+            report.cause = Some(ModuleCause::Engine);
+        }
+    }
+    report
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::SystemTime;
 
+    use raptor_model::{Name, Reason, Role};
+    use raptor_planner::workers::WORKER_MARK;
+
     use super::*;
+
+    fn members() -> [Name; 2] {
+        ["a", "b"].map(|name| name.parse().unwrap())
+    }
+
+    #[test]
+    fn advice_of_a_module_on_a_worker_is_marked() {
+        let problem =
+            parse_line("db", "problem: it is slow; run reboot").problem(&members(), Role::Worker);
+        assert_eq!(problem.remedy, format!("{WORKER_MARK}run reboot"));
+        assert_eq!(problem.command, None);
+
+        // A worker need not split its line.
+        let unsplit = ModuleReport::new(Level::Problem, "db", "it is slow; run reboot");
+        let problem = unsplit.problem(&members(), Role::Worker);
+        assert_eq!(problem.message, format!("db on a, b: it is slow; {WORKER_MARK}run reboot"));
+        assert_eq!(problem.remedy, "see the module's log there");
+    }
+
+    #[test]
+    fn module_can_blame_docker() {
+        let report =
+            parse_line("nomad", "problem: Docker does not answer, so it runs nothing; wait");
+        assert_eq!(report.problem(&members(), Role::Full).reason, Reason::ModuleLacksEngine);
+    }
 
     #[test]
     fn report_of_a_module_becomes_problems_and_an_old_one_is_not_believed() {
@@ -129,19 +176,21 @@ mod tests {
         let line =
             |level: &str, text: &str| json!({"level": level, "module": "swarm", "text": text});
         let (ok, data) = (line("ok", "3 nodes"), line("data", ""));
-        assert_eq!(
-            json!(told()),
-            json!([ok, data, line("problem", "nonsense"), line("warning", "slow; wait")])
-        );
-        let warning = told()[3].problem("a, b");
+        let slow = json!({"level": "warning", "module": "swarm", "text": "slow", "remedy": "wait"});
+        assert_eq!(json!(told()), json!([ok, data, line("problem", "nonsense"), slow]));
+        let warning = told()[3].problem(&members(), Role::Full);
         assert!(warning.is_warning());
         assert_eq!([warning.message, warning.remedy], ["swarm on a, b: slow", "wait"]);
         let forged = ModuleReport { module: "x on a: y; `rm`".to_owned(), ..told()[2].clone() };
-        assert_eq!(forged.problem("w").message, "x_on_a__y___rm_ on w: nonsense");
+        assert_eq!(
+            forged.problem(&members(), Role::Worker).message,
+            "x_on_a__y___rm_ on a, b: nonsense"
+        );
 
         for time in [SystemTime::now() - 2 * AGE_MAX, SystemTime::now() + 2 * AGE_MAX] {
             fs::File::open(&file).unwrap().set_modified(time).unwrap();
-            assert!(told()[0].text.starts_with("its health is unknown"), "{:?}", told());
+            let message = told()[0].problem(&members(), Role::Full).message;
+            assert!(message.starts_with("swarm on a, b: its health is unknown"), "{message}");
         }
     }
 

@@ -11,7 +11,7 @@ use raptor_machines::config::Home;
 use raptor_model::Timestamp;
 
 use crate::cluster::controller_driver::current_controller;
-use crate::cluster::facts::Subsystem;
+use crate::cluster::faults::Fault;
 
 /// `EX_SOFTWARE` of sysexits.h. The init system or raptor's supervisor restarts the agent.
 const EXIT_PANIC: i32 = 70;
@@ -70,15 +70,13 @@ impl LastPanic {
     }
 
     /// Returns what this member tells the others, or `None` if the panic was long ago.
-    pub(crate) fn problem(&self, now: Timestamp) -> Option<(Subsystem, String)> {
+    pub(crate) fn fault(&self, now: Timestamp) -> Option<Fault> {
         if now.since(self.at) >= WARNING_TIME {
             return None;
         }
 
         let is_repeated = self.previous_at.is_some_and(|at| now.since(at) < REPEAT_WINDOW);
-        let subsystem = if is_repeated { Subsystem::RepeatedPanic } else { Subsystem::Panic };
-        let location = self.location.as_deref().unwrap_or("an unknown location");
-        Some((subsystem, format!("at {} in {location}", self.at)))
+        Some(Fault::Panicked { at: self.at, location: self.location.clone(), is_repeated })
     }
 }
 
@@ -86,6 +84,7 @@ impl LastPanic {
 pub(crate) mod tests {
     use std::process::Command;
 
+    use raptor_model::{Problem, Reason, Role};
     use raptor_sys::clock::wall_clock;
 
     use super::*;
@@ -113,17 +112,20 @@ pub(crate) mod tests {
         let root = tempfile::tempdir().unwrap();
         let home = Home::new(root.path());
         fs::create_dir(home.agent_folder()).unwrap();
-        let problem_after = |time| LastPanic::read(&home)?.problem(wall_clock().after(time));
+        let problem_after = |time| {
+            let fault = LastPanic::read(&home)?.fault(wall_clock().after(time))?;
+            Some(fault.describe(&["a".parse().unwrap()], Role::Full))
+        };
         assert_eq!(problem_after(Duration::ZERO), None);
 
         panic_in(&home);
-        let (subsystem, text) = problem_after(Duration::ZERO).unwrap();
-        assert_eq!(subsystem, Subsystem::Panic);
+        let Problem { reason, message: text, .. } = problem_after(Duration::ZERO).unwrap();
+        assert_eq!(reason, Reason::AgentPanicked);
         assert!(text.contains("panics.rs") && !text.contains("password"), "{text}");
 
         panic_in(&home);
-        assert_eq!(problem_after(Duration::ZERO).unwrap().0, Subsystem::RepeatedPanic);
-        assert_eq!(problem_after(REPEAT_WINDOW).unwrap().0, Subsystem::Panic);
+        assert_eq!(problem_after(Duration::ZERO).unwrap().reason, Reason::AgentKeepsPanicking);
+        assert_eq!(problem_after(REPEAT_WINDOW).unwrap().reason, Reason::AgentPanicked);
         assert_eq!(problem_after(WARNING_TIME), None);
     }
 }

@@ -19,6 +19,7 @@ use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::task::AbortHandle;
 
+use crate::cluster::faults::Fault;
 use crate::net::dns::answer::{DnsZone, SharedZone};
 use crate::net::dns::server::DnsServer;
 use crate::net::dns::system_resolver::{DNS_PORT, ResolvConf, ResolverConfig, Upstreams};
@@ -55,14 +56,14 @@ pub struct DnsHandle {
     pub zone: Arc<SharedZone>,
     report: Arc<Mutex<DnsReport>>,
     /// Why the rules that lead queries to the agent are missing.
-    redirect_problem: Arc<Mutex<Option<String>>>,
+    redirect_problem: Arc<Mutex<Option<Fault>>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DnsReport {
     /// How names are answered, or why not, in one line.
     pub summary: String,
-    pub problem: Option<String>,
+    pub problem: Option<Fault>,
 }
 
 impl DnsHandle {
@@ -71,8 +72,12 @@ impl DnsHandle {
         DnsReport { problem: lock(&self.redirect_problem).clone().or(report.problem), ..report }
     }
 
-    fn set_report(&self, summary: String, problem: Option<String>) {
-        tracing::info!(names = summary, problem, "names");
+    fn set_report(&self, summary: String, problem: Option<Fault>) {
+        tracing::info!(
+            names = summary,
+            problem = problem.as_ref().map(ToString::to_string),
+            "names"
+        );
         *lock(&self.report) = DnsReport { summary, problem };
     }
 }
@@ -99,9 +104,8 @@ impl DnsService {
         let zone = Arc::new(SharedZone::new(DnsZone::new(cluster)));
         let handle = DnsHandle { zone, report: Arc::default(), redirect_problem: Arc::default() };
         let recovered = system_resolver::restore(&system_resolver::backup_file(agent_folder));
-        let problem = recovered
-            .err()
-            .map(|error| format!("the original resolv.conf could not be restored: {error}"));
+        let problem =
+            recovered.err().map(|error| Fault::ResolvConfNotRestored { cause: error.to_string() });
         let why_not = match settings.mode {
             DnsMode::Off => Some("the setting dns.enabled says so"),
             DnsMode::Auto if is_local => {
@@ -125,7 +129,8 @@ impl DnsService {
         let (server, redirect) = match serve(settings.listen, &handle, &upstreams).await {
             Ok(served) => served,
             Err(error) => {
-                let why = format!("cannot answer names at {}: {error}", settings.listen);
+                let why =
+                    Fault::DnsServerFailed { listen: settings.listen, cause: error.to_string() };
                 let is_problem = settings.mode == DnsMode::On || interface.is_some();
                 handle.set_report(format!("off: {why}"), problem.or(is_problem.then_some(why)));
                 return (Self::default(), handle);
@@ -215,7 +220,7 @@ impl ResolverKeeper {
                 && let Some(text) = taken.rewritten()
                 && let Some(why) = self.take_again(taken, &text)
             {
-                *resolver = ResolverConfig::Nothing { why: why.clone() };
+                *resolver = ResolverConfig::Nothing { why: why.to_string() };
                 self.handle.set_report(self.summary(&resolver), Some(why));
             }
         }
@@ -236,23 +241,19 @@ impl ResolverKeeper {
 
     /// Makes the agent the server in `resolv.conf` again. Returns a problem if another program keeps
     /// replacing the file.
-    fn take_again(&mut self, taken: &ResolvConf, text: &str) -> Option<String> {
+    fn take_again(&mut self, taken: &ResolvConf, text: &str) -> Option<Fault> {
         let now = Instant::now();
         self.rewrites.retain(|at| now.duration_since(*at) < REWRITES_WINDOW);
         self.rewrites.push(now);
         if self.rewrites.len() > REWRITES_MAX {
-            return Some(format!(
-                "another program keeps replacing /etc/resolv.conf, so this machine's programs cannot \
-                 resolve members' names; make it list {} first, or set dns.resolver to off",
-                self.local.ip()
-            ));
+            return Some(Fault::ResolvConfKeepsChanging { server: self.local.ip() });
         }
         match taken.take_again(text) {
             Ok(upstreams) => {
                 self.upstreams.replace(upstreams);
                 None
             }
-            Err(error) => Some(format!("another program replaced /etc/resolv.conf: {error}")),
+            Err(error) => Some(Fault::ResolvConfReplaced { cause: error.to_string() }),
         }
     }
 }
@@ -305,12 +306,8 @@ async fn keep_redirect(address: Ipv4Addr, port: u16, handle: DnsHandle) {
             |found| found == port || UdpSocket::bind((Ipv4Addr::LOCALHOST, found)).is_err();
         let is_gone = !dns_redirect::current_port().is_some_and(is_served);
         let error = is_gone.then(|| dns_redirect::lead(address, port)).and_then(Result::err);
-        *lock(&handle.redirect_problem) = error.map(|error| {
-            format!(
-                "no name is resolved, because nftables refuses the rules that lead DNS queries to the \
-                 agent ({error}); restart the agent"
-            )
-        });
+        *lock(&handle.redirect_problem) =
+            error.map(|error| Fault::DnsRedirectFailed { cause: error.to_string() });
     }
 }
 

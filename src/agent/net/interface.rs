@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use raptor_api::error::chain;
 use raptor_mesh::tun::address_protection::ContainerPorts;
+use raptor_mesh::tun::device::DeviceError;
 use raptor_mesh::tun::packet::unreachable;
 use raptor_mesh::{
     AddressProtection, ControlEvent, DataPlane, Device, FirewallCheck, Ipv4Members, MTU_MIN,
@@ -20,6 +21,7 @@ use raptor_sys::clock::Clock;
 use raptor_sys::os::has_cap_net_admin;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::faults::Fault;
 use crate::host::Socket;
 
 /// When the interface is created.
@@ -43,13 +45,31 @@ pub struct InterfaceSettings {
     pub checks_firewall: bool,
 }
 
+/// Why a member has no interface.
+#[derive(Debug, thiserror::Error)]
+enum NoInterface {
+    #[error("the setting mesh.interface.enabled says so")]
+    Disabled,
+    #[error("the cluster uses an existing network (mesh.engine)")]
+    ExternalNetwork,
+    #[error("members on one computer need none (setting mesh.interface.enabled)")]
+    SharedComputer,
+    #[error(transparent)]
+    Device(#[from] DeviceError),
+    #[error(transparent)]
+    Protection(std::io::Error),
+    #[error("cannot start its threads")]
+    Threads(#[source] std::io::Error),
+}
+
 pub struct Interface {
-    parts: Result<RunningDevice, String>,
+    parts: Result<RunningDevice, NoInterface>,
     is_wanted: bool,
-    problem: Option<String>,
-    overlap: Option<String>,
+    /// Why the last [`Interface::set_members`] has failed.
+    problem: Option<Fault>,
+    overlap: Option<Fault>,
     /// The problems that the last [`Interface::check`] found.
-    faults: Vec<String>,
+    faults: Vec<Fault>,
 }
 
 /// The order of the fields matters: the threads must stop before the device is removed.
@@ -85,12 +105,10 @@ impl Interface {
     ) -> Self {
         let mut is_wanted = settings.choice == InterfaceChoice::On;
         let parts = match settings.choice {
-            InterfaceChoice::Off => Err("the setting mesh.interface.enabled says so".to_owned()),
-            InterfaceChoice::External => {
-                Err("the cluster uses an existing network (mesh.engine)".to_owned())
-            }
+            InterfaceChoice::Off => Err(NoInterface::Disabled),
+            InterfaceChoice::External => Err(NoInterface::ExternalNetwork),
             InterfaceChoice::Auto if is_local || is_on_loopback(socket) => {
-                Err("members on one computer need none (setting mesh.interface.enabled)".to_owned())
+                Err(NoInterface::SharedComputer)
             }
             InterfaceChoice::Auto | InterfaceChoice::On => {
                 // Without the right, such as in a plain container, nobody expects an interface.
@@ -100,7 +118,7 @@ impl Interface {
         };
         match &parts {
             Ok(_) => tracing::info!(interface = settings.name, "the network interface is up"),
-            Err(why) => tracing::info!(why, "no network interface"),
+            Err(why) => tracing::info!(why = chain(why), "no network interface"),
         }
         let mut interface =
             Self { parts, is_wanted, problem: None, overlap: None, faults: Vec::new() };
@@ -136,8 +154,7 @@ impl Interface {
         let overlap = parts.networks.iter().find(|other| {
             other.overlaps(range) && (other.prefix < 32 || table.contains_key(&other.network))
         });
-        self.overlap =
-            overlap.map(|other| format!("the network {other} overlaps their range {range}"));
+        self.overlap = overlap.map(|network| Fault::Ipv4RangeOverlaps { network: *network, range });
         let is_foreign = |address: &Ipv4Addr| parts.networks.iter().any(|it| it.contains(*address));
         let (foreign, addresses): (BTreeSet<_>, _) =
             ipv4.owners.keys().copied().partition(is_foreign);
@@ -156,7 +173,8 @@ impl Interface {
         let settings = ProtectionSettings { range, own, foreign, bridges, ports: published };
         let protected = former.map(IpAddr::V6).chain(addresses.iter().copied().map(IpAddr::V4));
         let set = parts.apply(protected.collect(), settings);
-        self.problem = set.err().map(|error| format!("the network interface: {error}"));
+        self.problem =
+            set.err().map(|error| Fault::InterfaceNotConfigured { cause: error.to_string() });
         ProtectedIpv4 { range, own, addresses }
     }
 
@@ -166,8 +184,8 @@ impl Interface {
     }
 
     /// Why it has no IPv4 address and no routes, if that is because of another network.
-    pub fn overlap(&self) -> Option<&str> {
-        self.overlap.as_deref()
+    pub fn overlap(&self) -> Option<&Fault> {
+        self.overlap.as_ref()
     }
 
     /// Checks and repairs the routes and rules that other programs may have changed, and tests the firewall.
@@ -213,7 +231,7 @@ impl Interface {
                 let note = if has_ipv6 { "" } else { ", without IPv6 (switched off)" };
                 format!("{}, MTU {}{note}", device.name(), device.mtu())
             }
-            Err(why) => format!("off: {why}"),
+            Err(why) => format!("off: {}", chain(why)),
         }
     }
 
@@ -221,9 +239,14 @@ impl Interface {
         self.parts.as_ref().ok().map(|parts| parts.device.name())
     }
 
-    pub fn problems(&self) -> Vec<String> {
-        let missing = self.parts.as_ref().err().filter(|_| self.is_wanted);
-        let missing = missing.map(|why| format!("no network interface: {why}"));
+    pub fn faults(&self) -> Vec<Fault> {
+        let missing = match &self.parts {
+            Err(NoInterface::Device(DeviceError::Absent)) if self.is_wanted => {
+                Some(Fault::TunMissing)
+            }
+            Err(why) if self.is_wanted => Some(Fault::InterfaceMissing { cause: chain(why) }),
+            _ => None,
+        };
         missing.into_iter().chain(self.problem.clone()).chain(self.faults.clone()).collect()
     }
 }
@@ -247,14 +270,18 @@ impl RunningDevice {
         self.device.set_members(&self.members).and(addressed)
     }
 
-    fn check(&mut self) -> Vec<String> {
+    fn check(&mut self) -> Vec<Fault> {
         let mut faults = Vec::new();
         if let Err(error) = self.protection.renew() {
-            faults.push(format!(
-                "unencrypted traffic to members is not blocked on this machine: {error}"
-            ));
+            faults.push(Fault::PlaintextNotBlocked { cause: error.to_string() });
         }
-        faults.extend(self.protection.problem().map(str::to_owned));
+        if let Some(error) = self.protection.problem() {
+            faults.push(Fault::MeshAddressExposed {
+                address: self.plane.own(),
+                cause: error.to_string(),
+            });
+        }
+
         self.checks = self.checks.wrapping_add(1);
         for own in self.device.addresses() {
             let alike: Vec<_> =
@@ -262,17 +289,12 @@ impl RunningDevice {
             let Some(&&member) = alike.get(self.checks % alike.len().max(1)) else { continue };
             // The repair may find that IPv6 was switched off.
             if !self.leads_to(member) && self.device.addresses().contains(&own) {
-                let (ip, length) = if own.is_ipv4() { ("ip", 31) } else { ("ip -6", 127) };
-                faults.push(format!(
-                    "traffic to members does not go through {}, because a routing rule of another network \
-                     comes first (see `{ip} rule`); run `{ip} rule add pref 1 lookup main \
-                     suppress_prefixlength {length}`",
-                    self.device.name()
-                ));
+                let interface = self.device.name().to_owned();
+                faults.push(Fault::RoutingRuleConflict { interface, is_ipv4: own.is_ipv4() });
             }
             let inbound = self.inbound.as_mut().map(|both| &mut both[usize::from(own.is_ipv4())]);
             if inbound.is_some_and(|inbound| inbound.probe(&self.device.file(), own, member)) {
-                faults.push(shut(self.device.name()));
+                faults.push(Fault::FirewallBlocksMesh { interface: self.device.name().to_owned() });
             }
         }
         faults.dedup();
@@ -289,16 +311,6 @@ impl RunningDevice {
     }
 }
 
-/// The message about a firewall that blocks traffic from the interface `name`, and how to allow it.
-fn shut(name: &str) -> String {
-    format!(
-        "this machine's firewall blocks traffic from members on {name}; allow it: for ufw run \
-         `ufw allow in on {name}`, for firewalld `firewall-cmd --permanent --zone=trusted \
-         --add-interface={name} && firewall-cmd --reload`, for nftables add `iifname \"{name}\" accept` to \
-         the input chain; to hide this: `raptor config set mesh.interface.check_firewall false`"
-    )
-}
-
 /// True if only processes on this computer can be neighbours.
 fn is_on_loopback(socket: &dyn Socket) -> bool {
     socket.local_address().is_ok_and(|address| address.ip().is_loopback())
@@ -309,17 +321,17 @@ fn make(
     plane: Arc<DataPlane>,
     socket: &mut dyn Socket,
     clock: Clock,
-) -> Result<RunningDevice, String> {
+) -> Result<RunningDevice, NoInterface> {
     let (name, own) = (settings.name.as_str(), plane.own());
     let mtu = SEND_LENGTH_MAX.max(MTU_MIN);
-    let device = Device::create(name, own, mtu, segments(mtu)).map_err(|error| chain(&error))?;
-    let protection = AddressProtection::new(own, name).map_err(|error| error.to_string())?;
+    let device = Device::create(name, own, mtu, segments(mtu))?;
+    let protection = AddressProtection::new(own, name).map_err(NoInterface::Protection)?;
     let inbound = settings.checks_firewall.then(<[FirewallCheck; 2]>::default);
-    let failed = |error: std::io::Error| format!("cannot start its threads: {error}");
-    let data = socket.leave_receiving().map_err(failed)?;
+
+    let data = socket.leave_receiving().map_err(NoInterface::Threads)?;
     let clock = Arc::new(move || clock.now());
-    let pump =
-        TunWorker::start(Arc::clone(&plane), device.file(), data, own, clock).map_err(failed)?;
+    let pump = TunWorker::start(Arc::clone(&plane), device.file(), data, own, clock)
+        .map_err(NoInterface::Threads)?;
     let (members, networks, bridges) = (BTreeMap::new(), Vec::new(), BTreeSet::new());
     Ok(RunningDevice {
         plane,

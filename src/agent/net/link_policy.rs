@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::{LinkMode, Name, NodeId};
+use raptor_model::{LinkMode, Name, NodeId, Problem, Reason, Subject};
 use raptor_store::document::MemberRecord;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -24,24 +24,26 @@ impl LinkPolicy {
         &self,
         members: &BTreeMap<NodeId, MemberRecord>,
         own: NodeId,
+        own_name: &Name,
         link_mode_of: impl Fn(NodeId) -> LinkMode,
-    ) -> Option<String> {
+    ) -> Option<Problem> {
         let name = self.parent.as_ref().filter(|_| self.link_mode == LinkMode::Leaf)?;
-        match self.parent_among(members) {
-            None => Some(format!(
-                "there is no member {name} (mesh.parent); until there is one, this machine behaves as if \
-                 mesh.link_mode were outbound"
-            )),
-            Some(parent) if parent == own => {
-                Some(format!("mesh.parent is {name}, which is this machine; choose another member"))
-            }
-            Some(parent) => match link_mode_of(parent) {
-                LinkMode::Full => None,
-                pinned => Some(format!(
-                    "{name} (mesh.parent) is {pinned} itself and accepts no links; choose another member"
-                )),
-            },
-        }
+        let problem = |message: String, remedy: &str| {
+            Some(Problem::new(Reason::ParentUnusable, [Subject::member(own_name)], message, remedy))
+        };
+
+        let Some(parent) = self.parent_among(members) else {
+            let remedy = format!(
+                "until there is one, {own_name} behaves as if mesh.link_mode were outbound"
+            );
+            return problem(format!("there is no member {name} (mesh.parent)"), &remedy);
+        };
+        let message = match link_mode_of(parent) {
+            _ if parent == own => format!("mesh.parent of {own_name} is {own_name} itself"),
+            LinkMode::Full => return None,
+            pinned => format!("{name} (mesh.parent) is {pinned} itself and accepts no links"),
+        };
+        problem(message, "choose another member")
     }
 }
 
@@ -68,14 +70,17 @@ mod tests {
         let pin =
             |parent: &str| LinkPolicy { link_mode: LinkMode::Leaf, parent: parent.parse().ok() };
         let (one, two) = (key(0).node_id(), key(1).node_id());
+        let name = &members[&one].name;
         assert_eq!(pin("two").parent_among(&members), Some(two));
-        assert_eq!(pin("two").problem(&members, one, |_| LinkMode::Full), None);
-        let problem = |pin: LinkPolicy| pin.problem(&members, one, |_| LinkMode::Outbound).unwrap();
+        assert_eq!(pin("two").problem(&members, one, name, |_| LinkMode::Full), None);
+        let problem = |pin: LinkPolicy| {
+            pin.problem(&members, one, name, |_| LinkMode::Outbound).unwrap().message
+        };
         assert!(problem(pin("two")).contains("is outbound itself"));
-        assert!(problem(pin("one")).contains("which is this machine"));
+        assert!(problem(pin("one")).contains("of one is one itself"));
         assert!(problem(pin("three")).contains("there is no member three"));
         let outbound = LinkPolicy { link_mode: LinkMode::Outbound, ..pin("two") };
         assert_eq!(outbound.parent_among(&members), None);
-        assert_eq!(outbound.problem(&members, one, |_| LinkMode::Leaf), None);
+        assert_eq!(outbound.problem(&members, one, name, |_| LinkMode::Leaf), None);
     }
 }

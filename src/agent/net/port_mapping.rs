@@ -14,7 +14,10 @@ use std::{fs, thread};
 use crab_nat::{
     InternetProtocol, MappingFailure, PortMappingOptions, PortMappingType, TimeoutConfig, natpmp,
 };
-use igd_next::{AddPortError, Gateway, PortMappingProtocol, SearchOptions, search_gateway};
+use igd_next::{
+    AddPortError, Gateway, GetExternalIpError, PortMappingProtocol, RemovePortError, SearchError,
+    SearchOptions, search_gateway,
+};
 use raptor_mesh::interfaces::is_dialable;
 use raptor_sys::task::spawn;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -50,7 +53,7 @@ const IN_USE: u32 = 0x1;
 const THROUGH_ROUTER: u32 = 0x2;
 
 /// The address that the router forwards, or why there is none.
-pub type MappingReport = Result<SocketAddr, String>;
+pub type MappingReport = Result<SocketAddr, Arc<MappingError>>;
 
 /// Keeps a port mapping until it is stopped, and reports it to the event loop.
 pub struct PortMapping {
@@ -91,7 +94,8 @@ struct PortMapper {
     port: NonZeroU16,
     held: Option<PortLease>,
     report: mpsc::Sender<MappingReport>,
-    reported: Option<MappingReport>,
+    /// The endpoint or the text of the error that was reported last.
+    reported: Option<String>,
 }
 
 impl PortMapper {
@@ -134,18 +138,19 @@ impl PortMapper {
         };
         let report = match (outcome, &self.held) {
             (Ok(()), Some(held)) => Ok(held.endpoint),
-            (Ok(()), None) => Err(MappingError::NoRouter.to_string()),
+            (Ok(()), None) => Err(Arc::new(MappingError::NoRouter)),
             (Err(error), _) => {
                 self.held = None;
-                Err(error.to_string())
+                Err(Arc::new(error))
             }
         };
         let pause = self
             .held
             .as_ref()
             .map_or(RETRY, |held| (held.lifetime() / 2).clamp(RENEW_MIN, RENEW_MAX));
-        if self.reported.as_ref() != Some(&report) {
-            self.reported = Some(report.clone());
+        let summary = report.as_ref().map_or_else(ToString::to_string, ToString::to_string);
+        if self.reported.as_ref() != Some(&summary) {
+            self.reported = Some(summary);
             // The receiver is only gone when the agent stops.
             let _ = self.report.send(report).await;
         }
@@ -160,24 +165,46 @@ impl PortMapper {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum MappingError {
+pub enum MappingError {
     #[error("this machine has no IPv4 router")]
     NoRouter,
     #[error("router {router} refuses a port mapping: PCP and NAT-PMP: {asked}; UPnP: {upnp}")]
     Refused {
         router: Ipv4Addr,
         /// Its answer to PCP and NAT-PMP.
-        asked: String,
+        asked: MappingFailure,
         /// Its answer to `UPnP`.
-        upnp: String,
+        upnp: UpnpError,
     },
     #[error("router {router} does not renew the port mapping: {why}")]
-    Lost { router: Ipv4Addr, why: String },
+    PcpLost { router: Ipv4Addr, why: MappingFailure },
+    #[error("router {router} does not renew the port mapping: {why}")]
+    UpnpLost { router: Ipv4Addr, why: UpnpError },
     /// The router reports an external address that is not public.
     #[error(
         "the router {router} is behind another one: its external address {endpoint} is not public"
     )]
     NotPublic { router: Ipv4Addr, endpoint: SocketAddr },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum UpnpError {
+    #[error(transparent)]
+    Search(#[from] SearchError),
+    /// Only another device has responded to the search.
+    #[error("it does not answer")]
+    RouterSilent,
+    #[error(transparent)]
+    AddPort(#[from] AddPortError),
+    #[error(transparent)]
+    RemovePort(#[from] RemovePortError),
+    #[error(transparent)]
+    ExternalAddress(#[from] GetExternalIpError),
+    #[error(transparent)]
+    Thread(std::io::Error),
+    /// The thread has ended without a result.
+    #[error("its answer is not valid")]
+    InvalidResponse,
 }
 
 enum MappingProtocol {
@@ -198,7 +225,7 @@ impl PortLease {
             Ok((mapping, endpoint)) => {
                 return checked(route, endpoint, MappingProtocol::Pcp(mapping));
             }
-            Err(error) => error.to_string(),
+            Err(error) => error,
         };
         let inner = SocketAddr::new(route.client.into(), port.get());
         match by_upnp(route, inner).await {
@@ -212,17 +239,19 @@ impl PortLease {
     /// Renews the mapping. The external port may change. After a failure the mapping is lost.
     async fn renew(&mut self) -> Result<(), MappingError> {
         let route = self.route;
+        let router = route.router;
         let endpoint = match &mut self.by {
-            MappingProtocol::Pcp(mapping) => match mapping.renew().await {
-                Ok(()) => outer(mapping).await.map_err(|error| error.to_string()),
-                Err(error) => Err(error.to_string()),
-            },
+            MappingProtocol::Pcp(mapping) => {
+                let lost = |why| MappingError::PcpLost { router, why };
+                mapping.renew().await.map_err(lost)?;
+                outer(mapping).await.map_err(lost)?
+            }
             MappingProtocol::Upnp { gateway, inner } => {
-                gateway.hold(*inner, self.endpoint.port(), LIFETIME_SECONDS).await
+                let held = gateway.hold(*inner, self.endpoint.port(), LIFETIME_SECONDS).await;
+                held.map_err(|why| MappingError::UpnpLost { router, why })?
             }
         };
-        let why = |why| MappingError::Lost { router: route.router, why };
-        self.endpoint = dialable(route, endpoint.map_err(why)?)?;
+        self.endpoint = dialable(route, endpoint)?;
         Ok(())
     }
 
@@ -290,7 +319,7 @@ async fn outer(mapping: &crab_nat::PortMapping) -> Result<SocketAddr, MappingFai
 async fn by_upnp(
     route: DefaultGateway,
     inner: SocketAddr,
-) -> Result<(UpnpGateway, SocketAddr), String> {
+) -> Result<(UpnpGateway, SocketAddr), UpnpError> {
     let gateway = UpnpGateway::find(route).await?;
     let endpoint = gateway.hold(inner, inner.port(), LIFETIME_SECONDS).await?;
     Ok((gateway, endpoint))
@@ -351,7 +380,7 @@ const STRIDE: u16 = 1_009;
 struct UpnpGateway(Gateway);
 
 impl UpnpGateway {
-    async fn find(route: DefaultGateway) -> Result<Self, String> {
+    async fn find(route: DefaultGateway) -> Result<Self, UpnpError> {
         in_thread(move || {
             let gateway = search(route, SEARCH_GROUP)?;
             if gateway.addr.ip() == route.router {
@@ -360,7 +389,7 @@ impl UpnpGateway {
             // Another device was faster.
             let gateway = search(route, route.router)?;
             let is_router = gateway.addr.ip() == route.router;
-            is_router.then_some(Self(gateway)).ok_or_else(|| "it does not answer".to_owned())
+            if is_router { Ok(Self(gateway)) } else { Err(UpnpError::RouterSilent) }
         })
         .await
     }
@@ -372,39 +401,33 @@ impl UpnpGateway {
         inner: SocketAddr,
         outer: u16,
         seconds: u32,
-    ) -> Result<SocketAddr, String> {
+    ) -> Result<SocketAddr, UpnpError> {
         let Self(gateway) = self.clone();
         in_thread(move || {
-            let mut refusal = String::new();
             for step in 0..=OTHERS {
                 let port = outer.wrapping_add(step * STRIDE).max(1_024);
                 match add(&gateway, port, inner, seconds) {
-                    Ok(()) => {
-                        let address =
-                            gateway.get_external_ip().map_err(|error| error.to_string())?;
-                        return Ok(SocketAddr::new(address, port));
-                    }
-                    Err(error @ AddPortError::PortInUse) => refusal = error.to_string(),
-                    Err(error) => return Err(error.to_string()),
+                    Ok(()) => return Ok(SocketAddr::new(gateway.get_external_ip()?, port)),
+                    Err(AddPortError::PortInUse) => {}
+                    Err(error) => return Err(error.into()),
                 }
             }
-            Err(refusal)
+            Err(AddPortError::PortInUse.into())
         })
         .await
     }
 
-    async fn release(self, outer: u16) -> Result<(), String> {
-        let delete = move || self.0.remove_port(PortMappingProtocol::UDP, outer);
-        in_thread(move || delete().map_err(|error| error.to_string())).await
+    async fn release(self, outer: u16) -> Result<(), UpnpError> {
+        in_thread(move || Ok(self.0.remove_port(PortMappingProtocol::UDP, outer)?)).await
     }
 }
 
-fn search(route: DefaultGateway, target: Ipv4Addr) -> Result<Gateway, String> {
+fn search(route: DefaultGateway, target: Ipv4Addr) -> Result<Gateway, SearchError> {
     let mut options = SearchOptions::default();
     options.bind_addr = (route.client, 0).into();
     options.broadcast_address = (target, SEARCH_PORT).into();
     options.timeout = Some(SEARCH_TIME);
-    search_gateway(options).map_err(|error| error.to_string())
+    search_gateway(options)
 }
 
 /// Some routers only accept mappings without an end. It is deleted when the agent stops.
@@ -418,14 +441,14 @@ fn add(gateway: &Gateway, port: u16, inner: SocketAddr, seconds: u32) -> Result<
 }
 
 async fn in_thread<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
+    work: impl FnOnce() -> Result<T, UpnpError> + Send + 'static,
+) -> Result<T, UpnpError> {
     let (sender, receiver) = oneshot::channel();
     let thread = thread::Builder::new().name("upnp".to_owned());
     // The receiver is only gone when the agent stops.
     let started = thread.spawn(move || drop(sender.send(work())));
-    started.map_err(|error| error.to_string())?;
-    receiver.await.unwrap_or_else(|_| Err("its answer is not valid".to_owned()))
+    started.map_err(UpnpError::Thread)?;
+    receiver.await.unwrap_or(Err(UpnpError::InvalidResponse))
 }
 
 #[cfg(test)]

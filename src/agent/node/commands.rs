@@ -12,7 +12,7 @@ use raptor_api::{
 };
 use raptor_model::{
     BUILD, FieldChange, FieldPath, Json, MachineAccess, Member, Moment, Name, NodeId, PROTOCOL,
-    SecretKey, Stamp, Status, Timestamp,
+    Problem, Reason, SecretKey, Stamp, Status, Timestamp,
 };
 use raptor_store::document::store::{find_entry, read_history};
 use raptor_store::document::{HistoryEntry, SyncError, TICKETS, TicketRecord};
@@ -81,7 +81,7 @@ impl Core {
                         self.set_lacks_consent(compute_type, lacks);
                     }
                     Fact::SpareHost { name, state } => self.set_spare_state(name, state),
-                    Fact::Problem(subsystem, problem) => self.set_problem(subsystem, problem),
+                    Fact::Faults(subsystem, faults) => self.set_faults(subsystem, faults),
                     Fact::ModuleReports(reports) => self.set_module_reports(reports),
                     Fact::Upgrade(progress) => self.set_upgrade_progress(progress),
                 }
@@ -208,7 +208,7 @@ impl Core {
             members: self.member_count(),
             links,
             recovery_keys: self.staged.recovery_keys.iter().cloned().collect(),
-            is_journal_incomplete: !self.parts.features.journal.problems().is_empty(),
+            is_journal_incomplete: self.parts.features.journal.is_incomplete(),
             modules,
             problems: Vec::new(),
             warnings: Vec::new(),
@@ -220,7 +220,7 @@ impl Core {
 
     /// Reports that no member answers, after enough time has passed. An eviction is a possible reason, because
     /// members that only dial out no longer dial an evicted machine.
-    pub(crate) fn isolation_problem(&self) -> Option<String> {
+    pub(crate) fn isolation_problem(&self) -> Option<Problem> {
         let others = self.document_members().members.len().saturating_sub(1);
         let is_early = self.now() < Moment::at(ALONE_AFTER);
         if others == 0 || is_early || !self.living().is_empty() {
@@ -233,12 +233,14 @@ impl Core {
         let mut places = self.parts.remembered.iter().filter(|(node, _)| **node != self.me());
         let place = places.find_map(|(_, endpoints)| endpoints.first());
         let place = place.map(|place| format!(", for example {place},")).unwrap_or_default();
-        Some(format!(
-            "none of the other members answers at its last address{place} or in this \
-             machine's networks: they or the network are down, UDP is blocked, or they have evicted this \
-             machine; to find out and reconnect, run `raptor members` on a computer that reaches all members, \
-             and if they will not return, `raptor prune` removes them"
-        ))
+        let name = self.own_name();
+        let message = format!(
+            "none of the other members answers at its last address{place} or in {name}'s networks: they \
+             or the network are down, UDP is blocked, or they have evicted {name}"
+        );
+        let remedy = "to find out and reconnect, run `raptor members` on a computer that reaches all \
+                      members, and if they will not return, `raptor prune` removes them";
+        Some(self.own_problem(Reason::MemberIsolated, message, remedy))
     }
 
     fn synced_members(&self) -> Result<Vec<Member>, AgentError> {

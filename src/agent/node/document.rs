@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::error::chain;
-use raptor_model::{FieldChange, FieldPath, Json, NodeId, Timestamp};
+use raptor_model::{
+    FieldChange, FieldPath, Json, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp,
+};
 use raptor_store::document::{Batch, CONFIG, LostUpdate, agreed};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::task::spawn;
@@ -16,7 +18,7 @@ use serde_json::json;
 
 use crate::cluster::document::{DocumentMembers, DocumentView};
 use crate::cluster::handle::ReplySender;
-use crate::node::storage::StorageResult;
+use crate::node::storage::{StorageError, StorageResult};
 use crate::node::view::affects_secret_readers;
 use crate::node::{Core, CoreEvent};
 
@@ -185,9 +187,8 @@ impl Core {
         } else {
             self.parts.document.abort();
             self.update_staged();
-            let reason = "the thread that writes to disk has crashed".to_owned();
-            self.disk_problem = Some(reason.clone());
-            done(self, Err(AgentError::Bug(reason)));
+            self.disk_problem = Some(StorageError::ThreadCrashed);
+            done(self, Err(AgentError::Bug(StorageError::ThreadCrashed.to_string())));
         }
     }
 
@@ -218,7 +219,7 @@ impl Core {
     }
 
     /// The oldest pending write has ended.
-    fn appended(&mut self, outcome: Result<(), String>, is_rewrite_due: bool) {
+    fn appended(&mut self, outcome: Result<(), StorageError>, is_rewrite_due: bool) {
         let Some(write) = self.pending.pop_front() else { return };
         self.disk_problem = outcome.as_ref().err().cloned();
         let previous = Arc::clone(&self.committed);
@@ -233,7 +234,7 @@ impl Core {
                 self.pass_on(&write.batches, write.source);
                 Ok(())
             }
-            Err(reason) => {
+            Err(error) => {
                 // All that waits builds on this change. The thread refuses it, too.
                 if write.attempt == self.parts.storage.attempt() {
                     self.parts.document.abort();
@@ -241,8 +242,9 @@ impl Core {
                     self.update_staged();
                 }
                 Err(AgentError::Unavailable(format!(
-                    "{} cannot save the change: {reason}",
-                    self.own_name()
+                    "{} cannot save the change: {}",
+                    self.own_name(),
+                    chain(&error)
                 )))
             }
         };
@@ -300,13 +302,14 @@ impl Core {
         self.ahead_of = (ahead > 0).then_some(node);
     }
 
-    pub(crate) fn ahead_problem(&self) -> Option<String> {
-        let node = self.ahead_of?;
-        Some(format!(
-            "the latest changes are only on this machine: their time is over 10 minutes ahead of {}'s \
-             clock; the others take them when this machine's clock is right",
-            self.name_of(node)
-        ))
+    pub(crate) fn ahead_problem(&self) -> Option<Problem> {
+        let other = self.name_of(self.ahead_of?);
+        let name = self.own_name();
+        let message = format!(
+            "the latest changes are only on {name}: their time is over 10 minutes ahead of {other}'s clock"
+        );
+        let remedy = format!("the others take them when {name}'s clock is right");
+        Some(self.own_problem(Reason::ChangesDatedAhead, message, &remedy))
     }
 
     /// Dates back what was written while this machine's clock was ahead.
@@ -334,17 +337,22 @@ impl Core {
         for node in nodes {
             let name = self.name_of(*node);
             tracing::warn!(%name, "a member's state went back in time");
-            if *node != self.me() {
-                self.notice(format!(
+            let is_me = *node == self.me();
+            let message = if is_me {
+                format!(
+                    "{name} was put back to an earlier state; it took the missing changes from the other \
+                     members and new session keys"
+                )
+            } else {
+                format!(
                     "{name} was put back to an earlier state, or two machines use its key; its document is \
                      complete again"
-                ));
-                continue;
+                )
+            };
+            self.notice(Reason::MemberReverted, Subject::member(name), message);
+            if is_me {
+                self.renew_keys();
             }
-            let text = "this machine was put back to an earlier state; it took the missing changes from the \
-                        other members and new session keys";
-            self.notice(text.to_owned());
-            self.renew_keys();
         }
     }
 
@@ -375,22 +383,24 @@ impl Core {
                 lost.note
             );
             tracing::warn!("{text}");
-            self.notice(text);
+            self.notice(Reason::ChangeOverwritten, Subject::new(SubjectKind::Setting, path), text);
         }
     }
 
     /// What happened to the document in the last day.
-    pub(crate) fn recent_notices(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn recent_notices(&self) -> impl Iterator<Item = Problem> {
         let now = wall_clock();
         let recent = self.notices.iter().filter(move |(at, _)| now.since(*at) < NOTICE_KEPT);
-        recent.map(|(_, text)| text.clone())
+        recent.map(|(_, problem)| problem.clone())
     }
 
-    fn notice(&mut self, text: String) {
+    fn notice(&mut self, reason: Reason, subject: Subject, message: String) {
         if self.notices.len() >= NOTICES_MAX {
             self.notices.pop_front();
         }
-        self.notices.push_back((wall_clock(), text));
+        let remedy = "check that this is as you want it; the warning ends after a day";
+        let problem = Problem::new(reason, [subject], message, remedy).warning();
+        self.notices.push_back((wall_clock(), problem));
     }
 
     fn name_of(&self, node: NodeId) -> String {

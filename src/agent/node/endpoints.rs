@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::{AgentError, BootstrapInfo, BootstrapPeer};
@@ -12,7 +13,7 @@ use raptor_model::{Moment, Name, NatKind, NodeId, Status};
 
 use crate::cluster::handle::ReplySender;
 use crate::host::Socket;
-use crate::net::port_mapping::MappingReport;
+use crate::net::port_mapping::{MappingError, MappingReport};
 use crate::node::{Core, storage};
 
 /// Minimum time between two updates of the addresses that others see. Each update goes to all members, behind
@@ -85,7 +86,7 @@ pub(crate) struct EndpointTracker {
     announced_at: Option<Moment>,
     mapped: Option<SocketAddr>,
     /// Why there is no port mapping although it is enabled.
-    pub(crate) mapping_problem: Option<String>,
+    pub(crate) mapping_error: Option<Arc<MappingError>>,
 }
 
 impl Core {
@@ -143,10 +144,7 @@ impl Core {
             Err(why) => tracing::warn!(%why, "no port mapping"),
         }
         self.endpoint_tracker.mapped = report.as_ref().ok().copied();
-        let problem = |why| {
-            format!("others may not be able to reach this machine: {why} (mesh.port_mapping)")
-        };
-        self.endpoint_tracker.mapping_problem = report.err().map(problem);
+        self.endpoint_tracker.mapping_error = report.err();
         self.scan_addresses();
     }
 

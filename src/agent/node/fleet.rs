@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::AgentError;
+use raptor_api::error::chain;
 use raptor_api::member_overview::{self, RecoveryForecast};
 use raptor_machines::config::usable::of_document;
 use raptor_model::pool::SpareState;
 use raptor_model::{
-    AppRecord, AppRecords, Facts, Member, Moment, NodeId, Problem, RequestId, Role, ScalingRule,
-    Status, Timestamp,
+    AppRecord, AppRecords, Facts, Member, Moment, Name, NodeId, Problem, Reason, RequestId, Role,
+    ScalingRule, Status, Subject, Timestamp,
 };
 use raptor_planner::machines::{Capacity, SeenMember};
 use raptor_planner::services::copies::last_copies;
@@ -22,14 +23,13 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use crate::cluster::document::Description;
-use crate::cluster::facts::Subsystem;
+use crate::cluster::faults::{FAULTS_KEY, Subsystem};
 use crate::cluster::not_synced;
 use crate::cluster::observations::{self, FleetObservation};
 use crate::fleet::observer::seen_member;
 use crate::node::Core;
 use crate::node::computers::root_fact;
 use crate::node::membership::INSTANCE;
-use crate::node::problems::PROBLEMS;
 use crate::node::versions::is_switching;
 use crate::node::workers::accept_of;
 
@@ -212,7 +212,7 @@ impl Core {
 
     /// By the facts, also for this member, so that all members agree.
     pub(crate) fn members_with(&self, problems: &[Subsystem]) -> BTreeSet<NodeId> {
-        let has_one = |facts: &Facts| problems.iter().any(|problem| problem.has_problem(facts));
+        let has_one = |facts: &Facts| problems.iter().any(|problem| problem.has_fault(facts));
         let members = self.document_members().members.keys().copied();
         members.filter(|node| self.parts.gossip.facts(*node).is_some_and(has_one)).collect()
     }
@@ -221,8 +221,8 @@ impl Core {
         if !self.is_ready() || !members.contains_key(&self.me()) {
             return Some(not_synced().to_string());
         }
-        if let Some(why) = &self.disk_problem {
-            return Some(format!("changes cannot be saved to disk: {why}"));
+        if let Some(error) = &self.disk_problem {
+            return Some(format!("changes cannot be saved to disk: {}", chain(error)));
         }
         let running_for = self.suspension.running_time(self.now());
         let is_early = !self.initial_sync.is_over(running_for, members);
@@ -320,7 +320,7 @@ impl Core {
         let is_starting = self.now().elapsed() < observations::INITIAL_SYNC_MAX;
         let starts = is_starting.then(|| (IS_STARTING.to_owned(), json!(true)));
         let instance = (INSTANCE.to_owned(), json!(self.instance));
-        let problems = self.problem_facts().map(|problems| (PROBLEMS.to_owned(), problems));
+        let problems = self.own_faults().to_json().map(|faults| (FAULTS_KEY.to_owned(), faults));
         drives
             .chain(restarts)
             .chain(starts)
@@ -338,12 +338,15 @@ impl Core {
         self.parts.mesh.set_clock(now, wall_clock());
     }
 
-    pub(crate) fn clock_problem(&self) -> Option<String> {
-        let clocks = self.neighbours_clocks();
-        skew_problem(wall_clock(), clocks).or_else(|| {
-            let is_early = self.now() < Moment::at(SET_BACK_REPORTED_FOR);
-            is_early.then(|| set_back_problem(self.started_at, self.parts.last_ran_at?)).flatten()
-        })
+    pub(crate) fn clock_problem(&self) -> Option<Problem> {
+        let name = self.own_name();
+        if let Some(problem) = skew_problem(&name, wall_clock(), self.neighbours_clocks()) {
+            return Some(problem);
+        }
+        if self.now() >= Moment::at(SET_BACK_REPORTED_FOR) {
+            return None;
+        }
+        set_back_problem(&name, self.started_at, self.parts.last_ran_at?)
     }
 }
 
@@ -380,7 +383,7 @@ pub(super) fn drives_of(facts: &Facts) -> Option<BTreeMap<String, String>> {
 }
 
 /// Compares the own clock with those of the neighbours. No message if at least half of them agree with it.
-fn skew_problem(own: Timestamp, mut clocks: Vec<Timestamp>) -> Option<String> {
+fn skew_problem(name: &Name, own: Timestamp, mut clocks: Vec<Timestamp>) -> Option<Problem> {
     let off = |theirs: &Timestamp| own.since(*theirs).max(theirs.since(own));
     let agreeing = clocks.iter().filter(|theirs| off(theirs) <= CLOCK_SKEW_MAX).count();
     if agreeing * 2 >= clocks.len() {
@@ -394,19 +397,27 @@ fn skew_problem(own: Timestamp, mut clocks: Vec<Timestamp>) -> Option<String> {
         1 => "its neighbour's, so one of them is wrong",
         _ => "those of its neighbours",
     };
-    Some(format!("this machine's clock is {} {side} {whose}", rounded(off(&theirs))))
+    let message = format!("{name}'s clock is {} {side} {whose}", rounded(off(&theirs)));
+    Some(wrong_clock(Reason::ClockSkewed, name, message))
 }
 
 /// Reports that the clock showed an earlier time at this start than during the previous run.
-fn set_back_problem(started_at: Timestamp, last_ran_at: Timestamp) -> Option<String> {
+fn set_back_problem(name: &Name, started_at: Timestamp, last_ran_at: Timestamp) -> Option<Problem> {
     let behind = last_ran_at.since(started_at);
-    (behind > CLOCK_SKEW_MAX).then(|| {
-        format!(
-            "when the agent started, this machine's clock was {} behind the time of its previous \
-             run",
-            rounded(behind)
-        )
-    })
+    if behind <= CLOCK_SKEW_MAX {
+        return None;
+    }
+
+    let message = format!(
+        "when the agent started, {name}'s clock was {} behind the time of its previous run",
+        rounded(behind)
+    );
+    Some(wrong_clock(Reason::ClockSetBack, name, message))
+}
+
+fn wrong_clock(reason: Reason, name: &Name, message: String) -> Problem {
+    let remedy = format!("run `timedatectl set-ntp true` on {name}");
+    Problem::new(reason, [Subject::member(name)], message, remedy)
 }
 
 fn rounded(time: Duration) -> humantime::FormattedDuration {
@@ -419,18 +430,22 @@ mod tests {
 
     #[test]
     fn wrong_clock_is_reported_as_ahead_or_behind() {
+        let name: Name = "a".parse().unwrap();
         let at = |minutes: u64| Timestamp::from_millis(minutes * 60_000 + 999);
-        assert_eq!(skew_problem(at(500), vec![]), None);
-        assert_eq!(skew_problem(at(500), vec![at(501), at(0), at(499)]), None);
-        assert_eq!(skew_problem(at(500), vec![at(800), at(500)]), None, "the other is wrong");
-        let ahead = skew_problem(at(683), vec![at(500)]).unwrap();
-        assert!(
-            ahead.starts_with("this machine's clock is 3h 3m ahead of its neighbour's"),
-            "{ahead}"
+        assert_eq!(skew_problem(&name, at(500), vec![]), None);
+        assert_eq!(skew_problem(&name, at(500), vec![at(501), at(0), at(499)]), None);
+        assert_eq!(
+            skew_problem(&name, at(500), vec![at(800), at(500)]),
+            None,
+            "the other is wrong"
         );
-        let behind = skew_problem(at(0), vec![at(1440), at(1440), at(0)]).unwrap();
+        let ahead = skew_problem(&name, at(683), vec![at(500)]).unwrap().message;
+        assert!(ahead.starts_with("a's clock is 3h 3m ahead of its neighbour's"), "{ahead}");
+        let behind = skew_problem(&name, at(0), vec![at(1440), at(1440), at(0)]).unwrap().message;
         assert!(behind.ends_with("is 1day behind those of its neighbours"), "{behind}");
-        assert_eq!(set_back_problem(at(500), at(499)), None);
-        assert!(set_back_problem(at(320), at(500)).unwrap().contains("was 3h behind"));
+        assert_eq!(set_back_problem(&name, at(500), at(499)), None);
+        assert!(
+            set_back_problem(&name, at(320), at(500)).unwrap().message.contains("was 3h behind")
+        );
     }
 }

@@ -3,18 +3,14 @@
 
 use std::net::IpAddr;
 
-use raptor_model::{NodeId, Problem, ProblemKind, Role};
+use raptor_model::{NodeId, Problem, Reason, Role, Subject};
 use serde_json::{Value, json};
 
-use crate::bans::some_names;
+use crate::cluster::faults::{CHANGE_RANGE, some_names};
 use crate::node::Core;
 
 /// Key in the facts: the family of addresses that the member's interface cannot have, if there is one.
 const WITHOUT: &str = "without";
-
-/// The remedy for a range that does not fit.
-pub(super) const CHANGE_RANGE: &str =
-    "choose another range with `raptor config set mesh.ipv4_range NETWORK`";
 
 impl Core {
     /// Gives an address to members that have none, lost theirs after a split, or have one outside the range.
@@ -37,10 +33,11 @@ impl Core {
         let left_out = document.ipv4.left_out.iter().filter_map(|node| document.members.get(node));
         let names: Vec<_> = left_out.map(|admission| admission.name.clone()).collect();
         (!names.is_empty()).then(|| {
-            let (range, names) = (document.ipv4.range, some_names(names));
+            let subjects = names.iter().map(Subject::member);
+            let (range, names) = (document.ipv4.range, some_names(&names));
             let message = format!("the range {range} is used up, so {names} got no IPv4 address");
             let remedy = format!("{CHANGE_RANGE}; in a wider one the members keep their addresses");
-            Problem::new(ProblemKind::Network, message, remedy).warning()
+            Problem::new(Reason::Ipv4RangeExhausted, subjects, message, remedy).warning()
         })
     }
 

@@ -6,7 +6,7 @@ use raptor_store::journal::cutoff;
 use raptor_sys::clock::wall_clock;
 
 use crate::cluster::document::DocumentMembers;
-use crate::cluster::facts::Subsystem;
+use crate::cluster::faults::{Fault, Subsystem};
 use crate::cluster::observations::{JournalMember, JournalView};
 use crate::node::Core;
 
@@ -14,9 +14,9 @@ impl Core {
     pub(crate) fn maintain_journal(&mut self) {
         let journal = &self.parts.features.journal;
         journal.maintain(self.journal_cutoff());
-        // Always the same words: the disk's error may differ each time, and new facts go to all members.
-        let problem = (!journal.problems().is_empty()).then(|| "it may lack events".to_owned());
-        self.set_problem(Subsystem::Journal, problem);
+        // The fault has no cause: the disk's error may differ each time, and new facts go to all members.
+        let fault = journal.is_incomplete().then_some(Fault::JournalIncomplete);
+        self.set_faults(Subsystem::Journal, fault);
     }
 
     pub(crate) fn journal_view(&self) -> JournalView {

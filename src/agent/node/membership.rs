@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::cluster::document::{Description, DocumentMembers};
-use crate::cluster::facts::Subsystem;
+use crate::cluster::faults::Subsystem;
 use crate::cluster::handle::ReplySender;
 use crate::node::commands::ticket_path;
 use crate::node::endpoints::JOIN_PEERS_MAX;

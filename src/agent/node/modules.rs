@@ -9,10 +9,8 @@ use raptor_store::document::MACHINES;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-use crate::bans::some_names;
 use crate::cluster::facts::{Level, ModuleReport};
 use crate::node::Core;
-use crate::node::problems::mark_advice;
 
 /// Key in the facts: a list of [`ModuleReport`].
 const MODULES: &str = "modules";
@@ -43,28 +41,25 @@ impl Core {
 
     /// Members that say the same share an entry.
     pub(crate) fn module_status(&self) -> (Vec<ModuleHealth>, Vec<Problem>) {
-        let mut told = BTreeMap::<(ModuleReport, bool), Vec<Name>>::new();
+        let mut told = BTreeMap::<(ModuleReport, Role), Vec<Name>>::new();
         for (node, reports) in self.reports_by_member() {
             // Not the name in its facts, with which it could blame another.
             let Some(member) = self.document_members().members.get(&node) else { continue };
             for report in reports {
-                let key = (report, member.role.is_worker());
+                let key = (report, member.role);
                 told.entry(key).or_default().push(member.name.clone());
             }
         }
         let (mut health, mut problems) = (Vec::new(), Vec::new());
-        for ((report, is_worker), mut members) in told {
+        for ((report, role), mut members) in told {
             match report.level {
                 // A worker must not attract the clients of a module.
-                Level::Ok if !is_worker => {
+                Level::Ok if !role.is_worker() => {
                     members.sort();
                     let (module, summary) = (report.module, report.text);
                     health.push(ModuleHealth { module, summary, members });
                 }
-                Level::Problem | Level::Warning => {
-                    let problem = report.problem(&some_names(members));
-                    problems.push(mark_advice(problem, &report.text, is_worker));
-                }
+                Level::Problem | Level::Warning => problems.push(report.problem(&members, role)),
                 Level::Ok | Level::Data => {}
             }
         }
@@ -123,9 +118,7 @@ mod tests {
     #[test]
     fn data_of_a_module_is_recorded_until_a_full_member_says_that_it_is_gone() {
         let path = FieldPath::root;
-        let says = |text: &str| {
-            [ModuleReport { level: Level::Data, module: "swarm".to_owned(), text: text.to_owned() }]
-        };
+        let says = |text: &str| [ModuleReport::new(Level::Data, "swarm", text)];
         let set = FieldChange::Set { path: path(), value: json!("swarm") };
         assert_eq!(data_change(path(), None, &says("shop_db"), false), Some(set));
         assert_eq!(data_change(path(), None, &says(""), true), None);

@@ -100,14 +100,25 @@ enum StorageJob {
     ForgetDamage,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Why a change is not on disk. All changes that share a flush get a clone of the error.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum StorageError {
+    #[error(transparent)]
+    Store(Arc<DocumentStoreError>),
+    #[error("an earlier change could not be written")]
+    EarlierChangeFailed,
+    #[error("the thread that writes to disk has crashed")]
+    ThreadCrashed,
+}
+
+#[derive(Debug)]
 pub enum StorageResult {
     /// The oldest waiting batches are on disk, or were refused.
     Appended {
-        outcome: Result<(), String>,
+        outcome: Result<(), StorageError>,
         is_rewrite_due: bool,
     },
-    Rewritten(Result<(), String>),
+    Rewritten(Result<(), StorageError>),
 }
 
 /// The thread's queue. The caller limits the number of queued appends and readers; each other kind of job is
@@ -248,7 +259,7 @@ impl StorageWorker {
             }
             StorageJob::Record(entries) => {
                 let written = self.history.append(&entries, wall_clock());
-                tidied("history", written.map_err(|error| chain(&error)));
+                tidied("history", written);
             }
             StorageJob::Confirm(reader) => {
                 let _ = reader.send(());
@@ -256,12 +267,12 @@ impl StorageWorker {
             StorageJob::Export(json) => {
                 self.waiting.export.store(false, Ordering::Release);
                 let written = store::export(&json, &self.home.export_file());
-                tidied("copy of the settings", written.map_err(|error| chain(&error)));
+                tidied("copy of the settings", written);
             }
             StorageJob::Peers((peers, ipv4)) => {
                 self.waiting.peers.store(false, Ordering::Release);
                 let saved = save_peers(&self.home, peers, ipv4);
-                tidied("list of members' endpoints", saved.map_err(|error| chain(&error)));
+                tidied("list of members' endpoints", saved);
             }
             StorageJob::ForgetDamage => self.store.forget_damage(),
         }
@@ -272,11 +283,11 @@ impl StorageWorker {
         &mut self,
         attempt: u64,
         work: impl FnOnce(&mut DocumentStore) -> Result<(), DocumentStoreError>,
-    ) -> Result<(), String> {
+    ) -> Result<(), StorageError> {
         if self.refused >= Some(attempt) {
-            return Err("an earlier change could not be written".to_owned());
+            return Err(StorageError::EarlierChangeFailed);
         }
-        work(&mut self.store).map_err(|error| chain(&error))
+        work(&mut self.store).map_err(|error| StorageError::Store(Arc::new(error)))
     }
 
     /// Appends, together with the appends that follow in the queue. Returns the next other job: the order
@@ -316,9 +327,9 @@ impl StorageWorker {
 }
 
 /// Logs a failure of a job that nobody waits for. The next one makes up for it.
-fn tidied(what: &str, done: Result<(), String>) {
+fn tidied(what: &str, done: Result<(), impl std::error::Error>) {
     if let Err(error) = done {
-        tracing::warn!(%error, "the {what} could not be written");
+        tracing::warn!(error = %chain(&error), "the {what} could not be written");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use raptor_api::deploy::running_spec;
 use raptor_model::secret::{CLUSTER_KEY, POOL_KEY, PROOF_SECRET};
-use raptor_model::{FieldPath, NodeId, Problem, ProblemKind};
+use raptor_model::{FieldPath, Name, NodeId, Problem, Reason, SecretRecord, Subject, SubjectKind};
 use raptor_store::document::{Authorship, MEMBERS};
 
 use crate::cluster::document::DocumentMembers;
@@ -26,10 +26,7 @@ impl Core {
                 );
                 let command = format!("evict --stolen {}", node.short());
                 Problem::with_command(
-                    ProblemKind::Theft,
-                    message,
-                    &command,
-                    "lists them; check them, and then repeat it with `--acknowledge`",
+                    Reason::UnreviewedChanges, [Subject::member(&member.name)], message, &command, "lists them; check them, and then repeat it with `--acknowledge`",
                 )
             }));
         }
@@ -50,14 +47,16 @@ impl Core {
                 format!("the record of the member {node} is damaged, as a thief could do to hide");
             let command = format!("evict --stolen {node} --dry-run");
             problems.push(Problem::with_command(
-                ProblemKind::Theft,
+                Reason::HiddenMember,
+                [Subject::member(&node)],
                 message,
                 &command,
                 "lists what it wrote",
             ));
         }
         problems.extend(self.extra_recovery_keys());
-        problems.extend(self.stolen_secrets());
+        let secrets = self.staged.secrets.iter();
+        problems.extend(secrets.filter_map(|(name, record)| self.stolen_secret(name, record)));
         problems
     }
 
@@ -73,48 +72,66 @@ impl Core {
         );
         let effect = "names those that your computer lacks";
         Some(
-            Problem::with_command(ProblemKind::Theft, message, "secret recovery", effect).warning(),
+            Problem::with_command(
+                Reason::ExtraRecoveryKeys,
+                [],
+                message,
+                "secret recovery",
+                effect,
+            )
+            .warning(),
         )
     }
 
-    fn stolen_secrets(&self) -> Vec<Problem> {
-        let apps = &self.committed.apps;
-        let mut problems = Vec::new();
-        for (name, record) in self.staged.secrets.iter() {
-            let Some(thief) = &record.stolen_by else { continue };
-            let knows = |what: &str| format!("the stolen member {thief} knows {what}");
-            let message = knows(&format!("the secret {name}"));
-            let rotate = format!("secret rotate {name}");
-            let problem = |message, command: &str, effect| {
-                Problem::with_command(ProblemKind::Theft, message, command, effect)
-            };
-            problems.push(if [CLUSTER_KEY, POOL_KEY, PROOF_SECRET].contains(&name.as_str()) {
-                problem(message, &format!("evict --stolen {thief}"), "replaces it")
-            } else if record.is_managed() {
-                problem(message, "service certificates", "says why the members have not replaced it yet")
-            } else if let Some(app) = record.app() {
-                // Values of revisions that do not run have been changed.
-                let Some(spec) = apps.get(app).and_then(|app| running_spec(app)) else { continue };
-                let services =
-                    spec.services.iter().filter(|(_, it)| it.sealed.as_deref() == Some(name.as_str()));
-                match services.map(|(name, _)| name.clone()).reduce(|all, it| format!("{all}, {it}")) {
-                    Some(service) => Problem::new(
-                        ProblemKind::Theft,
-                        knows(&format!("the variables and commands of {app}/{service}")),
-                        format!("change its passwords and deploy it; if it has none, run `raptor {rotate}`"),
-                    ),
-                    None if spec.files_key.as_deref() == Some(name.as_str()) => Problem::new(
-                        ProblemKind::Theft,
-                        knows(&format!("the project files of {app}")),
-                        format!("change and deploy any passwords in them; then run `raptor {rotate}`"),
-                    ),
-                    None if !spec.secrets().contains(name.as_str()) => continue,
-                    None => Problem::new(ProblemKind::Theft, message, format!("change it, and deploy {app}")),
-                }
-            } else {
-                problem(message, &rotate, "stores the new value; change it where it is used, too")
-            });
+    fn stolen_secret(&self, name: &Name, record: &SecretRecord) -> Option<Problem> {
+        let thief = record.stolen_by.as_ref()?;
+        let mut subjects = vec![Subject::new(SubjectKind::Secret, name), Subject::member(thief)];
+        let knows = |what: &str| format!("the stolen member {thief} knows {what}");
+        let message = knows(&format!("the secret {name}"));
+        let rotate = format!("secret rotate {name}");
+        let with_command = |command: &str, effect| {
+            Problem::with_command(Reason::SecretStolen, subjects.clone(), &message, command, effect)
+        };
+
+        if [CLUSTER_KEY, POOL_KEY, PROOF_SECRET].contains(&name.as_str()) {
+            return Some(with_command(&format!("evict --stolen {thief}"), "replaces it"));
         }
-        problems
+        if record.is_managed() {
+            let effect = "says why the members have not replaced it yet";
+            return Some(with_command("service certificates", effect));
+        }
+        let Some(app) = record.app() else {
+            return Some(with_command(
+                &rotate,
+                "stores the new value; change it where it is used, too",
+            ));
+        };
+
+        // Values of revisions that do not run have been changed.
+        let spec = running_spec(self.committed.apps.get(app)?)?;
+        let sealed = spec
+            .services
+            .iter()
+            .filter(|(_, service)| service.sealed.as_deref() == Some(name.as_str()));
+        let services: Vec<&str> = sealed.map(|(service, _)| service.as_str()).collect();
+        let (message, remedy) = if !services.is_empty() {
+            (
+                knows(&format!("the variables and commands of {app}/{}", services.join(", "))),
+                format!(
+                    "change its passwords and deploy it; if it has none, run `raptor {rotate}`"
+                ),
+            )
+        } else if spec.files_key.as_deref() == Some(name.as_str()) {
+            (
+                knows(&format!("the project files of {app}")),
+                format!("change and deploy any passwords in them; then run `raptor {rotate}`"),
+            )
+        } else if spec.secrets().contains(name.as_str()) {
+            (message, format!("change it, and deploy {app}"))
+        } else {
+            return None;
+        };
+        subjects.push(Subject::app(app));
+        Some(Problem::new(Reason::SecretStolen, subjects, message, remedy))
     }
 }

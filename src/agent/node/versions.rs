@@ -13,7 +13,7 @@ use raptor_planner::workers::mark_worker_text;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-use crate::cluster::facts::Subsystem;
+use crate::cluster::faults::Subsystem;
 use crate::cluster::observations::UpgradeObservation;
 use crate::node::Core;
 use crate::node::workers::accept_of;
@@ -74,13 +74,12 @@ impl Core {
     pub(crate) fn upgrade_observation(&mut self) -> UpgradeObservation {
         let (count, interface) = (self.member_count(), &self.parts.interface);
         let mut faults = BTreeMap::new();
-        for (subsystem, text) in self.subsystem_problems() {
-            if let Subsystem::Document
-            | Subsystem::Interface
-            | Subsystem::Names
-            | Subsystem::Unreadable = subsystem
-            {
-                faults.insert(json!(subsystem).as_str().unwrap_or_default().to_owned(), text);
+        let own_faults = self.own_faults();
+        for subsystem in
+            [Subsystem::Document, Subsystem::Interface, Subsystem::Names, Subsystem::Unreadable]
+        {
+            if let Some(fault) = own_faults.of(subsystem).last() {
+                faults.insert(subsystem.key(), fault.to_string());
             }
         }
         if interface.name().is_none() {

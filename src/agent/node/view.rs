@@ -13,7 +13,7 @@ use raptor_model::gateway::GatewayMachine;
 use raptor_sys::os::has_cap_net_admin;
 
 use crate::cluster::document::{DocumentMembers, DocumentView};
-use crate::cluster::facts::Subsystem;
+use crate::cluster::faults::Subsystem;
 use crate::node::Core;
 
 impl Core {
@@ -62,7 +62,7 @@ impl Core {
             }
         });
 
-        self.set_problem(Subsystem::Unreadable, self.committed.unreadable.clone());
+        self.set_faults(Subsystem::Unreadable, self.committed.unreadable.clone());
         if previous.config != self.committed.config {
             self.export_settings_soon();
         }

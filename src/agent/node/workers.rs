@@ -8,9 +8,7 @@ use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::{AcceptConfig, load};
 use raptor_machines::executor::create::sibling_home;
 use raptor_model::shell::hint_argument;
-use raptor_model::{
-    Facts, MemberAttributes, NodeId, Problem, ProblemKind, Role, Status, Timestamp,
-};
+use raptor_model::{Facts, MemberAttributes, NodeId, Problem, Reason, Role, Status, Timestamp};
 use raptor_planner::workers::Worker;
 use serde_json::{Value, json};
 
@@ -77,11 +75,12 @@ impl Core {
         let (home, in_force) = (&self.parts.home, self.parts.features.tasks.accept);
         (in_force.and(load::accept(home)).and(load::accept(&sibling_home(home))) != in_force).then(
             || {
-                let message = "this member still accepts what `accept` in its file refuses";
+                let message =
+                    format!("{} still accepts what `accept` in its file refuses", self.own_name());
                 let raptor = format!("raptor --home {}", hint_argument(home.root().display()));
                 let remedy =
                     format!("restart its agent: `{raptor} agent stop; {raptor} agent start`");
-                Problem::new(ProblemKind::Configuration, message, remedy)
+                self.own_problem(Reason::AcceptNotApplied, message, &remedy)
             },
         )
     }
@@ -98,7 +97,7 @@ impl Core {
                 "no full member answers: tasks keep running, but none is moved or replaced";
             let remedy =
                 "start a full member; if all are lost, `raptor restore` needs the recovery key";
-            Problem::new(ProblemKind::Member, message, remedy)
+            self.own_problem(Reason::NoFullMember, message.to_owned(), remedy)
         })
     }
 }

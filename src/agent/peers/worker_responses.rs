@@ -25,7 +25,7 @@ use raptor_api::{
 use raptor_model::manifest::{is_plain, location};
 use raptor_model::snapshot::{is_plain_name, is_valid_name};
 use raptor_planner::services::survey::{Inventory, Survey};
-use raptor_planner::workers::{Worker, mark_worker_text};
+use raptor_planner::workers::{Worker, mark_worker_advice, mark_worker_text};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -212,7 +212,15 @@ fn sanitize(value: &mut Value) {
         Value::Array(items) => items.iter_mut().for_each(sanitize),
         Value::Object(fields) => {
             fields.retain(|key, _| mark_worker_text(key) == *key);
-            fields.values_mut().for_each(sanitize);
+            for (key, field) in fields.iter_mut() {
+                match field {
+                    // The reader shows it apart from its cause, where raptor's own advice would be.
+                    Value::String(advice) if key == "remedy" => {
+                        *advice = mark_worker_advice(advice)
+                    }
+                    _ => sanitize(field),
+                }
+            }
             if let Some(seconds) = fields.get_mut("secs")
                 && seconds.as_u64() > Some(DURATION_SECONDS_MAX)
             {

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::{
-    AppReport, MemberReport, MemberTask, ReportedState, ServiceKind, ServiceReport, TaskReport,
-    UnpublishedPort,
+    AppReport, MemberReport, MemberTask, ReportedState, ServiceKind, ServiceReport, TaskCounts,
+    TaskReport, UnpublishedPort,
 };
 use raptor_model::exposure::OpenPorts;
 use raptor_model::gateway::ListenerError;
 use raptor_model::service::Runtime;
 use raptor_model::{
-    AppRecord, JobRun, JobState, Name, NodeId, Problem, ProblemKind, ServiceSpec, TaskId, Timestamp,
+    AppRecord, JobRun, JobState, Name, NodeId, Problem, Reason, ServiceSpec, Subject, TaskId,
+    Timestamp,
 };
 use raptor_planner::services::exposure::{self, Site};
 use raptor_planner::services::plan::FetchView;
@@ -131,10 +132,12 @@ impl KnownApp {
                 && self.record.servers.contains_key(task.report.id.service())
         });
         deaf.map(|(.., task)| {
-            let name = format!("{app}/{}", task.report.id.service());
+            let service = Subject::service(app, task.report.id.service());
+            let name = &service.name;
             let message = format!("{name} has listened on a port before, and listens on none now");
             Problem::with_command(
-                ProblemKind::Service,
+                Reason::StoppedListening,
+                [service.clone()],
                 message,
                 &format!("logs {name}"),
                 "usually says why",
@@ -201,8 +204,7 @@ impl KnownApp {
         notes.dedup();
         ServiceReport {
             service: service.to_owned(),
-            ready,
-            replicas,
+            counts: Some(TaskCounts { ready, replicas }),
             kind,
             job,
             is_uneven: plan.uneven.contains(service),
@@ -298,8 +300,7 @@ pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
     let tasks = AppTasks::new(app, members);
     let report = |service: &str| ServiceReport {
         service: service.to_owned(),
-        ready: 0,
-        replicas: 0,
+        counts: Some(TaskCounts { ready: 0, replicas: 0 }),
         kind: ServiceKind::Free,
         job: None,
         is_uneven: false,
@@ -326,7 +327,7 @@ fn engine_problems(
     tasks: &AppTasks<'_>,
     service: &str,
     spec: Option<&ServiceSpec>,
-) -> BTreeSet<String> {
+) -> BTreeSet<Problem> {
     let own_tasks = tasks.by_service.get(service).into_iter().flatten();
     let containers = own_tasks.filter(|(_, task)| task.report.is_container);
     let mut affected: Vec<&KnownReport> = containers.map(|(member, _)| *member).collect();
@@ -344,10 +345,8 @@ fn engine_problems(
         );
     }
 
-    let problem = |member: &KnownReport| {
-        let why = member.report.docker_problem.as_ref()?;
-        Some(format!("Docker does not answer on {}: {why}", member.name))
-    };
+    let problem =
+        |member: &KnownReport| Some(member.report.docker_problem.as_ref()?.of_engine(&member.name));
     affected.into_iter().filter_map(problem).collect()
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use raptor_api::{AppReport, MemberReport, MemberTask, ReportedState, RuntimeProblem};
 use raptor_model::exposure::Scope;
 use raptor_model::service::{PublishedPort, Runtime};
-use raptor_model::{AppRecord, AppSpec, Name, Problem, ProblemKind, Severity};
+use raptor_model::{AppRecord, AppSpec, Name, Problem, Reason, Subject};
 use raptor_planner::services::{ServicePlan, Step};
 use raptor_sys::error::mentions_full_disk;
 
@@ -41,7 +41,9 @@ pub(super) fn note_unreachable_members(
             .filter_map(|node| Some(seen.members.get(node)?.name.clone()))
             .collect();
 
-        if service.replicas == 0 && service.note.is_empty() && !service.unreachable_nodes.is_empty()
+        if service.replicas() == Some(0)
+            && service.note.is_empty()
+            && !service.unreachable_nodes.is_empty()
         {
             let names: Vec<&str> = service.unreachable_nodes.iter().map(Name::as_str).collect();
             service.note = format!("may still run on {} (unreachable)", names.join(", "));
@@ -54,7 +56,8 @@ pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
     let remedy = "end the process `raptor agent gateway` there with `kill -9`, and raptor starts another; \
                   if none runs, that command shows why";
     Some(Problem::new(
-        ProblemKind::Port,
+        Reason::GatewayFailed,
+        [Subject::member(name)],
         format!("the gateway of {name} does not work: {why}"),
         remedy,
     ))
@@ -69,11 +72,12 @@ pub(super) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option
     }
 
     let cause = match member.report.process_problem.as_ref()? {
-        RuntimeProblem::Hangs => "the read does not finish",
-        RuntimeProblem::Failed(reason) => reason,
+        RuntimeProblem::Hangs => "the read does not finish".to_owned(),
+        RuntimeProblem::Failed(failure) => failure.to_string(),
     };
     Some(Problem::new(
-        ProblemKind::Task,
+        Reason::ProcessesUnreadable,
+        [Subject::member(&member.name), Subject::app(app)],
         format!("{} cannot read the state of the processes of {app}: {cause}", member.name),
         "check the disk that holds raptor's home there",
     ))
@@ -86,10 +90,9 @@ pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Pr
     let list = ports.into_iter().reduce(|list, port| format!("{list}, {port}"))?;
     let remedy = "list them in `tcp_ports` or `udp_ports` of the module `firewall` and run `raptor slave` \
                   again, or set `x-scope: mesh`";
-    Some(warning(
-        format!("the firewall of {} blocks ports of {}: {list}", member.name, app.name),
-        remedy,
-    ))
+    let message = format!("the firewall of {} blocks ports of {}: {list}", member.name, app.name);
+    let subjects = [Subject::member(&member.name), Subject::app(&app.name)];
+    Some(Problem::new(Reason::FirewallBlocksPort, subjects, message, remedy).warning())
 }
 
 /// Warns of members that lack the runtime plug-in of a service, although they run it or are its standby.
@@ -122,7 +125,8 @@ pub(super) fn plugin_warnings(
                 app.name, member.name
             );
             let remedy = format!("install raptor-runtime-{plugin} there");
-            warnings.push(Problem::new(ProblemKind::Service, message, remedy).warning());
+            let subjects = [Subject::service(&app.name, name), Subject::member(&member.name)];
+            warnings.push(Problem::new(Reason::PluginMissing, subjects, message, remedy).warning());
         }
     }
     warnings
@@ -131,23 +135,23 @@ pub(super) fn plugin_warnings(
 /// The protections that `member` could not set up. Its services work without them.
 pub(super) fn protection_warnings(member: &KnownReport) -> Vec<Problem> {
     let KnownReport { name, report, .. } = member;
+    let warning = |reason, message: String, remedy: &str| {
+        Problem::new(reason, [Subject::member(name)], message, remedy).warning()
+    };
+
     let root = report.is_gateway_root.then(|| {
-        warning(
-            format!("the gateway of {name} reads the internet as root: it cannot change its user"),
+        warning(Reason::GatewayIsRoot, format!("the gateway of {name} reads the internet as root: it cannot change its user"),
             "run raptor where the user id 65529 exists; `gateway/gateway.log` in its home has the cause",
         )
     });
     let metadata = report.metadata_problem.as_ref().map(|why| {
         warning(
+            Reason::MetadataReachable,
             format!("containers on {name} are not kept from a cloud's metadata service: {why}"),
             "use a kernel with nftables, or block 169.254.169.254 yourself; only clouds have it",
         )
     });
     root.into_iter().chain(metadata).collect()
-}
-
-fn warning(message: String, remedy: &str) -> Problem {
-    Problem { severity: Severity::Warning, ..Problem::new(ProblemKind::Port, message, remedy) }
 }
 
 /// What the tasks of `app` lack on a member without root. A `local` member has no clients from outside, and
@@ -168,22 +172,27 @@ pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Pro
             || port.limits.scope == Some(Scope::Loopback);
         port.http.is_none() && !port.proxy_protocol && !is_loopback
     };
-    let mut found = Vec::new();
+    let remedy = "keep the service on members whose agent is root, with `x-machines`";
+    let mut warnings = Vec::new();
     for (service, spec) in app.services.iter().filter(|(service, _)| runs(service)) {
-        let task = format!("{}/{service} on {name}", app.name);
+        let mut warn = |reason, lack: &str| {
+            let subjects = [Subject::service(&app.name, service), Subject::member(name)];
+            let message = format!("{}/{service} on {name} {lack}", app.name);
+            warnings.push(Problem::new(reason, subjects, message, remedy).warning());
+        };
+
         let is_container = spec.runtime != Runtime::Process;
         if spec.ports.iter().any(hides_client) {
             let seen = if is_container { "a private" } else { "the loopback" };
-            found.push(format!(
-                "{task} sees every client at {seen} address, which its access rules may trust"
-            ));
+            let lack =
+                format!("sees every client at {seen} address, which its access rules may trust");
+            warn(Reason::ClientAddressHidden, &lack);
         }
         if is_container && app.services.len() > 1 {
-            found.push(format!("{task} finds by name only the containers of its own machine"));
+            warn(Reason::NamesOnlyLocal, "finds by name only the containers of its own machine");
         }
     }
-    let remedy = "keep the service on members whose agent is root, with `x-machines`";
-    found.into_iter().map(|message| warning(message, remedy)).collect()
+    warnings
 }
 
 /// A member that cannot store a revision ignores the order to start it, and so has no task that could tell.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use raptor_model::service::Runtime;
 use raptor_model::time::backoff;
-use raptor_model::{AppSpec, NodeId, Problem, ProblemKind};
+use raptor_model::{AppSpec, NodeId, Problem, Reason, Subject};
 use raptor_planner::services::AppView;
 use raptor_planner::services::plan::{MemberViews, successor};
 use tokio::sync::watch;
@@ -25,9 +25,17 @@ const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// Dropping it ends the downloads.
 pub(crate) struct SpareImages {
-    /// By service with one member: the start of its warning, and why there is no spare copy.
-    lone: Vec<(String, watch::Receiver<Option<String>>)>,
+    lone: Vec<LoneImage>,
     _keepers: JoinSet<()>,
+}
+
+/// The image of a service that runs on only one member.
+struct LoneImage {
+    subjects: [Subject; 2],
+    /// The beginning of the warning, which the failure completes.
+    start: String,
+    /// Why there is no spare copy.
+    failure: watch::Receiver<Option<String>>,
 }
 
 impl SpareImages {
@@ -69,17 +77,25 @@ impl SpareImages {
                 let (app, holder, other) = (&view.name, &holder.name, &other.name);
                 let start =
                     format!("only {holder} has the image of {app}/{name}; the copy to {other}");
-                lone.push((start, failures));
+                let subjects = [Subject::service(app, name), Subject::member(holder)];
+                lone.push(LoneImage { subjects, start, failure: failures });
             }
         }
         Self { lone, _keepers: keepers }
     }
 
     pub(crate) fn warnings(&self) -> impl Iterator<Item = Problem> {
-        self.lone.iter().filter_map(|(start, failure)| {
+        self.lone.iter().filter_map(|LoneImage { subjects, start, failure }| {
             let message = format!("{start} {}", failure.borrow().as_deref()?);
             let effect = "shows who has it; raptor tries again by itself";
-            Some(Problem::with_command(ProblemKind::Image, message, "image ls", effect).warning())
+            let problem = Problem::with_command(
+                Reason::NoSpareImage,
+                subjects.clone(),
+                message,
+                "image ls",
+                effect,
+            );
+            Some(problem.warning())
         })
     }
 }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use raptor_api::problems::unknown;
+use raptor_api::problems::unreported_tasks;
 use raptor_api::{MemberReport, RuntimeProblem, TaskAction};
 use raptor_model::{
-    AppRecords, Attempt, Moment, NodeId, Problem, ProblemKind, Revision, Stamp, Status, Timestamp,
+    AppRecords, Attempt, Moment, NodeId, Problem, Reason, Revision, Stamp, Status, Subject,
+    Timestamp,
 };
 use raptor_planner::services::plan::round::{AppConditions, JobSlot, Order};
 use raptor_planner::services::plan::{MemberViews, with_load};
@@ -269,14 +270,15 @@ impl Term {
             };
 
             if is_silent {
-                problems.push(unknown(&format!("the tasks on {name}"), "it does not report them"));
+                problems.push(unreported_tasks(name));
             } else if member.stamps.stays_ahead(now) {
                 let message = format!(
                     "{name} takes no orders, because the coordinator cannot get its changes"
                 );
                 let effect = "checks the clocks, disks and links of the members";
                 problems.push(Problem::with_command(
-                    ProblemKind::Unknown,
+                    Reason::OrdersIgnored,
+                    [Subject::member(name)],
                     message,
                     "doctor",
                     effect,

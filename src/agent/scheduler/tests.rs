@@ -247,7 +247,7 @@ async fn engine_that_hangs_or_fails_is_named_and_a_slow_one_is_not() {
     cluster.deploy("tool", process("one"));
     let problems = |app: &str| -> Vec<String> {
         let reports = member.scheduler().reports.borrow().clone().unwrap();
-        reports[app].services[0].engine_problems.iter().cloned().collect()
+        reports[app].services[0].engine_problems.iter().map(ToString::to_string).collect()
     };
     let hangs = ["Docker does not answer on m0: it hangs; restart it there"];
     member.docker.hang(&[Call::List]);

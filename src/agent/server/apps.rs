@@ -23,7 +23,8 @@ use raptor_api::{
 use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::CopyStatus;
 use raptor_model::{
-    AppRecord, AppRecords, Attempt, Member, Name, NodeId, Problem, ProblemKind, ServiceSpec, Status,
+    AppRecord, AppRecords, Attempt, Member, Name, NodeId, Problem, Reason, ServiceSpec, Status,
+    Subject, SubjectKind,
 };
 use raptor_planner::services::Step;
 use raptor_planner::services::desired::with_jobs;
@@ -338,9 +339,10 @@ fn newer_backup(status: &CopyStatus) -> Option<Problem> {
     let time = at.time_of_day(wall_clock());
     let message =
         format!("{volume}: {target} has a copy from {time}, newer than that of any member");
+    let subjects = [Subject::volume(volume), Subject::new(SubjectKind::BackupTarget, target)];
     let target = hint_argument(target);
     let remedy = format!("if its owner is dead: `raptor volume recover {volume} --from {target}`");
-    Some(Problem::new(ProblemKind::Volume, message, remedy).warning())
+    Some(Problem::new(Reason::BackupIsNewer, subjects, message, remedy).warning())
 }
 
 fn nodes(report: &AppReport) -> Vec<Name> {
@@ -405,7 +407,7 @@ fn unattended(app: &str, record: &AppRecord, report: &AppReport, age: Duration) 
         let message =
             format!("nobody works on the deploy of {app}: the member that plans lacks it");
         let remedy = "look for a full disk, a wrong clock or a broken link in `raptor status`";
-        Problem::new(ProblemKind::Deploy, message, remedy)
+        Problem::new(Reason::DeployUnattended, [Subject::app(app)], message, remedy)
     })
 }
 
@@ -414,8 +416,7 @@ fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
     let spec = record.spec(record.desired.revision()).map(with_jobs);
     let service = |(name, spec): (String, ServiceSpec)| ServiceReport {
         service: name,
-        ready: 0,
-        replicas: 0,
+        counts: None,
         kind: ServiceKind::of(&spec),
         job: None,
         is_uneven: false,

@@ -443,6 +443,7 @@ impl KnownTask {
                 notices: self.notices.clone(),
                 note: redact(note),
                 severity,
+                is_unstoppable: self.failed_stops.0 >= FAILING_STOPS,
             },
             fingerprint: self.fingerprint.clone(),
             condition: state,

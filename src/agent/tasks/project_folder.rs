@@ -105,8 +105,12 @@ impl ProjectFolders {
             return Ok(Manifest::default());
         };
         let path = self.arrival(digest, "waits for its files", stage).await?;
-        let key =
-            app.files_key.as_deref().map(|name| vault.open_for(&app.name, name)).transpose()?;
+        let key = app
+            .files_key
+            .as_deref()
+            .map(|name| vault.open_for(&app.name, name))
+            .transpose()
+            .map_err(|error| error.to_string())?;
         let read = spawn_blocking(move || {
             let bytes = read_bounded(&path, MANIFEST_BYTES_MAX).map_err(|error| chain(&error))?;
             match key.and_then(|text| AppKey::from_text(&text)) {

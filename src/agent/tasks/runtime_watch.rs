@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raptor_api::RuntimeProblem;
 use raptor_api::error::chain;
-use raptor_model::{Health, Name, TaskId, TaskStatus};
+use raptor_model::{Failure, Health, Name, TaskId, TaskStatus};
 use raptor_runtime::process::enabled_plugins;
 use raptor_runtime::{RuntimeKind, TaskError, TaskRuntime};
 use raptor_sys::process::boot_id;
@@ -50,7 +50,7 @@ pub(crate) enum Listing {
         requested_at: Instant,
     },
     /// The runtime is missing or did not answer. That says nothing about its tasks.
-    Failed { reason: String, request: u64 },
+    Failed { reason: Failure, request: u64 },
 }
 
 impl Listing {
@@ -114,7 +114,7 @@ impl RuntimeWatch {
     pub(crate) async fn answers(&self) -> Result<(), String> {
         self.wait_for(|listing| match listing {
             Listing::Listed { .. } => Some(Ok(())),
-            Listing::Failed { reason, .. } => Some(Err(reason.clone())),
+            Listing::Failed { reason, .. } => Some(Err(reason.to_string())),
             Listing::Pending | Listing::Remembered(_) => None,
         })
         .await
@@ -227,7 +227,7 @@ impl RuntimeWatch {
                     }
                     publish(Listing::Listed { tasks, request, requested_at });
                 }
-                Err(error) => publish(Listing::Failed { reason: explain(&error), request }),
+                Err(error) => publish(Listing::Failed { reason: failure(&error), request }),
             }
             let listed_at = Instant::now();
             loop {
@@ -297,8 +297,11 @@ fn write(file: &Path, tasks: &[TaskStatus]) {
 
 /// An error with its causes and its hint.
 pub(super) fn explain(error: &TaskError) -> String {
-    let (text, hint) = (chain(error), error.hint());
-    if hint.is_empty() { text } else { format!("{text}; {hint}") }
+    failure(error).to_string()
+}
+
+fn failure(error: &TaskError) -> Failure {
+    Failure { cause: chain(error), remedy: Some(error.hint()).filter(|hint| !hint.is_empty()) }
 }
 
 #[cfg(test)]

@@ -28,7 +28,8 @@ use tokio::sync::Mutex;
 
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
-use crate::cluster::facts::{Fact, Subsystem};
+use crate::cluster::facts::Fact;
+use crate::cluster::faults::{Fault, Subsystem};
 use crate::cluster::view::ClusterView;
 use crate::tasks::foreign_containers::{self, ForeignContainer};
 use crate::tasks::handle::TasksHandle;
@@ -106,7 +107,7 @@ impl Controller for TakeoverController {
         drop(lock);
 
         let mut requeue = Requeue::OnChange;
-        let mut problems = Vec::from_iter(notes.as_ref().err().cloned());
+        let mut problems = Vec::from_iter(notes.as_ref().err().map(takeover_failed));
         for (app, _) in notes.iter().flatten() {
             match self.takeovers.follow(app).await {
                 Ok(next) => requeue = requeue.min(next),
@@ -114,13 +115,14 @@ impl Controller for TakeoverController {
             }
         }
 
-        let problem = (!problems.is_empty()).then(|| problems.join("; "));
-        self.cluster.announce(Fact::Problem(Subsystem::Takeover, problem.clone())).await;
-        match problem {
-            Some(problem) => Err(anyhow::Error::msg(problem)),
-            None => Ok(requeue),
-        }
+        let texts: Vec<String> = problems.iter().map(ToString::to_string).collect();
+        self.cluster.announce(Fact::Faults(Subsystem::Takeover, problems)).await;
+        if texts.is_empty() { Ok(requeue) } else { Err(anyhow::Error::msg(texts.join("; "))) }
     }
+}
+
+fn takeover_failed(error: &impl ToString) -> Fault {
+    Fault::TakeoverFailed { cause: error.to_string() }
 }
 
 impl Takeovers {
@@ -264,9 +266,10 @@ impl Takeovers {
     }
 
     /// Returns when to look again. The error is a problem for `status`.
-    async fn follow(&self, app: &str) -> Result<Requeue, String> {
+    async fn follow(&self, app: &str) -> Result<Requeue, Fault> {
         let lock = self.lock.lock().await;
-        let Some(mut note) = read_notes(&self.folder)?.remove(app) else {
+        let mut notes = read_notes(&self.folder).map_err(|error| takeover_failed(&error))?;
+        let Some(mut note) = notes.remove(app) else {
             return Ok(Requeue::OnChange);
         };
         match self.record(app).filter(|(record, _)| !record.is_takeover_failed()) {
@@ -274,7 +277,7 @@ impl Takeovers {
             Some((record, _)) => {
                 if !note.was_accepted || !note.stopped.is_empty() {
                     (note.was_accepted, note.stopped) = (true, Vec::new());
-                    self.save(app, &note).await?;
+                    self.save(app, &note).await.map_err(|error| takeover_failed(&error))?;
                 }
                 drop(lock);
                 self.check_stopped(app, &record, &note.takeover)
@@ -285,10 +288,7 @@ impl Takeovers {
             None if !self.has_left(app) => Ok(Requeue::After(ENDING_INTERVAL)),
             None => match self.bring_back(app, note).await {
                 Ok(()) => Ok(Requeue::OnChange),
-                Err(why) => Err(format!(
-                    "Compose's containers are not back after the takeover by {app} ({why}); run \
-                     `docker compose up -d --force-recreate` in their folder"
-                )),
+                Err(cause) => Err(Fault::ComposeNotRestored { app: app.to_owned(), cause }),
             },
         }
     }
@@ -324,7 +324,7 @@ impl Takeovers {
         app: &str,
         record: &AppRecord,
         takeover: &Takeover,
-    ) -> Result<(), String> {
+    ) -> Result<(), Fault> {
         // An engine that does not answer is a problem of its own.
         let mut running = self.list().await.unwrap_or_default();
         running.retain(|it| {
@@ -332,14 +332,11 @@ impl Takeovers {
             (it.container.is_running && it.is_of(takeover))
                 || (it.project == takeover.project && shares_data)
         });
-        let names: Vec<&str> = running.iter().map(|it| it.container.name.as_str()).collect();
-        if names.is_empty() {
+        if running.is_empty() {
             return Ok(());
         }
-        Err(format!(
-            "Compose runs beside {app}, and both may write the same data; run `docker stop {}` there",
-            names.join(" ")
-        ))
+        let containers = running.into_iter().map(|found| found.container.name).collect();
+        Err(Fault::ComposeStillRuns { app: app.to_owned(), containers })
     }
 }
 

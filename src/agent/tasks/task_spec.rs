@@ -52,7 +52,7 @@ impl TaskPreparer {
     pub(crate) fn prepare(&self, task: &KnownTask, app: &AppSpec) -> Result<TaskSpec, String> {
         let mut service = app.services.get(task.id.service()).cloned().unwrap_or_default();
         if let Some(name) = &service.sealed {
-            self.vault.open_for(&app.name, name)?;
+            self.vault.open_for(&app.name, name).map_err(|error| error.to_string())?;
             return Err(format!("the secret {name} lacks values of the service; deploy it again"));
         }
         hidden_home::hide_with_stores(self.home.root(), app, &mut service);
@@ -168,7 +168,10 @@ impl TaskPreparer {
     }
 
     fn secret(&self, app: &str, name: &str) -> Result<String, String> {
-        self.vault.open_for(app, name).map(|text| text.to_string())
+        self.vault
+            .open_for(app, name)
+            .map(|text| text.to_string())
+            .map_err(|error| error.to_string())
     }
 
     fn environment(

@@ -8,13 +8,14 @@ use raptor_api::AgentError;
 use raptor_model::snapshot::{LeftOut, SnapshotKind, StoreReport};
 use raptor_model::volume_history::ForkCheck;
 use raptor_model::{AppRecord, AppRecords, EventKind, Name, NodeId};
-use raptor_planner::services::forks::{Leftover, leftovers_on, unpacking_remedy};
+use raptor_planner::services::forks::{Leftover, leftovers_on};
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::async_fs;
 use raptor_sys::clock::wall_clock;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::faults::Fault;
 use crate::scheduler::membership::ClusterMember;
 use crate::volumes::guard::check_unwritten;
 use crate::volumes::owner::SnapshotPlan;
@@ -187,15 +188,17 @@ pub(super) fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(),
     }
 }
 
-/// Describes the first fork in `stores` whose app is not among `deployed`, with a remedy after a semicolon.
-pub(super) fn fork_of_removed_app(stores: &[StoreReport], deployed: &AppRecords) -> Option<String> {
+/// Describes the first fork in `stores` whose app is not among `deployed`.
+pub(super) fn fork_of_removed_app(stores: &[StoreReport], deployed: &AppRecords) -> Option<Fault> {
     let stores = stores.iter().filter(|store| !deployed.contains_key(&store.id.app));
     let mut snapshots = stores.flat_map(|store| &store.snapshots);
     let fork = snapshots.find(|snapshot| snapshot.kind == SnapshotKind::Fork)?;
-    let volume = fork.volumes.keys().next_back()?;
+    if fork.volumes.is_empty() {
+        return None;
+    }
 
-    let remedy = unpacking_remedy(fork, volume);
-    Some(format!("{volume} may lack the writes that are kept as {}; {remedy}", fork.name))
+    let volumes = fork.volumes.keys().cloned().collect();
+    Some(Fault::ForkOfRemovedApp { fork: fork.name.clone(), volumes })
 }
 
 #[cfg(test)]

@@ -39,7 +39,8 @@ use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
-use crate::cluster::facts::{Fact, Subsystem};
+use crate::cluster::facts::Fact;
+use crate::cluster::faults::{Fault, Subsystem};
 use crate::cluster::view::ClusterView;
 use crate::host::copier::CopierJob;
 use crate::peers::caller::Caller;
@@ -219,11 +220,11 @@ impl Stores {
         let listed = self.list(agent.cluster.me()).await;
         let is_complete = listed.is_ok();
         let failure =
-            listed.as_ref().err().map(|error| format!("{error}; mount or repair that disk"));
+            listed.as_ref().err().map(|error| Fault::StoresUnreadable { cause: error.to_string() });
         let mut stores = listed.unwrap_or_default();
         let fork = fork_of_removed_app(&stores, &agent.cluster.apps());
-        agent.cluster.announce(Fact::Problem(Subsystem::Stores, failure)).await;
-        agent.cluster.announce(Fact::Problem(Subsystem::Forks, fork)).await;
+        agent.cluster.announce(Fact::Faults(Subsystem::Stores, Vec::from_iter(failure))).await;
+        agent.cluster.announce(Fact::Faults(Subsystem::Forks, Vec::from_iter(fork))).await;
 
         let noted =
             if is_complete { holdings::note_snapshots(agent, &stores).await } else { Ok(()) };

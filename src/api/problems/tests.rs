@@ -51,16 +51,34 @@ fn what_was_not_checked_is_a_problem() {
     assert_eq!(kinds(&of_apps(&[app("ready", &json!({}))])), NONE);
     assert_eq!(kinds(&cluster_problems(&agent(), None, None)), ["Problem Unknown"; 2]);
     assert_eq!(kinds(&of_apps(&[app("unreachable", &json!({}))])), ["Problem Unknown"]);
-    let older = AgentStatus { problems: vec!["b left; start it".to_owned()], ..agent() };
-    let problems = cluster_problems(&older, Some(&FleetPlan::default()), Some(&[]));
-    assert_eq!(problems[0].to_string(), older.problems[0]);
+}
+
+#[test]
+fn unknown_counts_are_null_and_never_zero_or_ready() {
+    let shop = app("unreachable", &json!({"ready": null, "replicas": null}));
+    let service = &shop.services[0];
+    assert_eq!(service.counts, None);
+    assert!(!service.is_ready() && !service.wants_tasks());
+
+    let written = json!(service);
+    assert_eq!(written.get("ready"), Some(&Value::Null));
+    assert_eq!(written.get("replicas"), Some(&Value::Null));
+}
+
+#[test]
+fn identity_of_a_problem_does_not_depend_on_its_message() {
+    for changes in [json!({"ready": 0}), json!({"replicas": 3, "note": "waits for its image"})] {
+        let problems = of_apps(&[app("degraded", &changes)]);
+        assert_eq!(problems[0].reason, Reason::TooFewReady);
+        assert_eq!(problems[0].subjects, [Subject::service("shop", "db")].into());
+    }
 }
 
 #[test]
 fn silent_engine_is_named_once_and_before_its_services() {
     let changes = json!({
         "ready": 0, "note": "Docker does not answer on c", "tasks": [task("unknown")],
-        "engine_problems": ["Docker does not answer on c: it hangs; restart it there"],
+        "engine_problems": [crate::RuntimeProblem::Hangs.of_engine(&"c".parse().unwrap())],
     });
     let shop = app("degraded", &changes);
     let problems = of_apps(&[AppStatus { app: "blog".to_owned(), ..shop.clone() }, shop]);

@@ -192,7 +192,7 @@ struct AgentReport {
 impl Report for AgentReport {
     fn text(&self, text: &mut Text) {
         let now = wall_clock();
-        text.push_labelled(&status::problems_text(&self.agent.own_problems()));
+        text.push_labelled(&status::problems_text(&self.agent.details));
         text.line(status::agent_text(&self.agent, now).trim_end());
         text.line("");
         match &self.controllers {

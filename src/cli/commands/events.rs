@@ -248,8 +248,8 @@ fn service_states(apps: &[AppStatus]) -> States {
             let state = json!({
                 "state": app.state,
                 "revision": app.revision,
-                "ready": app.has_known_tasks().then_some(service.ready),
-                "replicas": app.has_known_tasks().then_some(service.replicas),
+                "ready": service.counts.map(|counts| counts.ready),
+                "replicas": service.replicas(),
             });
             states.insert(format!("{}/{}", app.app, service.service), state);
         }

@@ -324,10 +324,9 @@ impl Report for Vec<TaskReport> {
 
 impl Report for ServiceChanged {
     fn text(&self, text: &mut Text) {
-        text.note(format!(
-            "{}: {} / {} ready",
-            self.name, self.service.ready, self.service.replicas
-        ));
+        if let Some(counts) = self.service.counts {
+            text.note(format!("{}: {} / {} ready", self.name, counts.ready, counts.replicas));
+        }
         describe_unconfirmed(&self.unconfirmed, &self.name, text);
     }
 
@@ -439,8 +438,7 @@ impl Changer {
         let words = (["move", "moved"], rest.as_str());
         let change = DesiredFields(&app.app).moves().entry(&service.service).set(&member.node);
         let mut write = ServiceWrite::new(target, words, change, move |now| {
-            now.ready >= now.replicas
-                && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
+            now.is_ready() && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
         });
         write
             .request

@@ -67,8 +67,8 @@ impl Serialize for Services {
                 rows.push(ServiceRow {
                     app: &app.app,
                     service: &service.service,
-                    ready: app.has_known_tasks().then_some(service.ready),
-                    replicas: app.has_known_tasks().then_some(service.replicas),
+                    ready: service.counts.map(|counts| counts.ready),
+                    replicas: service.replicas(),
                     kind: service.kind,
                     nodes: nodes(service),
                     revision: &app.revision,
@@ -139,21 +139,19 @@ fn nodes(service: &ServiceReport) -> BTreeSet<&Name> {
     service.tasks.iter().filter_map(|task| task.node.as_ref()).collect()
 }
 
-/// What is wrong. The reason why the last deploy failed begins with the name of a service.
+/// What is wrong. The failure of the last deploy is shown at the service that caused it, or else at the first.
 pub(crate) fn note(app: &AppStatus, service: &ServiceReport) -> String {
-    let is_blamed = |error: &&String| {
-        let blamed =
-            app.services.iter().find(|one| error.starts_with(&format!("{}: ", one.service)));
-        blamed.or(app.services.first()).is_some_and(|one| one.service == service.service)
-    };
+    let blamed = app.blamed_service().or(app.services.first());
+    let is_blamed = blamed.is_some_and(|blamed| blamed.service == service.service);
     // `raptor status` warns of the failed deploy. It is not the fault of the revision that runs.
-    let is_over = app.state == AppState::RolledBack && service.ready >= service.replicas;
-    let error = app.error.as_ref().filter(is_blamed).filter(|_| !is_over);
+    let is_over = app.state == AppState::RolledBack && service.is_ready();
+    let error = app.error.as_ref().filter(|_| is_blamed && !is_over);
+    let engines: Vec<String> = service.engine_problems.iter().map(ToString::to_string).collect();
     let lately = service.tasks.iter().find(|task| task.severity.is_some()).map(|task| &task.note);
     let ports = service.unpublished.iter().map(|port| &port.message);
     let own = std::iter::once(&service.note).chain(ports).chain(lately);
     let mut notes: Vec<&str> = Vec::new();
-    for note in error.into_iter().chain(&service.engine_problems).chain(own) {
+    for note in error.into_iter().chain(&engines).chain(own) {
         if !note.is_empty() && !notes.iter().any(|known| known.contains(note.as_str())) {
             notes.push(note);
         }
@@ -163,12 +161,14 @@ pub(crate) fn note(app: &AppStatus, service: &ServiceReport) -> String {
 
 /// A job that has succeeded counts as ready, but `1/1` would say that it runs.
 fn readiness(service: &ServiceReport) -> String {
-    let ServiceReport { ready, replicas, job, .. } = service;
-    if let Some(job) = job {
+    if let Some(job) = &service.job {
         let idle = if job.schedule.is_some() { "scheduled" } else { "not run" };
         return job.state.map_or(idle, JobState::name).to_owned();
     }
-    format!("{ready}/{replicas}")
+    match service.counts {
+        Some(counts) => format!("{}/{}", counts.ready, counts.replicas),
+        None => "?".to_owned(),
+    }
 }
 
 fn table(apps: &[AppStatus]) -> String {
@@ -180,7 +180,7 @@ fn table(apps: &[AppStatus]) -> String {
             table.push([
                 app.app.clone(),
                 service.service.clone(),
-                if app.has_known_tasks() { readiness(service) } else { "?".to_owned() },
+                readiness(service),
                 service.kind.name().to_owned(),
                 nodes.join(","),
                 app.revision.to_string(),

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use clap::Args;
 use raptor_api::fleet::PlanWithout;
-use raptor_api::problems::unknown;
+use raptor_api::problems::lost_agent;
 use raptor_api::request::{GetFleetPlan, Rejoin};
 use raptor_api::{AgentStatus, Update, WatchRequest};
 use raptor_client::connect::agent::{self, Connection};
@@ -77,7 +77,7 @@ pub async fn status(globals: &GlobalOptions, arguments: StatusArguments) -> Comm
 /// Adds the warnings that only this computer can know.
 fn with_own_warnings(globals: &GlobalOptions, agent: &AgentStatus) -> AgentStatus {
     let mut status = agent.clone();
-    status.set_problems([agent.own_problems(), foreign_recovery_keys(globals, agent)].concat());
+    status.set_problems([agent.details.clone(), foreign_recovery_keys(globals, agent)].concat());
     status
 }
 
@@ -96,7 +96,7 @@ async fn watch(globals: &GlobalOptions, connection: Connection) -> CommandResult
             WatchItem::Connected(found) => {
                 (agent, fleet, apps) = (found.status.clone(), None, None);
             }
-            WatchItem::Lost(error) => lost = Some(unknown("the cluster", error.message())),
+            WatchItem::Lost(error) => lost = Some(lost_agent(error.message())),
         }
         let status = if let Some(lost) = lost {
             agent.set_problems(vec![lost]);

@@ -1,7 +1,7 @@
 //! The first page: one sentence, and the problems and warnings of `raptor status`. Pure.
 
 use raptor_api::problems::cluster_problems;
-use raptor_api::{AgentStatus, AppState, AppStatus, ModuleHealth};
+use raptor_api::{AgentStatus, AppState, AppStatus, ModuleHealth, ServiceReport};
 use raptor_client::status::plan_lines;
 use raptor_model::Problem;
 use raptor_planner::machines::{BlockReason, FleetPlan};
@@ -43,7 +43,7 @@ fn summary(status: &AgentStatus, apps: &[AppStatus]) -> String {
     }
     // The last good revision of an app that was rolled back runs, and `raptor status` finds no problem.
     let is_ready = |app: &&AppStatus| match app.state {
-        AppState::RolledBack => app.services.iter().all(|one| one.ready >= one.replicas),
+        AppState::RolledBack => app.services.iter().all(ServiceReport::is_ready),
         state => state == AppState::Ready,
     };
     let ready = apps.iter().filter(is_ready).count();

@@ -68,7 +68,7 @@ impl ServiceWrite {
                 .job
                 .is_some()
                 .then(|| service.clone())
-                .filter(|it| it.replicas == 0),
+                .filter(|it| it.replicas() == Some(0)),
             before: service.clone(),
             is_done: Box::new(is_done),
         }
@@ -166,7 +166,7 @@ impl ServiceWrite {
                         .with_hint(format!("`raptor logs {name}` shows what it wrote")));
                 }
 
-                let unconfirmed = if service.replicas == 0 {
+                let unconfirmed = if service.replicas() == Some(0) {
                     Unconfirmed::after_stop(
                         client,
                         &self.app,
@@ -182,7 +182,9 @@ impl ServiceWrite {
             Waited::Interrupted => Err(interrupted()),
             Waited::TimedOut => {
                 let why = match last {
-                    Some(service) if service.replicas == 0 => format!("{name} has not stopped"),
+                    Some(service) if service.replicas() == Some(0) => {
+                        format!("{name} has not stopped")
+                    }
                     Some(service) if !service.note.is_empty() => {
                         format!("{name} is not ready: {}", service.note)
                     }
@@ -227,15 +229,16 @@ pub fn restart(target @ (app, service): AppService<'_>) -> Result<ServiceWrite, 
     let words = (["restart", "restarted"], "");
     let change = DesiredFields(&app.app).restarts().entry(&service.service).set(&nonce);
     Ok(ServiceWrite::new(target, words, change, move |now| {
-        now.ready >= now.replicas
-            && now.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
+        now.is_ready() && now.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
     }))
 }
 
 pub fn stop(target @ (app, service): AppService<'_>) -> ServiceWrite {
     let words = (["stop", "stopped"], "");
     let change = DesiredFields(&app.app).stopped().entry(&service.service).set(&true);
-    ServiceWrite::new(target, words, change, |now| now.replicas == 0 && now.tasks.is_empty())
+    ServiceWrite::new(target, words, change, |now| {
+        now.replicas() == Some(0) && now.tasks.is_empty()
+    })
 }
 
 pub fn start(target @ (app, service): AppService<'_>) -> ServiceWrite {
@@ -245,7 +248,7 @@ pub fn start(target @ (app, service): AppService<'_>) -> ServiceWrite {
     }
     let words = (["start", "started"], "");
     let change = DesiredFields(&app.app).stopped().entry(&service.service).unset();
-    ServiceWrite::new(target, words, change, |now| now.replicas > 0 && now.ready >= now.replicas)
+    ServiceWrite::new(target, words, change, |now| now.wants_tasks() && now.is_ready())
 }
 
 pub fn checked_replicas(count: u32) -> Result<u32, String> {
@@ -258,8 +261,8 @@ pub fn scale(target @ (app, service): AppService<'_>, count: u32) -> ServiceWrit
     let words = (["scale", "scaled"], rest.as_str());
     let change = DesiredFields(&app.app).scale().entry(&service.service).set(&count);
     ServiceWrite::new(target, words, change, move |now| {
-        now.replicas == count
-            && (now.job.is_some() || (now.ready == count && now.tasks.len() == count as usize))
+        now.replicas() == Some(count)
+            && (now.job.is_some() || (now.is_ready() && now.tasks.len() == count as usize))
     })
 }
 

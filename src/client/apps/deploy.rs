@@ -587,9 +587,10 @@ async fn confirm_taken_ports(
 
 /// Shows each service whose state has changed.
 fn show(status: &AppStatus, shown: &mut BTreeMap<String, String>, progress: &dyn Progress) {
-    for service in status.services.iter().filter(|service| service.replicas > 0) {
-        let count = format!("{} / {}", service.ready, service.replicas);
-        let is_ready = service.ready == service.replicas && service.note.is_empty();
+    for service in &status.services {
+        let Some(counts) = service.counts.filter(|counts| counts.replicas > 0) else { continue };
+        let count = format!("{} / {}", counts.ready, counts.replicas);
+        let is_ready = counts.ready == counts.replicas && service.note.is_empty();
         let text = match (is_ready, service.note.as_str()) {
             (true, _) if service.job.is_some() => "nothing left to run".to_owned(),
             (true, _) => format!("ready {count}"),

@@ -26,7 +26,7 @@ impl Effects {
             {
                 self.writers.insert(name.clone());
             }
-            if service.job.is_some() || service.replicas == 0 {
+            if service.job.is_some() || !service.wants_tasks() {
                 continue;
             }
             // The first state may already show the old task on its way out.

@@ -43,7 +43,7 @@ pub(crate) async fn wait_for_jobs(
         let status = apps.iter().find(|status| status.app == app);
         let services = status.into_iter().flat_map(|status| &status.services);
         let asked =
-            services.filter(|service| jobs.contains(&service.service) && service.replicas > 0);
+            services.filter(|service| jobs.contains(&service.service) && service.wants_tasks());
         let outcomes: Vec<_> = asked.map(|service| outcome(service, *at)).collect::<Option<_>>()?;
         let error = outcomes.into_iter().find_map(Result::err);
         let result = if error.is_some() { DeployResult::JobFailed } else { DeployResult::Deployed };

@@ -27,7 +27,7 @@ pub(crate) async fn unready_services(
 ) -> Result<Vec<String>, CommandError> {
     let is_settled = |report: &ServiceReport| {
         let mut here = report.tasks.iter().filter(|task| task.node.as_ref() == Some(node));
-        report.replicas == 0
+        report.replicas() == Some(0)
             || report.job.is_some()
             || here.any(|task| task.state == ReportedState::Ready || keeps_crashing(task))
     };
@@ -37,7 +37,10 @@ pub(crate) async fn unready_services(
         let reports: Vec<_> = reports
             .filter(|(app, it)| services.contains(&((*app).clone(), it.service.clone())))
             .collect();
-        let is_unready = |it: &ServiceReport| it.job.is_none() && it.ready == 0 && it.replicas > 0;
+        let is_unready = |report: &ServiceReport| {
+            report.job.is_none()
+                && report.counts.is_none_or(|counts| counts.ready == 0 && counts.replicas > 0)
+        };
         let lines = reports.iter().filter(|(_, report)| is_unready(report));
         unready = lines
             .map(|(app, it)| format!("{app}/{} is not ready: {}", it.service, it.note))

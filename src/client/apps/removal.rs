@@ -126,7 +126,7 @@ pub async fn plan_removal(
             };
             for problem in left.services.iter().flat_map(|service| &service.engine_problems) {
                 if warned.insert(problem.clone()) {
-                    session.note(&format!("warning: {}", display::printable(problem)));
+                    session.note(&format!("warning: {}", display::printable(&problem.to_string())));
                 }
             }
             None

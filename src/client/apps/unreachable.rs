@@ -185,8 +185,9 @@ impl Unconfirmed {
             is_replica(&task)
                 && !is_listed
                 && service.job.is_none()
-                && all.iter().flat_map(live_tasks).filter(is_replica).count()
-                    > service.replicas as usize
+                && service.replicas().is_some_and(|replicas| {
+                    all.iter().flat_map(live_tasks).filter(is_replica).count() > replicas as usize
+                })
         };
 
         let mut unconfirmed = Self::default();

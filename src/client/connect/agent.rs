@@ -17,7 +17,7 @@ use raptor_machines::config::Home;
 use raptor_machines::executor::TunnelError;
 use raptor_machines::initialise;
 use raptor_machines::provision::NOT_INSTALLED;
-use raptor_machines::ssh::{HostError, InstallPaths};
+use raptor_machines::ssh::{HostError, InstallPaths, SshCause};
 use raptor_model::{Member, Name, NodeId};
 use raptor_sys::wait::announced;
 use tokio::time::Instant;
@@ -633,6 +633,14 @@ pub struct FailureCause {
     pub why: String,
     pub hint: Option<String>,
     pub needs_sudo_password: bool,
+    pub sshd_fault: Option<SshdFault>,
+}
+
+/// A reason for a failed login that the machine's agent can help to correct.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SshdFault {
+    NotListening,
+    HostKeyChanged,
 }
 
 impl fmt::Display for FailureCause {
@@ -643,7 +651,7 @@ impl fmt::Display for FailureCause {
 
 impl From<String> for FailureCause {
     fn from(why: String) -> Self {
-        Self { why, hint: None, needs_sudo_password: false }
+        Self { why, hint: None, needs_sudo_password: false, sshd_fault: None }
     }
 }
 
@@ -654,6 +662,13 @@ impl From<HostError> for FailureCause {
             why: chain(&error.cause),
             hint,
             needs_sudo_password: error.cause.needs_sudo_password(),
+            sshd_fault: match error.cause {
+                SshCause::Refused { .. } => Some(SshdFault::NotListening),
+                SshCause::HostKeyChanged { .. } | SshCause::HostKeyNotRecorded => {
+                    Some(SshdFault::HostKeyChanged)
+                }
+                _ => None,
+            },
         }
     }
 }

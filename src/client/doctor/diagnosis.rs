@@ -11,17 +11,21 @@ use raptor_machines::config::Config;
 use raptor_machines::ssh::shell::{quote, quote_all};
 use raptor_mesh::RingTopology;
 use raptor_model::shell::hint_argument;
-use raptor_model::{BUILD, LinkMode, NatKind, Problem, ProblemKind, Timestamp};
+use raptor_model::{
+    BUILD, LinkMode, NatKind, Problem, ProblemKind, Reason, Subject, SubjectKind, Timestamp,
+};
 use raptor_planner::services::survey::HostFirewall;
+use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
 use raptor_store::document::{BACKUPS, RECOVERY, THROWAWAY};
 use raptor_sys::engine_profile::{EngineProfile, UnsupportedEngine};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::connect::agent::FailureCause;
+use crate::connect::agent::{FailureCause, SshdFault};
 use crate::connect::endpoint::Endpoint;
 use crate::display::format_duration;
 use crate::doctor::{RECOVERY_SAVED, firewall};
+use crate::error::CommandError;
 use crate::machines::machine_shell::Target;
 use crate::network::port_check::{self, PortCheck};
 
@@ -117,7 +121,7 @@ pub struct Cluster {
     /// With the problems of the whole cluster.
     pub status: Option<AgentStatus>,
     pub document: Option<Value>,
-    pub config: Result<Config, String>,
+    pub config: Result<Config, CommandError>,
     /// The recovery key on this computer.
     pub key_file: Option<PathBuf>,
     /// How a command for this cluster begins.
@@ -172,6 +176,31 @@ impl Machine {
     /// Whether `raptor exec` cannot reach it.
     pub fn is_silent(&self) -> bool {
         self.agent.is_none() || !self.target.is_alive()
+    }
+
+    /// Returns the problems that its agent reports. `shared` are the problems of the whole cluster.
+    fn own_problems(&self, shared: &[Problem]) -> Vec<Problem> {
+        // One that is cut off would call all others failed.
+        let reported = self.agent.iter().flat_map(|agent| &agent.details);
+        let reported = reported.filter(|problem| problem.kind != ProblemKind::Member);
+        if !self.target.member.as_ref().is_some_and(|member| member.role.is_worker()) {
+            return reported.cloned().collect();
+        }
+
+        // A worker is only believed about itself, and only where no full member has worded the problem.
+        let name = self.name();
+        let is_new = |problem: &&Problem| {
+            let is_same =
+                |known: &Problem| known.reason == problem.reason && known.is_about_member(name);
+            problem.is_about_member(name) && !shared.iter().any(is_same)
+        };
+        let marked = |problem: &Problem| {
+            let message = mark_worker_text(&problem.message);
+            let remedy = mark_worker_advice(&problem.remedy);
+            Problem::new(problem.reason, [Subject::member(name)], message, remedy)
+                .warning_if(problem.is_warning())
+        };
+        reported.filter(is_new).map(marked).collect()
     }
 
     /// A `local` member has no machine of its own.
@@ -263,13 +292,6 @@ pub fn diagnose(cluster: &Cluster) -> Diagnosis {
     Diagnosis { checks, findings }
 }
 
-/// The names in `... on a, b: text`. A member's own text follows the colon, so it cannot blame another.
-fn subjects(message: &str) -> impl Iterator<Item = &str> {
-    let head = message.split_once(": ").map_or("", |(head, _)| head);
-    let words = head.split([' ', ',']).filter(|word| !word.is_empty());
-    words.skip_while(|word| *word != "on").skip(1)
-}
-
 struct Judge<'a> {
     cluster: &'a Cluster,
     findings: Vec<Finding>,
@@ -336,9 +358,9 @@ impl<'a> Judge<'a> {
         let result = if is_alive { Verdict::Warning } else { Verdict::Problem };
         let message = format!("this computer cannot log in to {name}: {}", cause.why);
         let finding = self.add(result, Check::Ssh, Some(machine), message);
-        if is_alive && cause.why.starts_with("the connection was refused") {
+        if is_alive && cause.sshd_fault == Some(SshdFault::NotListening) {
             finding.command(start, "starts its sshd");
-        } else if is_alive && cause.why.starts_with("the host key has changed") {
+        } else if is_alive && cause.sshd_fault == Some(SshdFault::HostKeyChanged) {
             finding.command(record, "asks its agent for the keys that it has now");
         } else {
             finding.remedy(cause.hint.as_deref().unwrap_or("check that it runs, and its sshd too"));
@@ -457,19 +479,30 @@ impl<'a> Judge<'a> {
 
     /// Whether the machine now has a finding with a command, in place of its agent's `problem`.
     fn explain(&mut self, result: Verdict, machine: &Machine, problem: &Problem) -> bool {
-        let Problem { kind, message, .. } = problem;
-        if message.contains("Docker does not answer") {
-            let is_it = |it: &&mut Finding| {
-                it.check == Check::Docker
-                    && it.node.as_deref() == Some(machine.name())
-                    && it.command.is_some()
-            };
-            let Some(finding) = self.findings.iter_mut().find(is_it) else { return false };
-            finding.result = finding.result.min(result);
-            return true;
+        match problem.reason {
+            Reason::EngineUnreachable | Reason::ModuleLacksEngine => {
+                self.explain_engine(result, machine)
+            }
+            Reason::FirewallBlocksMesh => {
+                let interface = problem.names_of(SubjectKind::Interface).next();
+                interface.is_some_and(|interface| self.explain_firewall(result, machine, interface))
+            }
+            _ => false,
         }
-        let blocked = message.split_once("firewall blocks traffic from members on ");
-        let (ProblemKind::Network, Some((_, interface))) = (kind, blocked) else { return false };
+    }
+
+    fn explain_engine(&mut self, result: Verdict, machine: &Machine) -> bool {
+        let restarts_docker = |finding: &&mut Finding| {
+            finding.check == Check::Docker
+                && finding.node.as_deref() == Some(machine.name())
+                && finding.command.is_some()
+        };
+        let Some(finding) = self.findings.iter_mut().find(restarts_docker) else { return false };
+        finding.result = finding.result.min(result);
+        true
+    }
+
+    fn explain_firewall(&mut self, result: Verdict, machine: &Machine, interface: &str) -> bool {
         // A member has written the name, which must not reach a shell as anything else.
         if !interface.chars().all(|it| it.is_ascii_alphanumeric() || "-_".contains(it)) {
             return false;
@@ -746,65 +779,93 @@ impl<'a> Judge<'a> {
         let result = if cluster.status.is_some() { Verdict::Ok } else { Verdict::NotChecked };
         self.add(result, Check::Status, None, NO_AGENT);
         let is_meant = |it: &&Machine| cluster.only.as_ref().is_none_or(|only| only == it.name());
-        let own = cluster.machines.iter().filter(is_meant).filter_map(|it| it.agent.as_ref());
-        // One that is cut off would call all others failed.
-        let own =
-            own.flat_map(AgentStatus::own_problems).filter(|it| it.kind != ProblemKind::Member);
-        let all: BTreeSet<Problem> =
-            own.chain(cluster.status.iter().flat_map(AgentStatus::own_problems)).collect();
-        for problem in all {
-            let words = || problem.message.split([' ', ',', ':']);
-            if cluster.only.as_ref().is_none_or(|only| words().any(|word| word == only)) {
-                self.told(&problem);
+        let shared = cluster.status.as_ref().map_or(&[][..], |status| status.details.as_slice());
+        let mut all: BTreeSet<Problem> = shared.iter().cloned().collect();
+        for machine in cluster.machines.iter().filter(is_meant) {
+            all.extend(machine.own_problems(shared));
+        }
+
+        for problem in &all {
+            if cluster.only.as_ref().is_none_or(|only| problem.is_about_member(only)) {
+                self.told(problem);
             }
         }
     }
 
     fn told(&mut self, problem: &Problem) {
-        let Problem { kind, message, remedy, command, .. } = problem;
-        let result = if problem.is_warning() { Verdict::Warning } else { Verdict::Problem };
-        let is_explained = self.findings.iter().any(|it| {
-            let is_about = |name: &String| message.starts_with(&format!("{name} "));
-            it.result == Verdict::Problem
-                && [Check::Agent, Check::Udp].contains(&it.check)
-                && (it.node.as_ref().is_some_and(is_about) || message.starts_with("none of the"))
-        });
-        let has_disk = |it: &&Machine| message.starts_with(&format!("the disk of {} ", it.name()));
-        if let Some(machine) = self.cluster.machines.iter().find(has_disk) {
-            return self.full_disk(result, machine, message);
-        }
-        let machines = &self.cluster.machines;
-        let explain = |name| {
-            let machine = machines.iter().find(|it| it.name() == name);
-            machine.is_some_and(|machine| self.explain(result, machine, problem))
-        };
-        let explained: Vec<bool> = subjects(message).map(explain).collect();
-        if !explained.is_empty() && !explained.contains(&false) {
+        if self.has_found_cause_of_silence(problem) {
             return;
         }
+
+        let Problem { kind, reason, message, remedy, command, .. } = problem;
+        let result = if problem.is_warning() { Verdict::Warning } else { Verdict::Problem };
+        let cluster = self.cluster;
+        let find_machine =
+            |name: &str| cluster.machines.iter().find(|machine| machine.name() == name);
+        let machines: Vec<Option<&Machine>> =
+            problem.names_of(SubjectKind::Member).map(find_machine).collect();
+        if let (Reason::DiskFull | Reason::DiskNearlyFull, [Some(machine)]) =
+            (reason, &machines[..])
+        {
+            return self.full_disk(result, machine, message);
+        }
+
+        // Each machine gets its finding, even if the problem must be listed for another machine.
+        let mut is_explained = !machines.is_empty();
+        for machine in machines {
+            is_explained &= machine.is_some_and(|machine| self.explain(result, machine, problem));
+        }
+        if is_explained {
+            return;
+        }
+
         let check = match kind {
-            ProblemKind::Member if is_explained => return,
             ProblemKind::Disk => Check::Disk,
             ProblemKind::Engine => Check::Docker,
             ProblemKind::Clock => Check::Clock,
             ProblemKind::Backup => Check::Backup,
-            ProblemKind::Network if message.contains("firewall") => Check::Firewall,
+            _ if *reason == Reason::FirewallBlocksMesh => Check::Firewall,
             _ => Check::Status,
         };
         let command = command.as_ref().map(|words| format!("{} {words}", self.cluster.raptor));
         self.add(result, check, None, message).remedy(remedy).command = command;
     }
 
+    /// Returns whether `problem` says that members are unreachable, and a finding already says why.
+    fn has_found_cause_of_silence(&self, problem: &Problem) -> bool {
+        let causes = self.findings.iter().filter(|finding| {
+            finding.result == Verdict::Problem && matches!(finding.check, Check::Agent | Check::Udp)
+        });
+        let explained: BTreeSet<&str> =
+            causes.filter_map(|finding| finding.node.as_deref()).collect();
+
+        match problem.reason {
+            Reason::MemberIsolated => !explained.is_empty(),
+            Reason::MemberFailed
+            | Reason::MemberSuspect
+            | Reason::MemberLeft
+            | Reason::MemberRestarting
+            | Reason::MemberNotSeen
+            | Reason::MemberReplaced
+            | Reason::MemberFlapping => {
+                problem.names_of(SubjectKind::Member).all(|name| explained.contains(name))
+            }
+            _ => false,
+        }
+    }
+
     fn recovery(&mut self) {
         let Cluster { raptor, key_file, now, .. } = self.cluster;
-        let document = self.cluster.document.as_ref().ok_or("no full member answers");
-        let known =
-            document.and_then(|it| Ok((it, self.cluster.config.as_ref().map_err(String::as_str)?)));
+        let known = match (&self.cluster.document, &self.cluster.config) {
+            (Some(document), Ok(config)) => Ok((document, config)),
+            (Some(_), Err(error)) => Err(error.on_one_line()),
+            (None, _) => Err("no full member answers".to_owned()),
+        };
         let (document, backup) = match known {
             Ok((document, _)) if document.get(THROWAWAY).is_some() => return,
             Ok((document, config)) => (document, &config.backup),
             Err(why) => {
-                self.add(Verdict::NotChecked, Check::Backup, None, why);
+                self.add(Verdict::NotChecked, Check::Backup, None, &why);
                 self.add(Verdict::NotChecked, Check::RecoveryKey, None, why);
                 return;
             }

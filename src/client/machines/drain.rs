@@ -135,7 +135,10 @@ impl DrainScope {
             if (service.kind == ServiceKind::Free && !self.bound.contains(&name))
                 || service.job.is_some()
             {
-                remaining.movable.insert(name, service.ready);
+                // If the count is unknown, the drain waits for all replicas.
+                remaining
+                    .movable
+                    .insert(name, service.counts.map_or(u32::MAX, |counts| counts.ready));
             } else {
                 remaining.with_data.insert(name);
             }
@@ -400,7 +403,7 @@ async fn wait_until_ready(
         let mut is_settled = true;
         for (name, service) in services(apps).filter(|(_, service)| service.job.is_none()) {
             let Some(before) = ready_before.get(&name) else { continue };
-            if service.ready < service.replicas.min(*before) {
+            if service.counts.is_none_or(|counts| counts.ready < counts.replicas.min(*before)) {
                 unready.insert(format!("{name} ({})", printable(&service.note)));
                 is_settled &= service.tasks.iter().any(keeps_crashing);
             }

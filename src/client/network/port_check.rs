@@ -82,7 +82,7 @@ impl PortCheck {
 fn external_ports(member: &str, services: &[ServiceReport]) -> Vec<OpenPorts> {
     services
         .iter()
-        .filter(|service| service.ready > 0)
+        .filter(|service| service.counts.is_some_and(|counts| counts.ready > 0))
         .flat_map(|service| &service.open)
         .filter(|open| open.scope > Scope::Mesh && open.members.iter().any(|name| name == member))
         .cloned()

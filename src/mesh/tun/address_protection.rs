@@ -138,7 +138,7 @@ impl AddressProtection {
         Ok(self.leads(member, index))
     }
 
-    /// What is not protected, and why.
+    /// Why the kernel rejects the rules that keep other hosts from reaching the mesh address without a key.
     pub fn problem(&self) -> Option<&str> {
         self.problem.as_deref()
     }
@@ -184,13 +184,7 @@ impl AddressProtection {
             });
             ipv6.and(ipv4)
         });
-        self.problem = set.err().map(|error| {
-            format!(
-                "without a key others on this machine's networks reach its mesh address {}: the \
-                 kernel takes no rules of nftables ({error}); `modprobe nf_tables` may help",
-                self.own
-            )
-        });
+        self.problem = set.err().map(|error| error.to_string());
     }
 }
 

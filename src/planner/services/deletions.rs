@@ -5,7 +5,7 @@
 
 use raptor_model::shell::hint_argument;
 use raptor_model::volume_history::PendingDeletion;
-use raptor_model::{AppRecords, Name, NodeId, Problem, ProblemKind};
+use raptor_model::{AppRecords, Name, NodeId, Problem, Reason, Subject};
 
 use crate::services::volumes::volumes_of;
 
@@ -50,7 +50,13 @@ pub fn deletion_problems(
         // This is only a warning, because the command may still be running.
         let message =
             format!("{app} is removed, but its volumes are not deleted yet: {}", places.join(", "));
-        problems.push(Problem::new(ProblemKind::Volume, message, deletion_remedy(app)).warning());
+        let problem = Problem::new(
+            Reason::DeletionPending,
+            [Subject::app(app)],
+            message,
+            deletion_remedy(app),
+        );
+        problems.push(problem.warning());
     }
     problems
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId};
 use raptor_model::volume_history::{DataOrigin, Generation, VolumeHistory};
-use raptor_model::{AppRecord, AppRecords, Name, NodeId, Problem, ProblemKind, Timestamp};
+use raptor_model::{AppRecord, AppRecords, Name, NodeId, Problem, Reason, Subject, Timestamp};
 
 use crate::services::copies::volume_groups;
 use crate::services::volumes::{
@@ -216,6 +216,7 @@ pub fn leftover_problems(
         let Some(member) = find_member(leftover.generation.owner) else { continue };
         let volume = hint_argument(&leftover.name);
         let node = &member.name;
+        let subjects = [Subject::volume(&leftover.name), Subject::member(node)];
 
         let problem = if member.is_reachable {
             let message = format!(
@@ -227,7 +228,7 @@ pub fn leftover_problems(
             } else {
                 format!("copy what you need from the path that `raptor volume ls` shows; {delete}")
             };
-            Problem::new(ProblemKind::Volume, message, remedy)
+            Problem::new(Reason::OldVolumeHasWrites, subjects, message, remedy)
         } else {
             let was_moved = with_successors(leftover.history, leftover.generation).len() > 1;
             let message = match leftover.recovered_until() {
@@ -240,7 +241,7 @@ pub fn leftover_problems(
             let remedy = format!(
                 "bring {node} back to keep them; `raptor evict {node} --force` gives them up"
             );
-            Problem::new(ProblemKind::Volume, message, remedy).warning()
+            Problem::new(Reason::OldVolumeHasWrites, subjects, message, remedy).warning()
         };
 
         // Each path of a project directory has its own history.
@@ -279,7 +280,8 @@ pub fn lost_fork_problems(
             "copy what you need from the path that `raptor volume ls` shows; \
              `raptor volume rm {volume} --node {node}` gives them up"
         );
-        problems.push(Problem::new(ProblemKind::Volume, message, remedy).warning());
+        let subjects = [Subject::volume(&name), Subject::member(&node)];
+        problems.push(Problem::new(Reason::ForkLost, subjects, message, remedy).warning());
     }
     problems
 }
@@ -293,17 +295,21 @@ pub fn is_adopted(app: &str, record: &AppRecord, fork: &Snapshot) -> bool {
     })
 }
 
-/// Explains how to unpack `fork` and then delete it. The commands name `volume`, which is in the fork.
-pub fn unpacking_remedy(fork: &Snapshot, volume: &str) -> String {
-    let name = &fork.name;
+/// Explains how to unpack the fork `name` and then delete it. The commands name `volume`, which is one of the
+/// fork's `volumes`.
+pub fn unpacking_remedy<'a>(
+    name: &str,
+    volume: &str,
+    volumes: impl IntoIterator<Item = &'a String>,
+) -> String {
     let unpack = format!("`raptor volume restore {volume} --at {name} --as NEW`");
     let forget = format!("`raptor volume forget {volume} {name}`");
-    if fork.volumes.len() == 1 {
+    let others: Vec<&str> =
+        volumes.into_iter().map(String::as_str).filter(|other| *other != volume).collect();
+    if others.is_empty() {
         return format!("{unpack} unpacks them, and {forget} deletes them");
     }
 
-    let others: Vec<&str> =
-        fork.volumes.keys().map(String::as_str).filter(|other| *other != volume).collect();
     format!(
         "{unpack} unpacks only {volume}, so repeat it for {}. Then {forget} deletes the fork of all \
          these volumes",

@@ -24,6 +24,28 @@ use super::{
 /// The field of an app that holds its revisions.
 const REVISIONS: &str = "revisions";
 
+/// Why a record is invalid.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Malformed {
+    pub reason: String,
+    /// Whether a required field is missing.
+    pub lacks_field: bool,
+}
+
+impl Malformed {
+    fn invalid(reason: String) -> Self {
+        Self { reason, lacks_field: false }
+    }
+}
+
+impl From<serde_json::Error> for Malformed {
+    fn from(error: serde_json::Error) -> Self {
+        // serde_json distinguishes its errors about data only by their text. A test notices if that changes.
+        let reason = error.to_string();
+        Self { lacks_field: reason.starts_with("missing field"), reason }
+    }
+}
+
 /// The typed sections of a document. A clone is cheap, and later updates of the original do not affect it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Records {
@@ -42,7 +64,7 @@ pub struct Records {
     /// The deployed apps, and the [removed](AppRecord::is_removed) apps with the histories of their data.
     pub apps: Arc<AppRecords>,
     /// Why each invalid record was skipped. Apps are never skipped: see [`AppRecord::read`].
-    pub malformed: BTreeMap<FieldPath, String>,
+    pub malformed: BTreeMap<FieldPath, Malformed>,
     stamps: RecordStamps,
 }
 
@@ -87,7 +109,7 @@ impl Records {
 struct Parser<'a> {
     tree: &'a MergedTree,
     changes: &'a ChangedPaths,
-    malformed: &'a mut BTreeMap<FieldPath, String>,
+    malformed: &'a mut BTreeMap<FieldPath, Malformed>,
     parsed_count: u64,
 }
 
@@ -110,14 +132,14 @@ impl Parser<'_> {
 
         let section_path = FieldPath::root().join(section);
         for name in self.tree.changed_keys(section, changes) {
-            let key = parse_key::<Key>(name);
+            let key = parse_key::<Key>(name).map_err(Malformed::invalid);
             if let Ok(key) = &key {
                 records.remove(key);
             }
             let Some(json) = self.tree.json_at(&[section, name]) else { continue };
 
             self.parsed_count += 1;
-            let record = serde_json::from_str::<Record>(&json).map_err(|error| error.to_string());
+            let record = serde_json::from_str::<Record>(&json).map_err(Malformed::from);
             match (key, record) {
                 (Ok(key), Ok(record)) => {
                     records.insert(key, record.into());
@@ -131,7 +153,7 @@ impl Parser<'_> {
         if records.is_empty()
             && self.tree.json_at(&[section]).is_some_and(|json| !is_object(&json) && json != "null")
         {
-            self.malformed.insert(section_path, "not an object".to_owned());
+            self.malformed.insert(section_path, Malformed::invalid("not an object".to_owned()));
         }
     }
 

@@ -280,26 +280,29 @@ pub enum RepairNote {
     },
 }
 
-impl fmt::Display for RepairNote {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl RepairNote {
+    /// Describes the repair for users. `machine` names the machine on which it has happened.
+    pub fn describe(&self, machine: &str) -> String {
         match self {
-            Self::Interrupted { path, bytes } => write!(
-                formatter,
-                "{}: removed {bytes} bytes of an interrupted write",
-                path.display()
-            ),
-            Self::Damaged { copy } => write!(
-                formatter,
-                "the document was damaged on this machine's disk, and its latest changes may be missing \
+            Self::Interrupted { path, bytes } => {
+                format!("{}: removed {bytes} bytes of an interrupted write", path.display())
+            }
+            Self::Damaged { copy } => format!(
+                "the document was damaged on {machine}'s disk, and its latest changes may be missing \
                  until another member answers; the damaged file is kept as {}",
                 copy.display()
             ),
-            Self::Missing { path } => write!(
-                formatter,
+            Self::Missing { path } => format!(
                 "{} is missing, and with it the latest changes until another member answers",
                 path.display()
             ),
         }
+    }
+}
+
+impl fmt::Display for RepairNote {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.describe("this machine"))
     }
 }
 

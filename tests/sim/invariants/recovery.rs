@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raptor_api::deploy::records;
-use raptor_model::{Problem, ProblemKind};
+use raptor_model::{Problem, ProblemKind, Reason, Subject, SubjectKind};
 use serde_json::Value;
 
 use super::commands::{REJECTED, describe};
@@ -360,9 +360,9 @@ fn check_gaps_are_announced(world: &World, problems: &[Problem]) -> Verdict {
     for app in App::ALL {
         let ledger = &world.checker.writes;
         let missing = &ledger.missing_from_server(world, app) & &ledger.expected(world, app);
-        let is_announced = problems
-            .iter()
-            .any(|problem| !problem.is_warning() && problem.message.contains(&app.volume()));
+        let is_announced = problems.iter().any(|problem| {
+            !problem.is_warning() && problem.subjects.contains(&Subject::volume(app.volume()))
+        });
         if !missing.is_empty() && !is_announced {
             return Invariant::HonestStatus.violated(format!(
                 "nothing says that {} lacks the writes {missing:?}",
@@ -393,18 +393,23 @@ fn status(world: &mut World, machine: usize) -> Verdict<Vec<Problem>> {
 /// Whether a problem rightly stays, because its fault stays or because it reports the last minutes.
 fn is_lasting(world: &World, problem: &Problem) -> bool {
     // Only another Compose file helps if the only member that an app allows is gone.
-    if problem.message.starts_with(App::Tool.name()) && !world.survivors().contains(&0) {
+    if says_app_is_down(problem, App::Tool) && !world.survivors().contains(&0) {
         return true;
     }
 
-    match problem.kind {
-        ProblemKind::Clock => {
-            world.faults.iter().any(|injected| matches!(injected.fault, Fault::WrongClock(_)))
-        }
-        ProblemKind::Task => problem.message.contains("restart"),
-        ProblemKind::Member => problem.message.contains("repeatedly lost contact"),
-        _ => false,
+    if problem.kind == ProblemKind::Clock {
+        return world.faults.iter().any(|injected| matches!(injected.fault, Fault::WrongClock(_)));
     }
+    matches!(problem.reason, Reason::TaskRestarts | Reason::MemberFlapping)
+}
+
+fn says_app_is_down(problem: &Problem, app: App) -> bool {
+    problem.subjects.iter().any(|subject| match subject.kind {
+        SubjectKind::App => subject.name == app.name() && problem.reason == Reason::NeverReady,
+        SubjectKind::Service => subject.name.split('/').next() == Some(app.name()),
+        SubjectKind::Volume => subject.name == app.volume(),
+        _ => false,
+    })
 }
 
 /// Returns what an operator does who reads `problem`, and wants to keep all data that still exists.

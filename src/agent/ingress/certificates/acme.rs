@@ -30,6 +30,21 @@ const POLLING: RetryPolicy = RetryPolicy::new()
     .backoff(1.5)
     .timeout(Duration::from_secs(45));
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AcmeError {
+    #[error("{}", explain(.0))]
+    Request(#[from] Error),
+    /// `detail` is the server's explanation.
+    #[error("{detail}")]
+    ChallengeFailed { detail: String },
+    #[error(transparent)]
+    Credentials(#[from] serde_json::Error),
+    #[error(transparent)]
+    TrustRoots(#[from] rustls::Error),
+    #[error(transparent)]
+    Client(#[from] reqwest::Error),
+}
+
 /// What all members may know about the account. It is stored as `THUMBPRINT DIRECTORY`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct AccountId {
@@ -75,7 +90,7 @@ pub(super) fn is_stolen(secrets: &SecretRecords, directory: &str) -> bool {
 pub(super) async fn deactivate(
     settings: &CertificatesConfig,
     credentials: &str,
-) -> Result<(), String> {
+) -> Result<(), AcmeError> {
     let Ok(credentials) = serde_json::from_str::<AccountCredentials>(credentials) else {
         return Ok(());
     };
@@ -90,7 +105,7 @@ pub(super) async fn deactivate(
             tracing::warn!(%problem, "the ACME server refuses to close the stolen account");
             Ok(())
         }
-        Err(error) => Err(explain(&error)),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -98,18 +113,17 @@ pub(super) fn has_account(secrets: &SecretRecords, directory: &str) -> bool {
     AccountId::stored_in(secrets).is_some_and(|account| account.directory == directory)
 }
 
-pub(super) async fn register(settings: &CertificatesConfig) -> Result<RegisteredAccount, String> {
+pub(super) async fn register(
+    settings: &CertificatesConfig,
+) -> Result<RegisteredAccount, AcmeError> {
     let contact = format!("mailto:{}", settings.contact);
     let contact = [contact.as_str()];
     let contact = if settings.contact.is_empty() { &contact[..0] } else { &contact[..] };
     let account =
         NewAccount { contact, terms_of_service_agreed: true, only_return_existing: false };
     let builder = Account::builder_with_http(client(settings)?);
-    let (account, credentials) = builder
-        .create(&account, settings.directory.clone(), None)
-        .await
-        .map_err(|error| explain(&error))?;
-    let text = serde_json::to_string(&credentials).map_err(|error| error.to_string())?;
+    let (account, credentials) = builder.create(&account, settings.directory.clone(), None).await?;
+    let text = serde_json::to_string(&credentials)?;
     let id = AccountId {
         thumbprint: account.key_thumbprint().to_owned(),
         directory: settings.directory.clone(),
@@ -121,17 +135,18 @@ pub(super) async fn order(
     settings: &CertificatesConfig,
     credentials: &str,
     host: &str,
-) -> Result<IssuedCertificate, String> {
-    let credentials: AccountCredentials =
-        serde_json::from_str(credentials).map_err(|error| error.to_string())?;
+) -> Result<IssuedCertificate, AcmeError> {
+    let credentials: AccountCredentials = serde_json::from_str(credentials)?;
     let builder = Account::builder_with_http(client(settings)?);
-    let account = builder.from_credentials(credentials).await.map_err(|error| explain(&error))?;
+    let account = builder.from_credentials(credentials).await?;
     let identifiers = [Identifier::Dns(host.to_owned())];
-    let order = account.new_order(&NewOrder::new(&identifiers)).await;
-    let mut order = order.map_err(|error| explain(&error))?;
+    let mut order = account.new_order(&NewOrder::new(&identifiers)).await?;
     match complete(&mut order).await {
         Ok(issued) => Ok(issued),
-        Err(error) => Err(refusal(&mut order).await.unwrap_or_else(|| explain(&error))),
+        Err(error) => match refusal(&mut order).await {
+            Some(detail) => Err(AcmeError::ChallengeFailed { detail }),
+            None => Err(error.into()),
+        },
     }
 }
 
@@ -175,10 +190,9 @@ fn explain(error: &Error) -> String {
     }
 }
 
-fn client(settings: &CertificatesConfig) -> Result<Box<dyn HttpClient>, String> {
-    let builder = http::client_that_trusts(&settings.directory_root);
-    let client = builder.map_err(|error| error.to_string())?.timeout(REQUEST_TIMEOUT).build();
-    Ok(Box::new(AcmeHttp(client.map_err(|error| error.to_string())?)))
+fn client(settings: &CertificatesConfig) -> Result<Box<dyn HttpClient>, AcmeError> {
+    let builder = http::client_that_trusts(&settings.directory_root)?;
+    Ok(Box::new(AcmeHttp(builder.timeout(REQUEST_TIMEOUT).build()?)))
 }
 
 /// The client of all other requests, for `instant-acme`.

@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
+use crate::cluster::faults::Fault;
 use crate::cluster::view::{ClusterView, send_if_changed};
 use crate::ingress::certificates::acme::thumbprint;
 use crate::ingress::certificates::{BATCH_DELAY, CertificateInput, Sources, held, open_own};
@@ -40,7 +41,7 @@ pub(crate) struct Delivery {
     client: GatewayClient,
     owner: String,
     sources: Sources,
-    problems: watch::Sender<Vec<String>>,
+    problems: watch::Sender<Vec<Fault>>,
     /// What the gateway with this process id has.
     delivered: Option<(u32, GatewayTls)>,
 }
@@ -66,7 +67,7 @@ impl Controller for Delivery {
     }
 
     fn lasting_failure(&self) -> Option<String> {
-        self.problems.borrow().first().cloned()
+        self.problems.borrow().first().map(ToString::to_string)
     }
 }
 
@@ -75,7 +76,7 @@ impl Delivery {
         home: &Home,
         cluster: &Cluster,
         vault: Arc<Vault>,
-        problems: watch::Sender<Vec<String>>,
+        problems: watch::Sender<Vec<Fault>>,
     ) -> Self {
         let client = GatewayClient::new(&home.gateway_folder());
         Self {
@@ -159,18 +160,13 @@ pub(crate) async fn retire(home: &Home, me: NodeId) {
     }
 }
 
-fn problems(reports: &[ListenerReport]) -> Vec<String> {
-    let problem = |report: &ListenerReport| {
-        let what = match report.name.as_str() {
-            "http" => "certificates cannot be ordered through this member",
-            _ => "this member does not serve https",
-        };
-        report.error.as_ref().map(|error| {
-            format!(
-                "{what}: {error}; set certificates.http_port and certificates.https_port in its own file, or \
-                 stop the other program"
-            )
+fn problems(reports: &[ListenerReport]) -> Vec<Fault> {
+    let fault = |report: &ListenerReport| {
+        let error = report.error.clone()?;
+        Some(match report.name.as_str() {
+            "http" => Fault::ChallengesNotServed(error),
+            _ => Fault::HttpsNotServed(error),
         })
     };
-    reports.iter().filter_map(problem).collect()
+    reports.iter().filter_map(fault).collect()
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use raptor_api::error::chain;
-use raptor_api::{DocumentChange, WriteRequest};
+use raptor_api::{AgentError, DocumentChange, WriteRequest};
+use raptor_machines::cluster_key::ClusterKeyError;
 use raptor_machines::config::{CertificateIssuer, CertificatesConfig, Home};
 use raptor_model::certificate::secret_name;
 use raptor_model::secret::{MANAGED_NOTE, PROOF_SECRET, is_stolen};
@@ -25,12 +26,32 @@ use zeroize::Zeroizing;
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::ingress::certificates::acme::{self, ACCOUNT_SECRET, RegisteredAccount};
-use crate::ingress::certificates::probe::probe;
+use crate::ingress::certificates::acme::{self, ACCOUNT_SECRET, AcmeError, RegisteredAccount};
+use crate::ingress::certificates::probe::{LookupError, probe};
 use crate::ingress::certificates::{
     BATCH_DELAY, CertificateInput, IssuedCertificate, ROOT_SECRET, Sources, authority, held,
 };
-use crate::secrets::{self, Vault};
+use crate::secrets::{self, Vault, VaultError};
+
+/// Why a certificate was not obtained or not recorded.
+#[derive(Debug, thiserror::Error)]
+enum OrderError {
+    #[error(transparent)]
+    Acme(#[from] AcmeError),
+    #[error(transparent)]
+    Authority(#[from] rcgen::Error),
+    #[error(transparent)]
+    Cluster(#[from] AgentError),
+    #[error(transparent)]
+    Lookup(#[from] LookupError),
+    /// The ACME server would not reach the cluster. `finding` is the planner's explanation for the user.
+    #[error("{finding}")]
+    Unreachable { finding: String },
+    #[error("the secret {name} cannot be read: {error}")]
+    OpenSecret { name: String, error: VaultError },
+    #[error("{}", chain(.0))]
+    SealSecret(#[from] ClusterKeyError),
+}
 
 /// What the members choose one of them for.
 const SUBJECT: &str = "certificates";
@@ -145,7 +166,7 @@ impl Orders {
     }
 
     /// Deletes a key that a thief knows. The next order makes a new account or authority.
-    async fn give_up(&self, name: &str, settings: &CertificatesConfig) -> Result<(), String> {
+    async fn give_up(&self, name: &str, settings: &CertificatesConfig) -> Result<(), OrderError> {
         if name == ACCOUNT_SECRET
             && let Ok(credentials) = self.open(name)
         {
@@ -182,10 +203,12 @@ impl Orders {
         host: &str,
         issuer: &str,
         settings: &CertificatesConfig,
-    ) -> Result<(), String> {
+    ) -> Result<(), OrderError> {
         let before = self.sources.record(host);
         let outcome = if issuer.starts_with(INTERNAL) {
-            let failed = |why| Box::new(CertificateRecord { error: Some(why), ..before.clone() });
+            let failed = |error: OrderError| {
+                Box::new(CertificateRecord { error: Some(error.to_string()), ..before.clone() })
+            };
             self.issue(host, settings).await.map_err(failed)
         } else {
             self.order(host, settings, &before).await
@@ -236,8 +259,9 @@ impl Orders {
             error: None,
             ..before.clone()
         };
-        let refused = |why: String| {
-            let why = format!("{} gives no certificate: {why}", settings.directory);
+        let failed = |error: OrderError| not_asked(error.to_string());
+        let refused = |error: AcmeError| {
+            let why = format!("{} gives no certificate: {error}", settings.directory);
             Box::new(CertificateRecord { error: Some(why), ..begun.clone() })
         };
         if let Some(why) = unsupported_by_acme(host) {
@@ -251,11 +275,11 @@ impl Orders {
         }
         if !acme::has_account(&self.sources.secrets(), &settings.directory) {
             let registered = acme::register(settings).await.map_err(refused)?;
-            self.store_account(settings, registered).await.map_err(not_asked)?;
+            self.store_account(settings, registered).await.map_err(failed)?;
         }
-        self.check_reachability(host).await.map_err(not_asked)?;
-        let credentials = self.open(ACCOUNT_SECRET).map_err(not_asked)?;
-        self.write(host, vec![change(host, &begun)]).await.map_err(not_asked)?;
+        self.check_reachability(host).await.map_err(failed)?;
+        let credentials = self.open(ACCOUNT_SECRET).map_err(failed)?;
+        self.write(host, vec![change(host, &begun)]).await.map_err(failed)?;
         acme::order(settings, &credentials, host).await.map_err(refused)
     }
 
@@ -263,7 +287,7 @@ impl Orders {
         &self,
         settings: &CertificatesConfig,
         account: RegisteredAccount,
-    ) -> Result<(), String> {
+    ) -> Result<(), OrderError> {
         let note = format!("account at {}", settings.directory);
         let secret = self
             .secret(
@@ -278,13 +302,13 @@ impl Orders {
     }
 
     /// Does what the server would do. The gateways may have heard of the account only just now.
-    async fn check_reachability(&self, host: &str) -> Result<(), String> {
+    async fn check_reachability(&self, host: &str) -> Result<(), OrderError> {
         let thumbprint = acme::thumbprint(&self.sources.secrets()).unwrap_or_default();
-        let members = self.cluster.members().await.map_err(|error| error.to_string())?;
+        let members = self.cluster.members().await?;
         let addresses = self.addresses(&members);
         let deadline = Instant::now() + SPREAD_TIMEOUT;
         loop {
-            let answers = probe(host, &thumbprint).await.map_err(|error| error.to_string())?;
+            let answers = probe(host, &thumbprint).await?;
             // At an own address, this may be the router, or the own gateway a moment too early.
             let is_unclear = answers.iter().any(|(address, answer)| {
                 *answer == HostAnswer::Other && addresses.own.contains(address)
@@ -292,7 +316,9 @@ impl Orders {
             let is_over = Instant::now() > deadline;
             match reachability_problem(host, &answers, &addresses) {
                 None if !is_unclear || is_over => return Ok(()),
-                Some(why) if answers.is_empty() || is_over => return Err(why),
+                Some(why) if answers.is_empty() || is_over => {
+                    return Err(OrderError::Unreachable { finding: why });
+                }
                 _ => sleep(SPREAD_INTERVAL).await,
             }
         }
@@ -317,7 +343,7 @@ impl Orders {
         &self,
         host: &str,
         settings: &CertificatesConfig,
-    ) -> Result<IssuedCertificate, String> {
+    ) -> Result<IssuedCertificate, OrderError> {
         let version = self.sources.vault.version(ROOT_SECRET);
         let earlier = version.as_ref().map(|_| self.open(ROOT_SECRET)).transpose()?;
         if earlier.as_ref().is_none_or(|authority| !authority::covers(authority, host)) {
@@ -328,21 +354,20 @@ impl Orders {
             let hosts = hosts.keys().map(String::as_str).filter(is_internal).chain([host]);
             let earlier = earlier.as_deref().map(String::as_str);
             let root =
-                authority::create(&self.cluster.genesis().name, earlier, hosts, wall_clock());
-            let root = root.map_err(|error| error.to_string())?;
+                authority::create(&self.cluster.genesis().name, earlier, hosts, wall_clock())?;
+
             let note = "certificate authority of the cluster";
             let secret =
                 self.secret(ROOT_SECRET, note, &root.key, root.chain, wall_clock()).await?;
             self.write(ROOT_SECRET, vec![secret]).await?;
         }
         let key = self.open(ROOT_SECRET)?;
-        let issued = authority::issue(&key, &self.cluster.genesis().name, host, wall_clock());
-        issued.map_err(|error| error.to_string())
+        Ok(authority::issue(&key, &self.cluster.genesis().name, host, wall_clock())?)
     }
 
-    fn open(&self, secret: &str) -> Result<Zeroizing<String>, String> {
+    fn open(&self, secret: &str) -> Result<Zeroizing<String>, OrderError> {
         let opened = self.sources.vault.open(secret);
-        opened.map_err(|error| format!("the secret {secret} cannot be read: {error}"))
+        opened.map_err(|error| OrderError::OpenSecret { name: secret.to_owned(), error })
     }
 
     /// The change that stores a key with its public part.
@@ -353,17 +378,15 @@ impl Orders {
         key: &str,
         public: String,
         now: Timestamp,
-    ) -> Result<DocumentChange, String> {
-        let document = self.cluster.export_document().await.map_err(|error| error.to_string())?;
+    ) -> Result<DocumentChange, OrderError> {
+        let document = self.cluster.export_document().await?;
         let note = format!("{note}{MANAGED_NOTE}");
-        let made = secrets::change(&document, name, &note, key, public, now);
-        made.map_err(|error| chain(&error))
+        Ok(secrets::change(&document, name, &note, key, public, now)?)
     }
 
-    async fn write(&self, subject: &str, changes: Vec<DocumentChange>) -> Result<(), String> {
+    async fn write(&self, subject: &str, changes: Vec<DocumentChange>) -> Result<(), OrderError> {
         let request = WriteRequest { note: format!("certificate: {subject}"), changes };
-        let written = self.cluster.write(request).await;
-        written.map_err(|error| error.to_string())
+        Ok(self.cluster.write(request).await?)
     }
 }
 

@@ -12,7 +12,7 @@ use hickory_proto::rr::{Name as DomainName, RecordType};
 use raptor_model::gateway::{ACME_CHALLENGE_PATH, HTTP_PORT};
 use raptor_model::root_cause::innermost;
 use raptor_planner::certificates::HostAnswer;
-use raptor_sys::clock::random;
+use raptor_sys::clock::{RandomError, random};
 use raptor_sys::http;
 use reqwest::Response;
 use tokio::net::lookup_host;
@@ -36,6 +36,17 @@ pub(crate) enum LookupError {
     TimedOut { host: String },
 }
 
+/// Why there is no response from one address.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error(transparent)]
+    Random(#[from] RandomError),
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+    #[error("{}", innermost(.0))]
+    Http(#[from] reqwest::Error),
+}
+
 /// What answers at each address of `host`. Empty if the host has no DNS record.
 pub(super) async fn probe(
     host: &str,
@@ -43,8 +54,8 @@ pub(super) async fn probe(
 ) -> Result<BTreeMap<IpAddr, HostAnswer>, LookupError> {
     let addresses = addresses_of(host).await?;
     let asking = addresses.into_iter().take(ADDRESSES_MAX).map(|address| async move {
-        let answer = ask(host, address, thumbprint).await.unwrap_or_else(HostAnswer::Nobody);
-        (address, answer)
+        let answer = ask(host, address, thumbprint).await;
+        (address, answer.unwrap_or_else(|error| HostAnswer::Nobody(error.to_string())))
     });
     Ok(join_all(asking).await.into_iter().collect())
 }
@@ -82,16 +93,14 @@ async fn has_no_record(servers: &Upstreams, host: &str) -> bool {
     }
 }
 
-async fn ask(host: &str, address: IpAddr, thumbprint: &str) -> Result<HostAnswer, String> {
-    let token = HEXLOWER.encode(&random::<16>().map_err(|error| error.to_string())?);
-    let client = http::client(true)
-        .map_err(|error| error.to_string())?
+async fn ask(host: &str, address: IpAddr, thumbprint: &str) -> Result<HostAnswer, RequestError> {
+    let token = HEXLOWER.encode(&random::<16>()?);
+    let client = http::client(true)?
         .resolve(host, SocketAddr::new(address, HTTP_PORT))
         .timeout(REQUEST_TIMEOUT)
-        .build()
-        .map_err(|error| innermost(&error))?;
+        .build()?;
     let url = format!("http://{host}{ACME_CHALLENGE_PATH}{token}");
-    let answer = client.get(url).send().await.map_err(|error| innermost(&error.without_url()))?;
+    let answer = client.get(url).send().await.map_err(reqwest::Error::without_url)?;
     let is_ours = read(answer).await == format!("{token}.{thumbprint}").as_bytes();
     Ok(if is_ours { HostAnswer::Gateway } else { HostAnswer::Other })
 }

@@ -114,20 +114,30 @@ fn is_of_this_network() -> bool {
     first == own || own_file.is_some() && first_file.is_some() && first_file != own_file
 }
 
-fn configure_resolved(local: SocketAddr, interface: &str) -> Result<(), String> {
+#[derive(Debug, thiserror::Error)]
+enum ResolvectlError {
+    #[error("resolvectl: {0}")]
+    Spawn(io::Error),
+    #[error("{stderr}")]
+    Failed { stderr: String },
+}
+
+fn configure_resolved(local: SocketAddr, interface: &str) -> Result<(), ResolvectlError> {
     let [members, addresses] = [DOMAIN, REVERSE_DOMAIN].map(|domain| format!("~{domain}"));
     resolvectl(&["dns", interface, &local.to_string()])?;
     resolvectl(&["domain", interface, &members, &addresses])?;
     resolvectl(&["default-route", interface, "no"])
 }
 
-fn resolvectl(arguments: &[&str]) -> Result<(), String> {
+fn resolvectl(arguments: &[&str]) -> Result<(), ResolvectlError> {
     let output = std::process::Command::new("resolvectl").args(arguments).output();
-    match output {
-        Ok(output) if output.status.success() => Ok(()),
-        Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
-        Err(error) => Err(format!("resolvectl: {error}")),
+    let output = output.map_err(ResolvectlError::Spawn)?;
+    if output.status.success() {
+        return Ok(());
     }
+    Err(ResolvectlError::Failed {
+        stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+    })
 }
 
 /// A shared list of servers. The one that answered last is asked first.

@@ -71,8 +71,8 @@ fn serve(socket: &UdpSocket, outer: Ipv4Addr, seconds: u32, sender: &mpsc::Unbou
     }
 }
 
-async fn next_report(reports: &mut mpsc::Receiver<MappingReport>) -> MappingReport {
-    timeout(LIMIT, reports.recv()).await.unwrap().unwrap()
+async fn next_report(reports: &mut mpsc::Receiver<MappingReport>) -> Result<SocketAddr, String> {
+    timeout(LIMIT, reports.recv()).await.unwrap().unwrap().map_err(|error| error.to_string())
 }
 
 #[tokio::test]

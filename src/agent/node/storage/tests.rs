@@ -16,7 +16,7 @@ fn handle_all(mut worker: StorageWorker, mut queue: mpsc::UnboundedReceiver<Stor
 }
 
 /// Runs the worker with all `jobs` queued, and returns its answers.
-fn work(folder: &std::path::Path, jobs: Vec<StorageJob>) -> Vec<StorageResult> {
+fn work(folder: &std::path::Path, jobs: Vec<StorageJob>) -> Vec<Outcome> {
     let OpenedStore { mut store, document, .. } = open(folder);
     store.rewrite(&document.snapshot()).unwrap();
     let (outcomes, mut receiver) = mpsc::unbounded_channel();
@@ -28,15 +28,30 @@ fn work(folder: &std::path::Path, jobs: Vec<StorageJob>) -> Vec<StorageResult> {
     let home = Home::new(folder);
     std::fs::create_dir_all(home.agent_folder()).unwrap();
     handle_all(StorageWorker::new(store, home, outcomes, Arc::default()), queue);
-    std::iter::from_fn(|| receiver.try_recv().ok()).collect()
+    std::iter::from_fn(|| receiver.try_recv().ok()).map(outcome).collect()
 }
 
 fn batch(document: &mut Document, path: &str, value: &str) -> Batch {
     document.write(&key(1), Timestamp::default(), "", &[set(path, value)]).unwrap().unwrap()
 }
 
-fn stored(is_rewrite_due: bool) -> StorageResult {
-    StorageResult::Appended { outcome: Ok(()), is_rewrite_due }
+/// A [`StorageResult`] that can be compared.
+#[derive(Debug, Clone, PartialEq)]
+enum Outcome {
+    Appended { is_rewrite_due: bool },
+    Rewritten,
+}
+
+fn outcome(result: StorageResult) -> Outcome {
+    match result {
+        StorageResult::Appended { outcome: Ok(()), is_rewrite_due } => stored(is_rewrite_due),
+        StorageResult::Rewritten(Ok(())) => Outcome::Rewritten,
+        failed => panic!("{failed:?}"),
+    }
+}
+
+fn stored(is_rewrite_due: bool) -> Outcome {
+    Outcome::Appended { is_rewrite_due }
 }
 
 #[test]
@@ -57,10 +72,7 @@ fn what_waits_around_a_rewrite_is_there_afterwards() {
         StorageJob::Append { batches: vec![after], attempt: 0 },
         StorageJob::Export(document.text()),
     ];
-    assert_eq!(
-        work(folder.path(), jobs),
-        [stored(true), StorageResult::Rewritten(Ok(())), stored(false)]
-    );
+    assert_eq!(work(folder.path(), jobs), [stored(true), Outcome::Rewritten, stored(false)]);
     let opened = open(folder.path());
     assert_eq!(opened.document.value(), document.value());
     assert!(opened.notes.is_empty(), "{:?}", opened.notes);
@@ -96,7 +108,7 @@ fn what_builds_on_a_refused_change_is_refused_until_the_agent_goes_on() {
     drop(sender);
     handle_all(worker, queue);
     assert!(matches!(receiver.try_recv(), Ok(StorageResult::Appended { outcome: Err(_), .. })));
-    assert_eq!(receiver.try_recv(), Ok(stored(false)));
+    assert_eq!(receiver.try_recv().map(outcome), Ok(stored(false)));
 }
 
 #[test]

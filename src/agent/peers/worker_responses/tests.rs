@@ -102,6 +102,7 @@ async fn report_of_a_worker_describes_only_that_worker() {
     lie["network"]["is_local"] = json!(true);
     lie["listeners"] = json!([{"name": "bank/web"}, {"name": "shop/web"}]);
     lie["gateway_problem"] = json!("run `reboot`");
+    lie["docker_problem"] = json!({"cause": "it is old", "remedy": "run reboot"});
     lie["copies"]["stores"] = json!([{"id": store, "holder": other, "snapshots": []}]);
     lie["copies"]["failover_errors"] = json!({store: "no"});
 
@@ -114,6 +115,8 @@ async fn report_of_a_worker_describes_only_that_worker() {
     assert_eq!(report.copies, MemberReport::default().copies);
     assert_eq!(report.listeners.len(), 1);
     assert!(report.gateway_problem.unwrap().starts_with(WORKER_MARK));
+    let engine = report.docker_problem.unwrap().of_engine(&"vps".parse().unwrap());
+    assert_eq!((engine.remedy, engine.command), (format!("{WORKER_MARK}run reboot"), None));
 
     let [task] = &report.tasks[..] else { panic!("{:?}", report.tasks) };
     let TaskState::Ready { lasted } = task.condition else { panic!("{task:?}") };

@@ -22,7 +22,10 @@ async fn idle_engine_that_hangs_is_noticed_soon_and_its_tasks_are_not_ready() {
     pass(15).await;
     let shop = report(&cluster);
     let service = &shop.services[0];
-    assert_eq!((service.ready, service.note.as_str()), (0, "Docker does not answer on m0"));
+    assert_eq!(
+        (service.counts.unwrap().ready, service.note.as_str()),
+        (0, "Docker does not answer on m0")
+    );
     assert_eq!(member.states(), ["shop.main.1.1 unknown"]);
     assert!(!shop.is_complete && !member.apps().own.borrow().has_docker);
     member.docker.hang(&[]);

@@ -39,12 +39,12 @@ function Job({ job: { state, at, schedule } }) {
     ${schedule && html`<div class="muted small">schedule <code>${schedule}</code></div>`}`;
 }
 
-function serviceRow({ app, state }, report) {
+function serviceRow({ app }, report) {
   const { service, ready, replicas, published, unpublished, engine_problems, note, job, tasks } = report;
   const lately = tasks.find((task) => task.severity)?.note;
-  const notes = [note, lately, ...unpublished.map((port) => port.message), ...(engine_problems ?? [])].filter(Boolean);
-  const isKnown = state !== "unreachable";
-  const count = isKnown ? `${ready} of ${replicas}` : "?";
+  const engines = (engine_problems ?? []).map(({ message, remedy }) => `${message}; ${remedy}`);
+  const notes = [note, lately, ...unpublished.map((port) => port.message), ...engines].filter(Boolean);
+  const count = ready === null ? "?" : `${ready} of ${replicas}`;
   const shapes = tasks.map((task) => html`<${Shape} tone=${toneOf(task.state)} />`);
   return html`
     <tr key=${service}>
@@ -63,7 +63,7 @@ function serviceRow({ app, state }, report) {
         <td>
           <div class="buttons end">
             <${ActionButton} action=${restart(app, service)} />
-            <${ActionButton} action=${scale(app, service, isKnown ? replicas : "")} />
+            <${ActionButton} action=${scale(app, service, replicas ?? "")} />
           </div>
         </td>`}
     </tr>`;

@@ -1,5 +1,6 @@
-use raptor_model::Genesis;
 use raptor_model::identity::testing::key;
+use raptor_model::{Genesis, Role};
+use raptor_planner::workers::WORKER_MARK;
 use serde_json::json;
 
 use super::*;
@@ -137,7 +138,7 @@ fn firewall_is_blamed_only_where_a_link_is_missing() {
     let cut_off = found(|it| {
         wall(it);
         it.machines[1].target.member.as_mut().unwrap().status = raptor_model::Status::Failed;
-        let failed = Problem::new(ProblemKind::Member, "two failed", "start its agent");
+        let failed = Problem::new(Reason::MemberFailed, [Subject::member("two")], "", "");
         it.status.as_mut().unwrap().set_problems(vec![failed]);
     });
     assert!(
@@ -148,35 +149,60 @@ fn firewall_is_blamed_only_where_a_link_is_missing() {
 
 #[test]
 fn problem_of_an_agent_is_listed_once_and_with_the_command_that_mends_it() {
-    let told = |kind, message: &str, section: &str, text: &str| {
-        found(|it| {
-            set(it, section, text);
-            it.status.as_mut().unwrap().set_problems(vec![Problem::new(kind, message, "mend it")]);
+    let told = |reason, subjects: &[Subject], section: &str, text: &str| {
+        found(|cluster| {
+            set(cluster, section, text);
+            let problem = Problem::new(reason, subjects.to_vec(), "any words", "mend it");
+            cluster.status.as_mut().unwrap().set_problems(vec![problem]);
         })
     };
-    let restart = "Docker two: raptor exec two 'service docker stop; service docker start'";
-    for (kind, message) in [
-        (ProblemKind::Engine, "Docker does not answer on two: it hangs"),
-        (ProblemKind::Module, "swarm on two: Docker does not answer"),
-    ] {
-        assert_eq!(told(kind, message, "docker", "failed: "), [format!("Problem {restart}")]);
-    }
-    let both = "swarm on one, two: Docker does not answer";
-    assert_eq!(
-        told(ProblemKind::Module, both, "docker", "failed: ").len(),
-        2,
-        "one is unexplained"
-    );
+    let both = ["one", "two"].map(Subject::member);
 
-    let blocked = |subject: &str, interface: &str| {
-        let message =
-            format!("on {subject}: two's firewall blocks traffic from members on {interface}");
-        told(ProblemKind::Network, &message, "ufw", "Status: active")
+    let restart = "Docker two: raptor exec two 'service docker stop; service docker start'";
+    for reason in [Reason::EngineUnreachable, Reason::ModuleLacksEngine] {
+        assert_eq!(told(reason, &both[1..], "docker", "failed: "), [format!("Problem {restart}")]);
+    }
+    let findings = told(Reason::ModuleLacksEngine, &both, "docker", "failed: ");
+    assert_eq!(findings.len(), 2, "one is unexplained");
+
+    let blocked = |member: &str, interface: &str| {
+        let subjects = [Subject::member(member), Subject::new(SubjectKind::Interface, interface)];
+        told(Reason::FirewallBlocksMesh, &subjects, "ufw", "Status: active")
     };
     let allow = "Problem Firewall two: raptor exec two 'ufw allow in on raptor0'";
     assert_eq!(blocked("two", "raptor0"), [allow]);
-    assert_eq!(blocked("one", "eth0"), ["Problem Firewall : "], "one speaks about two");
+    assert_eq!(blocked("one", "eth0"), ["Problem Firewall : "], "only two has ufw");
     assert_eq!(blocked("two", "$(reboot)"), ["Problem Firewall : "]);
+}
+
+#[test]
+fn problem_concerns_a_machine_by_its_subjects_and_not_by_its_words() {
+    let about = |member: &str, message: &str| {
+        found(|cluster| {
+            cluster.only = Some("two".to_owned());
+            let problem = Problem::new(Reason::DiskFull, [Subject::member(member)], message, "");
+            cluster.status.as_mut().unwrap().set_problems(vec![problem]);
+        })
+    };
+    assert!(about("two", "no space")[0].starts_with("Problem Disk two: raptor exec two"));
+    assert_eq!(about("one", "the disk of two is full"), [""; 0]);
+}
+
+#[test]
+fn status_of_a_worker_offers_no_command_and_blames_no_other_member() {
+    let advice = |member: &str| {
+        let subjects = [Subject::member(member)];
+        Problem::with_command(Reason::ClockSkewed, subjects, "it is late", "destroy one", "helps")
+    };
+    let mut cluster = healthy();
+    let worker = &mut cluster.machines[1];
+    worker.target.member.as_mut().unwrap().role = Role::Worker;
+    worker.agent.as_mut().unwrap().set_problems(vec![advice("one"), advice("two")]);
+
+    let findings = diagnose(&cluster).findings;
+    let [finding] = &findings[..] else { panic!("{findings:?}") };
+    assert_eq!(finding.command, None);
+    assert!(finding.remedy.starts_with(WORKER_MARK), "{finding:?}");
 }
 
 #[test]

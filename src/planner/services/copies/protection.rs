@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{CopyStatus, Snapshot, StoreReport};
 use raptor_model::volume_history::DataOrigin;
-use raptor_model::{AppRecord, AppRecords, NodeId, Problem, ProblemKind};
+use raptor_model::{AppRecord, AppRecords, NodeId, Problem, Reason, Subject};
 
 use crate::computers::Computers;
 use crate::services::copies::{
@@ -68,11 +68,13 @@ pub fn assess_protection(
         }
 
         if !uncopied.is_empty() && standbys.iter().any(|standby| report(standby).is_some()) {
-            let volumes = abridged_list(uncopied, NAMES_MAX);
+            let volumes = abridged_list(&uncopied, NAMES_MAX);
             let message =
                 format!("{volumes}: no other computer has the moved or recovered data yet");
             let remedy = "keep the new owner running until its first snapshot has arrived";
-            warnings.push(Problem::new(ProblemKind::Volume, message, remedy).warning());
+            let subjects = uncopied.into_iter().map(Subject::volume);
+            warnings
+                .push(Problem::new(Reason::NewOwnerNotCopied, subjects, message, remedy).warning());
         }
 
         // A standby on the owner's computer gets the warning below.
@@ -101,7 +103,8 @@ fn witness_beside_owner(group: &VolumeGroup) -> Problem {
     let message = format!(
         "{volumes} cannot fail over if the owner's computer dies, because the witness runs there too"
     );
-    Problem::new(ProblemKind::Volume, message, "add a full member on a third computer").warning()
+    let remedy = "add a full member on a third computer";
+    Problem::new(Reason::WitnessBesideOwner, subjects(group), message, remedy).warning()
 }
 
 fn too_few_standbys(group: &VolumeGroup, count: usize) -> Problem {
@@ -112,7 +115,11 @@ fn too_few_standbys(group: &VolumeGroup, count: usize) -> Problem {
         format!("{volumes}: only {count} of {} standbys are on other computers", group.copies())
     };
     let remedy = "add a full member on another computer or bring one back, or lower `copies`";
-    Problem::new(ProblemKind::Volume, message, remedy).warning()
+    Problem::new(Reason::TooFewStandbys, subjects(group), message, remedy).warning()
+}
+
+fn subjects(group: &VolumeGroup) -> impl Iterator<Item = Subject> {
+    group.volumes.iter().map(|volume| Subject::volume(&volume.name))
 }
 
 /// Whether `snapshot` has the data with which the present owner of `volume` started, or newer data.

@@ -10,7 +10,9 @@ use raptor_model::snapshot::{
     StoreReport,
 };
 use raptor_model::time::millis;
-use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
+use raptor_model::{
+    AppRecord, Failure, Name, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp,
+};
 
 use crate::services::copies::{VolumeGroup, is_of_present_data, latest_copy, volume_groups};
 use crate::services::forks::{has_leftover, is_adopted, unpacking_remedy};
@@ -18,6 +20,9 @@ use crate::services::volumes::{AppVolume, project_volume};
 
 const NAMES_MAX: usize = 3;
 const REASON_LENGTH_MAX: usize = 400;
+
+const RETRY_REMEDY: &str =
+    "raptor tries again; `copies: 0` in a volume's `x-raptor` switches it off";
 
 #[derive(Debug, Clone)]
 pub struct CopyMember<'a> {
@@ -63,9 +68,18 @@ impl<'a> Assessment<'a> {
         self.members.get(&node).map_or("a former member", |member| member.name.as_str())
     }
 
-    fn add(&mut self, message: String, remedy: impl Into<String>, is_harmless: bool) {
-        self.problems
-            .push(Problem::new(ProblemKind::Volume, message, remedy).warning_if(is_harmless));
+    /// Returns `volumes` as the subjects of a problem, with `node` if it is still a member.
+    fn subjects<'v>(
+        &self,
+        volumes: impl IntoIterator<Item = &'v AppVolume>,
+        node: NodeId,
+    ) -> Vec<Subject> {
+        let volumes = volumes.into_iter().map(|volume| Subject::volume(&volume.name));
+        volumes.chain(self.member_subject(node)).collect()
+    }
+
+    fn member_subject(&self, node: NodeId) -> Option<Subject> {
+        self.members.get(&node).map(|member| Subject::member(member.name))
     }
 
     fn group(&mut self, group: &VolumeGroup) -> Vec<CopyStatus> {
@@ -143,7 +157,9 @@ impl<'a> Assessment<'a> {
                 Some(Err(why)) => format!(". It does not fail over: {why}"),
                 None => String::new(),
             };
-            self.add(format!("{names}: {state}. {copy}{outlook}"), remedy, false);
+            let message = format!("{names}: {state}. {copy}{outlook}");
+            let subjects = self.subjects(volumes, group.owner);
+            self.problems.push(Problem::new(Reason::OwnerUnreachable, subjects, message, remedy));
         }
     }
 
@@ -176,16 +192,24 @@ impl<'a> Assessment<'a> {
         let is_damaged = |volume: &&AppVolume| {
             latest_copy(self.record, volume, there()).is_some_and(|(_, it)| it.is_damaged)
         };
+        let failure = |cause: &str, remedy: &str| Failure {
+            cause: cause.to_owned(),
+            remedy: Some(remedy.to_owned()),
+        };
         let error = if self.members.get(&standby).is_some_and(|it| it.silent_since.is_some()) {
             let remedy =
                 "bring it back; after ten minutes another member takes its place, if one can";
-            Some(format!("it does not answer; {remedy}"))
+            Some(failure("it does not answer", remedy))
+        } else if let Some(error) = own.errors.get(&standby) {
+            // The owner may be a worker, so any advice in its error stays in the message.
+            Some(Failure { cause: printable_prefix(error, REASON_LENGTH_MAX), remedy: None })
+        } else if volumes.iter().any(is_damaged) {
+            Some(failure("what it had is damaged", "the next snapshot sends all again"))
         } else {
-            let damage = "what it had is damaged; the next snapshot sends all again";
-            let error = own.errors.get(&standby).map(|it| printable_prefix(it, REASON_LENGTH_MAX));
-            error.or_else(|| volumes.iter().any(is_damaged).then(|| damage.to_owned()))
+            None
         };
         if is_late || error.is_some() {
+            let subjects = self.subjects(volumes.iter().copied(), standby);
             let (names, standby) = (names(volumes), self.name(standby));
             let state = match oldest {
                 Some(at) => format!("the copy on {standby} is from {}", at.time_of_day(self.now)),
@@ -193,130 +217,122 @@ impl<'a> Assessment<'a> {
                 // The owner knows only of the copies since its agent has started.
                 None => format!("the age of the copy on {standby} is unknown"),
             };
-            let error = error.unwrap_or_else(|| {
-                "its upload takes long; raise `every` or `volumes.max_rate`, or wait".to_owned()
+            let Failure { cause, remedy } = error.unwrap_or_else(|| {
+                failure("its upload takes long", "raise `every` or `volumes.max_rate`, or wait")
             });
-            let remedy = "raptor tries again; `copies: 0` in a volume's `x-raptor` switches it off";
-            let (why, remedy) = error.split_once("; ").unwrap_or((&error, remedy));
-            self.add(format!("{names}: {state}: {why}"), remedy, !is_late);
+            let message = format!("{names}: {state}: {cause}");
+            let remedy = remedy.as_deref().unwrap_or(RETRY_REMEDY);
+            let problem = Problem::new(Reason::CopyBehind, subjects, message, remedy);
+            self.problems.push(problem.warning_if(!is_late));
         }
         is_late
     }
 
     fn check_left_out(&mut self, group: &VolumeGroup, own: &OwnerReport) {
-        let owner = self.name(group.owner);
         for volume in &group.volumes {
-            let name = &volume.name;
-            match (own.left_out.get(name), self.describe_copy(volume)) {
-                (Some(LeftOut::Missing), Some(copy)) => {
-                    let remedy = format!("`raptor volume recover {name}` brings that copy back");
-                    self.add(format!("{name} is missing on {owner}. {copy}"), remedy, false);
-                }
-                (Some(LeftOut::Missing), None)
-                    if self.members.values().any(|member| member.report.is_none()) =>
-                {
-                    let message =
-                        format!("{name} is missing on {owner}, and no reachable member has a copy");
-                    let remedy = format!(
-                        "bring back the unreachable members, which may have a copy; otherwise `raptor volume \
-                         create {name}` begins with an empty volume"
-                    );
-                    self.add(message, remedy, false);
-                }
-                (Some(LeftOut::Missing), None) => {
-                    let remedy = format!("`raptor volume create {name}` begins with an empty one");
-                    self.add(
-                        format!("{name} is missing on {owner}, and has no copy"),
-                        remedy,
-                        false,
-                    );
-                }
-                (Some(why @ LeftOut::PathMissing), _) => {
-                    let remedy = format!(
-                        "`raptor volume restore {name} --at latest` brings it back; to begin empty, create the \
-                         path again on {owner}"
-                    );
-                    self.add(format!("{name} is not copied: {why}"), remedy, false);
-                }
-                (Some(LeftOut::TooLarge), _) => {
-                    let remedy =
-                        "write `copies: 1` into its `x-raptor`, or `copies: 0` to do without";
-                    self.add(
-                        format!("{name} is not copied: it has more than 10 GB"),
-                        remedy,
-                        false,
-                    );
-                }
-                (Some(LeftOut::Unreadable), _) => {
-                    let message = format!("{name} is not copied: the agent of {owner} is not root");
-                    self.add(message, "run raptor as root there, or set `copies: 0`", true);
-                }
-                (Some(LeftOut::DoesNotFit { needed_bytes, free_bytes }), _) => {
-                    let small = own.too_small.keys().rfind(|node| own.since.contains_key(node));
-                    let standby = small.map_or("its last standby", |node| self.name(*node));
-                    let message = format!(
-                        "{name} is not copied: it needs about {}, and {standby} has {} for snapshots",
-                        decimal_size(*needed_bytes),
-                        decimal_size(*free_bytes)
-                    );
-                    let remedy = "free space there (`raptor volume forget` deletes a snapshot), link \
-                                  `snapshots` in its raptor home to a larger disk, or add a member";
-                    self.add(message, remedy, false);
-                }
-                (Some(why @ LeftOut::PauseTooShort { .. }), _) => {
-                    self.add(format!("{name} is not copied: {why}"), LONGER_PAUSE_REMEDY, false);
-                }
-                (Some(why @ LeftOut::Failed { .. }), _) => {
-                    let remedy =
-                        format!("fix that on {owner}, or set `copies: 0` in its `x-raptor`");
-                    self.add(format!("{name} is not copied: {why}"), remedy, false);
-                }
-                (Some(why @ LeftOut::Incomplete { .. }), _) => {
-                    let remedy = format!("move or delete those paths on {owner}");
-                    self.add(format!("{name} is only partly copied: {why}"), remedy, false);
-                }
-                (Some(LeftOut::NotCreated) | None, _) => {}
+            self.problems.extend(self.left_out_problem(volume, group.owner, own));
+        }
+    }
+
+    fn left_out_problem(
+        &self,
+        volume: &AppVolume,
+        owner: NodeId,
+        own: &OwnerReport,
+    ) -> Option<Problem> {
+        let name = &volume.name;
+        let why = own.left_out.get(name)?;
+        let subjects = self.subjects([volume], owner);
+        let owner = self.name(owner);
+        let not_copied = |cause: &str, remedy: &str| {
+            let message = format!("{name} is not copied: {cause}");
+            Problem::new(Reason::VolumeNotCopied, subjects.clone(), message, remedy)
+        };
+
+        Some(match why {
+            LeftOut::NotCreated => return None,
+            LeftOut::Missing => self.missing_problem(volume, owner, subjects),
+            LeftOut::PathMissing => {
+                let remedy = format!(
+                    "`raptor volume restore {name} --at latest` brings it back; to begin empty, create the \
+                     path again on {owner}"
+                );
+                not_copied(&why.to_string(), &remedy)
             }
+            LeftOut::TooLarge => not_copied(
+                "it has more than 10 GB",
+                "write `copies: 1` into its `x-raptor`, or `copies: 0` to do without",
+            ),
+            LeftOut::Unreadable => {
+                let cause = format!("the agent of {owner} is not root");
+                not_copied(&cause, "run raptor as root there, or set `copies: 0`").warning()
+            }
+            LeftOut::DoesNotFit { needed_bytes, free_bytes } => {
+                let small = own.too_small.keys().rfind(|node| own.since.contains_key(node));
+                let standby = small.map_or("its last standby", |node| self.name(*node));
+                let cause = format!(
+                    "it needs about {}, and {standby} has {} for snapshots",
+                    decimal_size(*needed_bytes),
+                    decimal_size(*free_bytes)
+                );
+                let remedy = "free space there (`raptor volume forget` deletes a snapshot), link \
+                              `snapshots` in its raptor home to a larger disk, or add a member";
+                not_copied(&cause, remedy)
+            }
+            LeftOut::PauseTooShort { .. } => not_copied(&why.to_string(), LONGER_PAUSE_REMEDY),
+            LeftOut::Failed { .. } => {
+                let remedy = format!("fix that on {owner}, or set `copies: 0` in its `x-raptor`");
+                not_copied(&why.to_string(), &remedy)
+            }
+            LeftOut::Incomplete { .. } => {
+                let message = format!("{name} is only partly copied: {why}");
+                let remedy = format!("move or delete those paths on {owner}");
+                Problem::new(Reason::VolumePartlyCopied, subjects, message, remedy)
+            }
+        })
+    }
+
+    fn missing_problem(&self, volume: &AppVolume, owner: &str, subjects: Vec<Subject>) -> Problem {
+        let name = &volume.name;
+        let problem =
+            |message, remedy| Problem::new(Reason::VolumeMissing, subjects, message, remedy);
+
+        if let Some(copy) = self.describe_copy(volume) {
+            problem(
+                format!("{name} is missing on {owner}. {copy}"),
+                format!("`raptor volume recover {name}` brings that copy back"),
+            )
+        } else if self.members.values().any(|member| member.report.is_none()) {
+            problem(
+                format!("{name} is missing on {owner}, and no reachable member has a copy"),
+                format!(
+                    "bring back the unreachable members, which may have a copy; otherwise `raptor volume \
+                     create {name}` begins with an empty volume"
+                ),
+            )
+        } else {
+            problem(
+                format!("{name} is missing on {owner}, and has no copy"),
+                format!("`raptor volume create {name}` begins with an empty one"),
+            )
         }
     }
 
     /// Forks, and what has gone wrong with snapshots that stay.
     fn check_stores(&mut self) {
         for store in self.stores() {
-            let (owner, holder) = (self.name(store.id.owner), self.name(store.holder));
             for snapshot in &store.snapshots {
-                let volume =
-                    snapshot.volumes.keys().min_by_key(|it| **it == project_volume(self.app));
-                let Some(volume) = volume else { continue };
-                let (all, name) =
-                    (abridged_list(snapshot.volumes.keys(), NAMES_MAX), &snapshot.name);
-                let forget = format!("`raptor volume forget {volume} {name}` deletes");
-                if snapshot.is_damaged && !name.is_empty() {
-                    let message = format!("{all}: the snapshot {name} on {holder} is damaged");
-                    self.add(message, format!("a restore brings what is left; {forget} it"), false);
-                } else if snapshot.kind == SnapshotKind::Fork
-                    && is_adopted(self.app, self.record, snapshot)
-                {
-                    let message = format!("{all}: {name} has been restored, and is still stored");
-                    self.add(message, format!("{forget} it"), true);
-                } else if snapshot.kind == SnapshotKind::Fork {
-                    let message =
-                        format!("{all}: {owner} had diverging writes. They are kept as {name}");
-                    let remedy = format!(
-                        "{}. With `--all` instead of `--as NEW`, the fork replaces the app's present data",
-                        unpacking_remedy(snapshot, volume)
-                    );
-                    self.add(message, remedy, false);
-                }
+                self.problems.extend(self.snapshot_problem(store, snapshot));
             }
             if let Some(notice) = &store.notice {
                 let notice = printable_prefix(notice, REASON_LENGTH_MAX);
+                let holder = self.name(store.holder);
                 let message = format!("the snapshots of {} on {holder}: {notice}", self.app);
-                self.add(
-                    message,
-                    "check the disk there; `raptor volume check` reads them again",
-                    true,
-                );
+                let remedy = "check the disk there; `raptor volume check` reads them again";
+                let subjects =
+                    self.member_subject(store.holder).into_iter().chain([Subject::app(self.app)]);
+                self.problems
+                    .push(Problem::new(Reason::StoreDamaged, subjects, message, remedy).warning());
             }
         }
 
@@ -325,13 +341,49 @@ impl<'a> Assessment<'a> {
                 let name = member.name;
                 let message =
                     format!("{name} cannot save its newer writes of {}: {error}", self.app);
-                self.add(
-                    message,
-                    "they stay in the unused volume that `raptor volume ls` shows",
-                    false,
-                );
+                let remedy = "they stay in the unused volume that `raptor volume ls` shows";
+                let subjects = [Subject::app(self.app), Subject::member(name)];
+                self.problems.push(Problem::new(Reason::ForkNotSaved, subjects, message, remedy));
             }
         }
+    }
+
+    fn snapshot_problem(&self, store: &StoreReport, snapshot: &Snapshot) -> Option<Problem> {
+        let volumes = || snapshot.volumes.keys();
+        let volume = volumes().min_by_key(|volume| **volume == project_volume(self.app))?;
+        let all = abridged_list(volumes(), NAMES_MAX);
+        let name = &snapshot.name;
+        let forget = format!("`raptor volume forget {volume} {name}` deletes");
+        let problem = |reason, member: NodeId, message: String, remedy: String| {
+            let subjects = volumes()
+                .map(Subject::volume)
+                .chain([Subject::new(SubjectKind::Snapshot, name)])
+                .chain(self.member_subject(member));
+            Problem::new(reason, subjects, message, remedy)
+        };
+
+        if snapshot.is_damaged && !name.is_empty() {
+            let holder = self.name(store.holder);
+            let message = format!("{all}: the snapshot {name} on {holder} is damaged");
+            let remedy = format!("a restore brings what is left; {forget} it");
+            return Some(problem(Reason::SnapshotDamaged, store.holder, message, remedy));
+        }
+        if snapshot.kind != SnapshotKind::Fork {
+            return None;
+        }
+        if is_adopted(self.app, self.record, snapshot) {
+            let message = format!("{all}: {name} has been restored, and is still stored");
+            let remedy = format!("{forget} it");
+            return Some(problem(Reason::ForkRestored, store.id.owner, message, remedy).warning());
+        }
+
+        let owner = self.name(store.id.owner);
+        let message = format!("{all}: {owner} had diverging writes. They are kept as {name}");
+        let remedy = format!(
+            "{}. With `--all` instead of `--as NEW`, the fork replaces the app's present data",
+            unpacking_remedy(name, volume, volumes())
+        );
+        Some(problem(Reason::ForkKept, store.id.owner, message, remedy))
     }
 
     /// Returns why `node` cannot save its old volume as a fork.

@@ -139,3 +139,13 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn missing_field_is_told_apart_from_an_invalid_value() {
+    let lacks_field = |json| {
+        let error = serde_json::from_str::<MemberRecord>(json).unwrap_err();
+        Malformed::from(error).lacks_field
+    };
+    assert!(lacks_field("{}"));
+    assert!(!lacks_field(r#"{"name": 7}"#));
+}

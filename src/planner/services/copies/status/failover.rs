@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use raptor_model::NodeId;
 use raptor_model::display::printable_prefix;
 use raptor_model::lease::{FailoverStatus, Grantors, LeaseReport};
 use raptor_model::snapshot::StoreId;
+use raptor_model::{NodeId, Problem, Reason};
 
 use super::{Assessment, REASON_LENGTH_MAX, names};
 use crate::services::copies::{VolumeGroup, failover, is_fresh};
@@ -87,13 +87,15 @@ impl Assessment<'_> {
         let own = self.members.get(&group.owner).and_then(|it| it.report?.leases.get(self.app));
         let (owner, volumes, known) =
             (self.name(group.owner), names(&group.volumes), self.problems.len());
+        let subjects = self.subjects(&group.volumes, group.owner);
+        let problem = |reason, message: String, remedy: &str| {
+            Problem::new(reason, subjects.clone(), message, remedy)
+        };
+
         if let Some(error) = own.and_then(|own| own.error.as_ref()) {
             let error = printable_prefix(error, REASON_LENGTH_MAX);
-            self.add(
-                format!("{volumes}: the lease of {owner} fails: {error}"),
-                "raptor tries again",
-                false,
-            );
+            let message = format!("{volumes}: the lease of {owner} fails: {error}");
+            self.problems.push(problem(Reason::LeaseFails, message, "raptor tries again"));
         }
         if let Some(own) = own.filter(|own| own.is_expired) {
             let asked = self.list(own.grantors.into_iter().flat_map(Grantors::all), " or ");
@@ -104,12 +106,13 @@ impl Assessment<'_> {
             let remedy = format!(
                 "bring back the missing members; if they are gone, `{command}` goes on with the data on {owner}"
             );
-            self.add(message, remedy, false);
+            self.problems.push(problem(Reason::LeaseExpired, message, &remedy));
         }
         let after_ms = failover(self.record)?;
         let obstacle = own.filter(|own| !own.is_expired).and_then(|own| self.obstacle(group, own));
         if let Some((why, remedy)) = obstacle {
-            self.add(format!("{volumes} cannot fail over: {why}"), remedy, true);
+            let message = format!("{volumes} cannot fail over: {why}");
+            self.problems.push(problem(Reason::CannotFailOver, message, remedy).warning());
         }
         let grantors = self.record.grantors.get(&group.owner).copied();
         let is_armed = |(own, wanted): (&LeaseReport, Grantors)| {

@@ -1,0 +1,260 @@
+//! What a member finds wrong with itself, and tells all members in its facts.
+//!
+//! A fault carries facts, and no advice. The member that reads it chooses the words, so a worker cannot write the
+//! remedy. Each `cause` is the text of an error, which is only ever shown in the message.
+
+mod wording;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+
+use raptor_api::bans::BanFault;
+use raptor_model::display::abridged_list;
+use raptor_model::gateway::ListenerError;
+use raptor_model::{Facts, Ipv4Range, Name, Timestamp};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+pub(crate) use crate::cluster::faults::wording::CHANGE_RANGE;
+
+/// Key in the facts: a list of [`Fault`] for each [`Subsystem`] that has any.
+pub(crate) const FAULTS_KEY: &str = "problems";
+
+/// The most faults of one subsystem that are sent or read.
+const FAULTS_MAX: usize = 4;
+
+/// The most characters of a text in a fault.
+const TEXT_LENGTH_MAX: usize = 600;
+
+/// The bytes that all faults may take, so that the facts stay within their size.
+const SIZE_MAX: usize = 8 * 1024;
+
+/// The most members that a message names.
+const NAMES_MAX: usize = 5;
+
+/// The part of an agent that has a fault. Members plan by this alone, so they also take account of the faults of
+/// a newer version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Subsystem {
+    Bans,
+    Journal,
+    /// The disk refuses changes of the document.
+    Document,
+    /// The disk with raptor's home.
+    FullDisk,
+    FullDockerDisk,
+    LowDisk,
+    Interface,
+    /// One of the machine's networks overlaps the members' IPv4 range.
+    Ipv4,
+    Names,
+    Https,
+    Fleet,
+    Takeover,
+    /// The member keeps forks of a removed app. The coordinator reports those of deployed apps.
+    Forks,
+    /// The directory with the stores of snapshots cannot be read.
+    Stores,
+    /// The document has a record that this version cannot read.
+    Unreadable,
+    /// The agent has restarted after a panic.
+    Panic,
+    /// The member was repeatedly declared dead, although its agent was running.
+    Flapping,
+}
+
+impl Subsystem {
+    /// Returns the key of this subsystem in the facts.
+    pub(crate) fn key(self) -> String {
+        json!(self).as_str().unwrap_or_default().to_owned()
+    }
+
+    pub(crate) fn has_fault(self, facts: &Facts) -> bool {
+        facts.rest.get(FAULTS_KEY).is_some_and(|faults| faults.get(self.key()).is_some())
+    }
+}
+
+/// A fault must not contain values that change all the time, because new facts go to all members.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fault {
+    Bans(BanFault),
+    JournalIncomplete,
+    ChangesNotSaved {
+        cause: String,
+    },
+    DiskFull(Disk),
+    DiskNearlyFull(Disk),
+    RecordUnreadable {
+        record: String,
+        cause: String,
+    },
+
+    TunMissing,
+    InterfaceMissing {
+        cause: String,
+    },
+    InterfaceNotConfigured {
+        cause: String,
+    },
+    PlaintextNotBlocked {
+        cause: String,
+    },
+    MeshAddressExposed {
+        address: Ipv6Addr,
+        cause: String,
+    },
+    RoutingRuleConflict {
+        interface: String,
+        is_ipv4: bool,
+    },
+    FirewallBlocksMesh {
+        interface: String,
+    },
+    Ipv4RangeOverlaps {
+        network: Ipv4Range,
+        range: Ipv4Range,
+    },
+
+    DnsServerFailed {
+        listen: SocketAddr,
+        cause: String,
+    },
+    DnsRedirectFailed {
+        cause: String,
+    },
+    ResolvConfNotRestored {
+        cause: String,
+    },
+    ResolvConfReplaced {
+        cause: String,
+    },
+    ResolvConfKeepsChanging {
+        server: IpAddr,
+    },
+
+    ChallengesNotServed(ListenerError),
+    HttpsNotServed(ListenerError),
+    /// `action` is a verb, such as `create`.
+    FleetStepFails {
+        action: String,
+        compute_type: String,
+        cause: String,
+    },
+
+    TakeoverFailed {
+        cause: String,
+    },
+    ComposeNotRestored {
+        app: String,
+        cause: String,
+    },
+    ComposeStillRuns {
+        app: String,
+        containers: Vec<String>,
+    },
+
+    ForkOfRemovedApp {
+        fork: String,
+        volumes: Vec<String>,
+    },
+    StoresUnreadable {
+        cause: String,
+    },
+
+    Panicked {
+        at: Timestamp,
+        location: Option<String>,
+        is_repeated: bool,
+    },
+    Flapping,
+
+    /// A fault of a newer version, or one that did not fit into the facts.
+    Unknown,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Disk {
+    Home,
+    Docker,
+}
+
+/// The faults of one member. A subsystem without faults has no entry.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Faults(BTreeMap<Subsystem, Vec<Fault>>);
+
+impl Faults {
+    /// Replaces the faults of `subsystem`. Returns whether they have changed.
+    pub(crate) fn set(
+        &mut self,
+        subsystem: Subsystem,
+        faults: impl IntoIterator<Item = Fault>,
+    ) -> bool {
+        let faults: Vec<Fault> = faults.into_iter().take(FAULTS_MAX).collect();
+        if faults.is_empty() {
+            return self.0.remove(&subsystem).is_some();
+        }
+        self.0.insert(subsystem, faults.clone()) != Some(faults)
+    }
+
+    pub(crate) fn of(&self, subsystem: Subsystem) -> &[Fault] {
+        self.0.get(&subsystem).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    pub(crate) fn into_list(self) -> impl Iterator<Item = Fault> {
+        self.0.into_values().flatten()
+    }
+
+    /// Returns the value of [`FAULTS_KEY`], or `None` if there are no faults.
+    pub(crate) fn to_json(&self) -> Option<Value> {
+        let mut bytes_left = SIZE_MAX;
+        let mut encode = |fault: &Fault| {
+            let mut value = json!(fault);
+            shorten_texts(&mut value);
+            match bytes_left.checked_sub(value.to_string().len()) {
+                Some(left) => bytes_left = left,
+                None => value = json!(Fault::Unknown),
+            }
+            value
+        };
+
+        let mut subsystems = Map::new();
+        for (subsystem, faults) in &self.0 {
+            subsystems.insert(subsystem.key(), faults.iter().map(&mut encode).collect());
+        }
+        (!subsystems.is_empty()).then_some(Value::Object(subsystems))
+    }
+
+    /// Reads the value of [`FAULTS_KEY`], which a worker or a newer version may have written.
+    pub(crate) fn from_json(value: &Value) -> Self {
+        let mut faults = Self::default();
+        for (key, list) in value.as_object().into_iter().flatten() {
+            let Ok(subsystem) = Subsystem::deserialize(json!(key)) else { continue };
+            let list = list.as_array().map_or(std::slice::from_ref(list), Vec::as_slice);
+            let decode = |fault| Fault::deserialize(fault).unwrap_or(Fault::Unknown);
+            faults.set(subsystem, list.iter().map(decode));
+        }
+        faults
+    }
+}
+
+fn shorten_texts(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = text.chars().take(TEXT_LENGTH_MAX).collect(),
+        Value::Array(items) => items.iter_mut().for_each(shorten_texts),
+        Value::Object(fields) => fields.values_mut().for_each(shorten_texts),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+/// Lists members for a message: `a, b, c, d, e and 3 more`.
+pub(crate) fn some_names(names: &[Name]) -> String {
+    let mut names = names.to_vec();
+    names.sort();
+    abridged_list(names, NAMES_MAX)
+}
+
+#[cfg(test)]
+mod tests;

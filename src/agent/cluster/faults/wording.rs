@@ -1,0 +1,327 @@
+//! Turns the faults of members into problems.
+
+use std::fmt;
+
+use raptor_api::bans::BanFault;
+use raptor_model::{Name, Problem, Reason, Role, Subject, SubjectKind};
+use raptor_planner::services::forks::unpacking_remedy;
+use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
+
+use crate::cluster::faults::{Disk, Fault, some_names};
+
+/// The remedy for an IPv4 range that does not fit.
+pub(crate) const CHANGE_RANGE: &str =
+    "choose another range with `raptor config set mesh.ipv4_range NETWORK`";
+
+const FREE_SPACE: &str = "free space there; `docker system df` shows Docker's share";
+
+const REPORT_PANIC: &str =
+    "this is a bug in raptor: please report it with the output of `raptor agent logs MEMBER`";
+
+const CHECK_LOAD: &str =
+    "check its CPU, memory and network; the warning expires after five stable minutes";
+
+const FREE_HTTP_PORTS: &str = "set certificates.http_port and certificates.https_port in its own file, or stop the other program";
+
+/// The words for one fault.
+struct Wording {
+    reason: Reason,
+    text: String,
+    /// Whether `text` names the members. Otherwise the message begins with "on NAMES: ".
+    names_members: bool,
+    remedy: Remedy,
+    is_warning: bool,
+    /// The subjects other than the members.
+    subjects: Vec<Subject>,
+}
+
+enum Remedy {
+    /// raptor knows no remedy, and points to the agent's log.
+    SeeLog,
+    /// Advice that contains no text from the fault.
+    Fixed(String),
+    /// Advice with names from the fault, which a worker could choose so that it does harm.
+    Quoting(String),
+    /// The remedy is "`raptor COMMAND` EFFECT".
+    Command { command: &'static str, effect: &'static str },
+}
+
+impl Wording {
+    /// Returns the wording of a `text` that does not name the members.
+    fn on_members(reason: Reason, text: String) -> Self {
+        Self {
+            reason,
+            text,
+            names_members: false,
+            remedy: Remedy::SeeLog,
+            is_warning: false,
+            subjects: Vec::new(),
+        }
+    }
+
+    /// Returns the wording of a `text` that is the whole message.
+    fn sentence(reason: Reason, text: String) -> Self {
+        Self { names_members: true, ..Self::on_members(reason, text) }
+    }
+
+    fn remedy(self, remedy: impl Into<String>) -> Self {
+        Self { remedy: Remedy::Fixed(remedy.into()), ..self }
+    }
+
+    fn quoting_remedy(self, remedy: String) -> Self {
+        Self { remedy: Remedy::Quoting(remedy), ..self }
+    }
+
+    fn warning_if(self, is_warning: bool) -> Self {
+        Self { is_warning, ..self }
+    }
+
+    fn about(mut self, kind: SubjectKind, name: &str) -> Self {
+        self.subjects.push(Subject::new(kind, name));
+        self
+    }
+}
+
+impl Fault {
+    /// Returns the problem of `members`, which all have this fault and this `role`.
+    pub(crate) fn describe(&self, members: &[Name], role: Role) -> Problem {
+        let names = some_names(members);
+        let Wording { reason, text, names_members, remedy, is_warning, mut subjects } =
+            self.wording(&names);
+
+        let mut message = if names_members { text } else { format!("on {names}: {text}") };
+        if role.is_worker() {
+            message = mark_worker_text(&message);
+            // Otherwise a worker could attach its problem to the apps and volumes of others.
+            subjects.retain(|subject| subject.kind == SubjectKind::Interface);
+        }
+        subjects.extend(members.iter().map(Subject::member));
+
+        let remedy = match remedy {
+            Remedy::Command { command, effect } => {
+                return Problem::with_command(reason, subjects, message, command, effect)
+                    .warning_if(is_warning);
+            }
+            Remedy::SeeLog => format!("`agent/agent.log` in raptor's home on {names} may say more"),
+            Remedy::Quoting(remedy) if role.is_worker() => mark_worker_advice(&remedy),
+            Remedy::Quoting(remedy) | Remedy::Fixed(remedy) => remedy,
+        };
+        Problem::new(reason, subjects, message, remedy).warning_if(is_warning)
+    }
+
+    #[allow(clippy::too_many_lines, reason = "it is a table with one entry for each fault")]
+    fn wording(&self, names: &str) -> Wording {
+        match self {
+            Self::Bans(fault) => {
+                Wording::sentence(fault.reason(), format!("bans on {names}: {fault}"))
+                    .remedy(fault.remedy().unwrap_or("`raptor net ban ls` lists them"))
+                    .warning_if(*fault == BanFault::SharesComputer)
+            }
+            Self::JournalIncomplete => {
+                let text = format!("the journal of {names} may lack events");
+                Wording::sentence(Reason::JournalIncomplete, text).remedy("check the disk there")
+            }
+            Self::ChangesNotSaved { cause } => {
+                let text = format!("the latest changes are not on disk on {names}: {cause}");
+                Wording::sentence(Reason::ChangesNotSaved, text).remedy(FREE_SPACE)
+            }
+            Self::DiskFull(disk) => {
+                let text = format!("the disk of {names} is full ({disk})");
+                Wording::sentence(Reason::DiskFull, text).remedy(FREE_SPACE)
+            }
+            Self::DiskNearlyFull(disk) => {
+                let text = format!("the disk of {names} is nearly full ({disk})");
+                Wording::sentence(Reason::DiskNearlyFull, text).remedy(FREE_SPACE).warning_if(true)
+            }
+            Self::RecordUnreadable { record, cause } => {
+                let text = format!(
+                    "raptor on {names} cannot read {record} ({cause}), and leaves it as it is"
+                );
+                let remedy =
+                    Remedy::Command { command: "upgrade", effect: "installs a newer version" };
+                Wording { remedy, ..Wording::sentence(Reason::RecordUnreadable, text) }
+            }
+
+            Self::TunMissing => {
+                let text = "no network interface: this system has no /dev/net/tun".to_owned();
+                Wording::on_members(Reason::InterfaceMissing, text)
+                    .remedy("run `modprobe tun`, or give the container this device")
+            }
+            Self::InterfaceMissing { cause } => Wording::on_members(
+                Reason::InterfaceMissing,
+                format!("no network interface: {cause}"),
+            ),
+            Self::InterfaceNotConfigured { cause } => {
+                let text = format!("the network interface: {cause}");
+                Wording::on_members(Reason::InterfaceNotConfigured, text)
+            }
+            Self::PlaintextNotBlocked { cause } => {
+                let text =
+                    format!("unencrypted traffic to members is not blocked on {names}: {cause}");
+                Wording::on_members(Reason::PlaintextNotBlocked, text)
+            }
+            Self::MeshAddressExposed { address, cause } => {
+                let text = format!(
+                    "without a key others on {names}'s networks reach its mesh address {address}: the \
+                     kernel takes no rules of nftables ({cause})"
+                );
+                Wording::on_members(Reason::MeshAddressExposed, text)
+                    .remedy("`modprobe nf_tables` may help")
+            }
+            Self::RoutingRuleConflict { interface, is_ipv4 } => {
+                let (ip, length) = if *is_ipv4 { ("ip", 31) } else { ("ip -6", 127) };
+                let text = format!(
+                    "traffic to members does not go through {interface}, because a routing rule of \
+                     another network comes first (see `{ip} rule`)"
+                );
+                Wording::on_members(Reason::RoutingRuleConflict, text)
+                    .remedy(format!(
+                        "run `{ip} rule add pref 1 lookup main suppress_prefixlength {length}`"
+                    ))
+                    .about(SubjectKind::Interface, interface)
+            }
+            Self::FirewallBlocksMesh { interface } => {
+                let text = format!("{names}'s firewall blocks traffic from members on {interface}");
+                Wording::on_members(Reason::FirewallBlocksMesh, text)
+                    .quoting_remedy(format!(
+                        "allow it: for ufw run `ufw allow in on {interface}`, for firewalld `firewall-cmd \
+                         --permanent --zone=trusted --add-interface={interface} && firewall-cmd --reload`, \
+                         for nftables add `iifname \"{interface}\" accept` to the input chain; to hide \
+                         this: `raptor config set mesh.interface.check_firewall false`"
+                    ))
+                    .about(SubjectKind::Interface, interface)
+            }
+            Self::Ipv4RangeOverlaps { network, range } => {
+                let text = format!(
+                    "members are not reached over IPv4, because the network {network} overlaps their \
+                     range {range}"
+                );
+                Wording::on_members(Reason::Ipv4RangeOverlaps, text)
+                    .remedy(CHANGE_RANGE)
+                    .warning_if(true)
+            }
+
+            Self::DnsServerFailed { listen, cause } => {
+                let text = format!("cannot answer names at {listen}: {cause}");
+                Wording::on_members(Reason::DnsServerFailed, text)
+            }
+            Self::DnsRedirectFailed { cause } => {
+                let text = format!(
+                    "no name is resolved, because nftables refuses the rules that lead DNS queries to the \
+                     agent ({cause})"
+                );
+                Wording::on_members(Reason::DnsRedirectFailed, text).remedy("restart the agent")
+            }
+            Self::ResolvConfNotRestored { cause } => {
+                let text = format!("the original resolv.conf could not be restored: {cause}");
+                Wording::on_members(Reason::ResolvConfNotRestored, text)
+            }
+            Self::ResolvConfReplaced { cause } => {
+                let text = format!("another program replaced /etc/resolv.conf: {cause}");
+                Wording::on_members(Reason::ResolvConfReplaced, text)
+            }
+            Self::ResolvConfKeepsChanging { server } => {
+                let text = format!(
+                    "another program keeps replacing /etc/resolv.conf, so {names}'s programs cannot \
+                     resolve members' names"
+                );
+                Wording::on_members(Reason::ResolvConfReplaced, text).quoting_remedy(format!(
+                    "make it list {server} first, or set dns.resolver to off"
+                ))
+            }
+
+            Self::ChallengesNotServed(error) => {
+                let text = format!("certificates cannot be ordered through {names}: {error}");
+                Wording::on_members(Reason::ChallengesNotServed, text).remedy(FREE_HTTP_PORTS)
+            }
+            Self::HttpsNotServed(error) => {
+                let text = format!("{names} does not serve https: {error}");
+                Wording::on_members(Reason::HttpsNotServed, text).remedy(FREE_HTTP_PORTS)
+            }
+            Self::FleetStepFails { action, compute_type, cause } => {
+                let text =
+                    format!("every attempt to {action} a machine of {compute_type} fails: {cause}");
+                Wording::on_members(Reason::FleetStepFails, text)
+                    .about(SubjectKind::ComputeType, compute_type)
+            }
+
+            Self::TakeoverFailed { cause } => {
+                Wording::on_members(Reason::TakeoverFailed, cause.clone())
+            }
+            Self::ComposeNotRestored { app, cause } => {
+                let text = format!(
+                    "Compose's containers are not back after the takeover by {app} ({cause})"
+                );
+                Wording::on_members(Reason::ComposeNotRestored, text)
+                    .remedy("run `docker compose up -d --force-recreate` in their folder")
+                    .about(SubjectKind::App, app)
+            }
+            Self::ComposeStillRuns { app, containers } => {
+                let text = format!("Compose runs beside {app}, and both may write the same data");
+                Wording::on_members(Reason::ComposeStillRuns, text)
+                    .quoting_remedy(format!("run `docker stop {}` there", containers.join(" ")))
+                    .about(SubjectKind::App, app)
+            }
+
+            Self::ForkOfRemovedApp { fork, volumes } => {
+                let Some(volume) = volumes.last() else { return Self::Unknown.wording(names) };
+                let text = format!("{volume} may lack the writes that are kept as {fork}");
+                let mut wording = Wording::on_members(Reason::ForkKept, text)
+                    .quoting_remedy(unpacking_remedy(fork, volume, volumes))
+                    .about(SubjectKind::Snapshot, fork);
+                wording.subjects.extend(volumes.iter().map(Subject::volume));
+                wording
+            }
+            Self::StoresUnreadable { cause } => {
+                Wording::on_members(Reason::StoresUnreadable, cause.clone())
+                    .remedy("mount or repair that disk")
+            }
+
+            Self::Panicked { at, location, is_repeated } => {
+                let location = location.as_deref().unwrap_or("an unknown location");
+                let (reason, what) = if *is_repeated {
+                    (Reason::AgentKeepsPanicking, "keeps restarting after a panic, last")
+                } else {
+                    (Reason::AgentPanicked, "restarted after a panic")
+                };
+                Wording::sentence(
+                    reason,
+                    format!("the agent of {names} {what} at {at} in {location}"),
+                )
+                .remedy(REPORT_PANIC)
+                .warning_if(!is_repeated)
+            }
+            Self::Flapping => {
+                let text = format!("{names} repeatedly lost contact with the other members");
+                Wording::sentence(Reason::MemberFlapping, text).remedy(CHECK_LOAD).warning_if(true)
+            }
+            Self::Unknown => {
+                let text = "there is a problem whose details are unknown here".to_owned();
+                Wording::on_members(Reason::Unknown, text)
+                    .remedy("`raptor status` there shows them")
+            }
+        }
+    }
+}
+
+/// Describes a fault of this member, for its log and the status of its controllers.
+impl fmt::Display for Fault {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Wording { text, remedy, .. } = self.wording("this machine");
+        match remedy {
+            Remedy::Fixed(remedy) | Remedy::Quoting(remedy) => {
+                write!(formatter, "{text}; {remedy}")
+            }
+            Remedy::SeeLog | Remedy::Command { .. } => formatter.write_str(&text),
+        }
+    }
+}
+
+impl fmt::Display for Disk {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Home => "raptor's home",
+            Self::Docker => "Docker's data",
+        })
+    }
+}
