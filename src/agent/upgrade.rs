@@ -12,8 +12,8 @@ use std::fs::File;
 use std::io;
 use std::time::Duration;
 
+use raptor_api::error::chain;
 use raptor_api::{AgentError, ApiClient, WriteRequest, fields};
-use raptor_api::error::{chain};
 use raptor_gateway::client::GatewayClient;
 use raptor_machines::config::{ArtefactStore, Home, load};
 use raptor_machines::executor::create::sibling_home;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use data_encoding::HEXLOWER;
 use raptor_api::blobs::{BlobKind, PutBlob};
-use raptor_api::fields::{CLUSTER, self};
-use raptor_api::request::{GetUpgrade};
+use raptor_api::fields::{self, CLUSTER};
+use raptor_api::request::GetUpgrade;
 use raptor_api::{AgentError, ApiClient, ClientError, DocumentChange, WriteRequest};
 use raptor_machines::config::trust::Setting;
 use raptor_model::version::is_newer;

@@ -35,7 +35,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
 use crate::process::file_job::{FileJob, FileJobError, LONG_TIMEOUT};
-use crate::secrets::Vault;
+use crate::secrets::{AppSecretError, Vault};
 use crate::tasks::handle::TasksHandle;
 use crate::tasks::known_task::OwnTasks;
 use crate::tasks::project_merge::{Changes, Merge, changes, set_attributes};
@@ -60,7 +60,7 @@ pub(crate) enum ArrivalError {
     Stalled,
     /// The vault does not provide the key of the app's files.
     #[error(transparent)]
-    Key(Box<dyn Error + Send + Sync>),
+    Key(AppSecretError),
     #[error("the list of its files is refused")]
     Manifest(#[source] Box<dyn Error + Send + Sync>),
 }
@@ -129,7 +129,7 @@ impl ProjectFolders {
         };
         let path = self.arrival(digest, "waits for its files", stage).await?;
         let key = app.files_key.as_deref().map(|name| vault.open_for(&app.name, name));
-        let key = key.transpose().map_err(|error| ArrivalError::Key(error.into()))?;
+        let key = key.transpose().map_err(ArrivalError::Key)?;
 
         let read = spawn_blocking(move || -> Result<Manifest, Box<dyn Error + Send + Sync>> {
             let bytes = read_bounded(&path, MANIFEST_BYTES_MAX)?;

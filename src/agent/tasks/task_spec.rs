@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blobs::images::RegistryLogin;
 use crate::process::file_job::{FileJob, FileJobError};
-use crate::secrets::Vault;
+use crate::secrets::{AppSecretError, Vault};
 use crate::tasks::data_directories::RemoveDirectory;
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::project_folder::ProjectFolders;
@@ -42,7 +42,7 @@ pub(crate) fn in_memory_folder(
 pub(crate) enum SecretsError {
     /// The app may not have the secret, or this member cannot decrypt it.
     #[error(transparent)]
-    Vault(Box<dyn std::error::Error + Send + Sync>),
+    Vault(AppSecretError),
     #[error("the secret {secret} lacks values of the service; deploy it again")]
     Incomplete { secret: String },
     #[error("secret {secret}: it is not Base64")]
@@ -80,9 +80,7 @@ impl TaskPreparer {
     ) -> Result<TaskSpec, SecretsError> {
         let mut service = app.services.get(task.id.service()).cloned().unwrap_or_default();
         if let Some(name) = &service.sealed {
-            self.vault
-                .open_for(&app.name, name)
-                .map_err(|error| SecretsError::Vault(error.into()))?;
+            self.vault.open_for(&app.name, name).map_err(SecretsError::Vault)?;
             return Err(SecretsError::Incomplete { secret: name.clone() });
         }
         hidden_home::hide_with_stores(self.home.root(), app, &mut service);
@@ -198,8 +196,7 @@ impl TaskPreparer {
     }
 
     fn secret(&self, app: &str, name: &str) -> Result<String, SecretsError> {
-        let text =
-            self.vault.open_for(app, name).map_err(|error| SecretsError::Vault(error.into()))?;
+        let text = self.vault.open_for(app, name).map_err(SecretsError::Vault)?;
         Ok(text.to_string())
     }
 

@@ -337,10 +337,9 @@ impl Report for Vec<TaskReport> {
 
 impl Report for ServiceChanged {
     fn text(&self, text: &mut Text) {
-        text.note(format!(
-            "{}: {} / {} ready",
-            self.name, self.service.ready, self.service.replicas
-        ));
+        if let Some(counts) = self.service.counts {
+            text.note(format!("{}: {} / {} ready", self.name, counts.ready, counts.replicas));
+        }
         describe_unconfirmed(&self.unconfirmed, &self.name, text);
     }
 

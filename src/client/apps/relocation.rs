@@ -67,8 +67,7 @@ pub async fn plan<'a>(
     let words = (["move", "moved"], rest.as_str());
     let change = DesiredFields(&app.app).moves().entry(&service.service).set(&member.node);
     let mut write = ServiceWrite::new(target, words, change, move |now| {
-        now.ready >= now.replicas
-            && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
+        now.is_ready() && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
     });
     write
         .request

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use raptor_api::WriteRequest;
-use raptor_api::fields::settings;
 use raptor_api::blobs::{BlobKind, GetBlob, PutBlob};
+use raptor_api::fields::settings;
 use raptor_api::transport::file_body;
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactStore, Home};
@@ -262,7 +262,10 @@ pub async fn get(
         return Err(CommandError::user("there is no cluster to get it from"));
     };
     let bytes = Zeroizing::new(
-        connection.client.download(&GetBlob::new(BlobKind::Artefact, artefact.sha256.clone())).await?,
+        connection
+            .client
+            .download(&GetBlob::new(BlobKind::Artefact, artefact.sha256.clone()))
+            .await?,
     );
     if digest_of(&bytes) != artefact.sha256 {
         return Err(CommandError::user(format!("the artefact {name} arrived damaged")));

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use raptor_api::{ApiClient, ClientError};
 use raptor_api::blobs::{BlobKind, GetBlob};
+use raptor_api::{ApiClient, ClientError};
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Config};
 use raptor_machines::program::{Program, own_architecture};
@@ -148,7 +148,8 @@ impl Search<'_> {
             Source::Files(_) => return Err(MissingProgram::NoFile),
         };
         if let Some(sha256) = stored {
-let bytes = self.client.download(&GetBlob::new(BlobKind::Artefact, sha256.clone())).await?;
+            let bytes =
+                self.client.download(&GetBlob::new(BlobKind::Artefact, sha256.clone())).await?;
             if digest_of(&bytes) != *sha256 {
                 return Err(MissingProgram::DamagedCopy);
             }

@@ -115,7 +115,8 @@ impl PluginDriver {
                 retry.filter(|wait| attempts < ATTEMPTS && *wait < left())
             })
             .await?;
-        serde_json::from_value(answer).map_err(|why| self.malformed_response(verb, ProtocolError::MalformedResult(why)))
+        serde_json::from_value(answer)
+            .map_err(|why| self.malformed_response(verb, ProtocolError::MalformedResult(why)))
     }
 
     async fn ask_once(

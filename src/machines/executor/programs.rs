@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::BoxFuture;
-use raptor_api::{ApiClient, fields};
 use raptor_api::blobs::{BlobKind, GetBlob, PutBlob};
+use raptor_api::{ApiClient, fields};
 use raptor_model::BUILD;
 use raptor_planner::upgrade::Upgrade;
 use raptor_store::document::{CONFIG, UPGRADES};
