@@ -376,7 +376,7 @@ mod tests {
         assert_eq!(vault.open("theirs"), Err(VaultError::NotForUs));
         assert!(matches!(vault.open("broken"), Err(VaultError::Broken(_))));
         assert_eq!(
-            (vault.source())("theirs").unwrap_err(),
+            (vault.source())("theirs").unwrap_err().to_string(),
             "this machine has no key to decrypt it"
         );
     }

@@ -1,14 +1,15 @@
 //! Typed changes of an app's record. Only this module builds paths below `apps.NAME`.
 //!
-//! For example, `DesiredFields("shop").scale().entry("web").set(&3)` writes 3 to `apps.shop.scale.web`.
+//! For example, `IntentFields("shop").scale().entry("web").set(&3)` writes 3 to `apps.shop.scale.web`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::exposure::PortConsent;
 use raptor_model::lease::Grantors;
 use raptor_model::{
-    Acceptance, AppRecord, AppRecords, Attempt, Deploy, HostPathRecord, JobTrigger, NodeId,
-    RecordedRun, RecordedRuns, Revision, StoredSpec, Takeover, Timestamp, UnnamedVolume,
+    Acceptance, AppIntent, AppObservations, AppRecord, AppRecords, Attempt, DataOwnership, Deploy,
+    HostPathRecord, JobTrigger, NodeId, RecordedRun, RecordedRuns, Revision, StoredSpec, Takeover,
+    Timestamp, UnnamedVolume,
 };
 use raptor_store::document::APPS;
 use serde_json::json;
@@ -34,12 +35,12 @@ pub(crate) fn record_of(app: &str) -> Field<AppRecord> {
     section::<AppRecords>(APPS).child(app)
 }
 
-/// Defines a method for each field. The compiler checks its name and type against [`AppRecord`].
+/// Defines a method for each field. The compiler checks its name and type against that part of the record.
 macro_rules! fields {
-    ($($name:ident: $type:ty,)*) => {$(
-        #[doc = concat!("The path of [`AppRecord::", stringify!($name), "`].")]
+    ($part:ty { $($name:ident: $type:ty,)* }) => {$(
+        #[doc = concat!("The path of [`", stringify!($part), "::", stringify!($name), "`].")]
         pub fn $name(self) -> Field<$type> {
-            const _: fn(AppRecord) -> Option<$type> = |record| record.$name.into();
+            const _: fn($part) -> Option<$type> = |part| part.$name.into();
             record_of(self.0).child(stringify!($name))
         }
     )*};
@@ -47,10 +48,10 @@ macro_rules! fields {
 
 /// What users want of the app with this name.
 #[derive(Debug, Clone, Copy)]
-pub struct DesiredFields<'a>(pub &'a str);
+pub struct IntentFields<'a>(pub &'a str);
 
-impl DesiredFields<'_> {
-    fields! {
+impl IntentFields<'_> {
+    fields!(AppIntent {
         desired: Attempt,
         node: NodeId,
         created_at: Timestamp,
@@ -64,7 +65,7 @@ impl DesiredFields<'_> {
         public_ports: BTreeMap<String, BTreeMap<NodeId, PortConsent>>,
         job_triggers: BTreeMap<String, JobTrigger>,
         takeover: Takeover,
-    }
+    });
 }
 
 /// What has happened to the deploys and tasks of the app with this name.
@@ -72,7 +73,7 @@ impl DesiredFields<'_> {
 pub struct ObservedFields<'a>(pub &'a str);
 
 impl ObservedFields<'_> {
-    fields! {
+    fields!(AppObservations {
         accepted: BTreeMap<Timestamp, Revision>,
         reaccepted: Acceptance,
         failed: BTreeMap<Attempt, String>,
@@ -83,15 +84,15 @@ impl ObservedFields<'_> {
         servers: BTreeMap<String, String>,
         observed_jobs: BTreeMap<String, bool>,
         recorded_runs: BTreeMap<String, BTreeMap<String, RecordedRuns>>,
-    }
+    });
 }
 
 /// Which members have or protect the data of the app with this name. [`crate::volume_history`] changes the owners.
 #[derive(Debug, Clone, Copy)]
-pub struct DataFields<'a>(pub &'a str);
+pub struct OwnershipFields<'a>(pub &'a str);
 
-impl DataFields<'_> {
-    fields! {
+impl OwnershipFields<'_> {
+    fields!(DataOwnership {
         standbys: BTreeMap<NodeId, BTreeSet<NodeId>>,
         grantors: BTreeMap<NodeId, Grantors>,
         outgoing_grantors: BTreeMap<NodeId, Grantors>,
@@ -99,7 +100,7 @@ impl DataFields<'_> {
         global_volumes: BTreeMap<String, BTreeSet<NodeId>>,
         unnamed_volumes: BTreeMap<String, UnnamedVolume>,
         host_paths: BTreeMap<String, HostPathRecord>,
-    }
+    });
 }
 
 #[cfg(test)]
@@ -116,6 +117,6 @@ mod tests {
             DocumentChange::Unset { path: "apps.shop.scale.gone".to_owned() },
             DocumentChange::Set { path: "apps.shop.scale.web".to_owned(), value: json!(3) },
         ];
-        assert_eq!(DesiredFields("shop").scale().update(&old, &new), expected);
+        assert_eq!(IntentFields("shop").scale().update(&old, &new), expected);
     }
 }

@@ -16,7 +16,7 @@ use raptor_store::secrets::AppKey;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::app_fields::{DataFields, DesiredFields, ObservedFields, record_of};
+use crate::app_fields::{IntentFields, ObservedFields, OwnershipFields, record_of};
 use crate::volume_history::HistoryWriter;
 use crate::{AppState, AppStatus, DocumentChange, UnpublishedPort, VolumeReport, fields};
 
@@ -48,7 +48,8 @@ pub fn records_with_removed(document: &Value) -> AppRecords {
 
 /// The name of another attempt: the revision, or `REVISION.N` if it has failed before.
 pub fn attempt_name(record: Option<&AppRecord>, revision: &Revision) -> Attempt {
-    let has_failed = |name: &Attempt| record.is_some_and(|record| record.failed.contains_key(name));
+    let has_failed =
+        |name: &Attempt| record.is_some_and(|record| record.observed.failed.contains_key(name));
     let mut names = (1..=1_000).map(|number| Attempt::new(revision, number));
     names.find(|name| !has_failed(name)).unwrap_or_else(|| Attempt::new(revision, 1))
 }
@@ -104,24 +105,24 @@ pub fn desire(
     let replaces = deploy.replaces.clone().filter(|old| old != attempt.revision());
     let deploy = Deploy { replaces, ..deploy.clone() };
     let mut changes = vec![
-        DesiredFields(app)
+        IntentFields(app)
             .revisions()
             .entry(attempt.revision())
             .set(&StoredSpec::from(json.to_owned())),
-        DesiredFields(app).deploys().entry(attempt).set(&deploy),
+        IntentFields(app).deploys().entry(attempt).set(&deploy),
         ObservedFields(app).failed().entry(attempt).unset(),
-        DesiredFields(app).desired().set(attempt),
+        IntentFields(app).desired().set(attempt),
     ];
     let Some(record) = record else { return changes };
     changes.extend(reaccept(app, record, attempt.revision(), now));
 
     // The replaced attempt can no longer bring back the numbers of replicas that it has discarded.
-    if let Some(replaced) = record.deploys.get(&record.desired) {
+    if let Some(replaced) = record.intent.deploys.get(&record.intent.desired) {
         for (service, count) in record.scale_of_last_good() {
             if replaced.discarded_scale.contains_key(&service)
                 && !deploy.discarded_scale.contains_key(&service)
             {
-                changes.push(DesiredFields(app).scale().entry(&service).set(&count));
+                changes.push(IntentFields(app).scale().entry(&service).set(&count));
             }
         }
     }
@@ -142,14 +143,16 @@ pub fn deploy_changes(
     let deploy = Deploy { discarded_scale, ..deploy.clone() };
 
     let mut changes = desire(app, record, &attempt, &spec.to_canonical_json(), &deploy, deploy.at);
-    if record.is_none_or(|record| record.node != Some(node)) {
-        changes.push(DesiredFields(app).node().set(&node));
+    if record.is_none_or(|record| record.intent.node != Some(node)) {
+        changes.push(IntentFields(app).node().set(&node));
     }
     if record.is_none() {
-        changes.push(DesiredFields(app).created_at().set(&deploy.at));
+        changes.push(IntentFields(app).created_at().set(&deploy.at));
     }
-    if record.is_some_and(|record| !record.moved.is_empty() && record.desired != attempt) {
-        changes.push(DesiredFields(app).moved().unset());
+    if record
+        .is_some_and(|record| !record.intent.moved.is_empty() && record.intent.desired != attempt)
+    {
+        changes.push(IntentFields(app).moved().unset());
     }
     changes.extend(scale_changes(record, spec));
     (attempt, changes)
@@ -162,13 +165,19 @@ pub fn repeated_deploy_changes(
     spec: &AppSpec,
     now: Timestamp,
 ) -> Vec<DocumentChange> {
-    let Some(deploy) = record.deploys.get(&record.desired) else { return Vec::new() };
-    if *record.desired.revision() != spec.revision() {
+    let Some(deploy) = record.intent.deploys.get(&record.intent.desired) else { return Vec::new() };
+    if *record.intent.desired.revision() != spec.revision() {
         return Vec::new();
     }
 
-    let mut changes =
-        desire(&spec.name, Some(record), &record.desired, &spec.to_canonical_json(), deploy, now);
+    let mut changes = desire(
+        &spec.name,
+        Some(record),
+        &record.intent.desired,
+        &spec.to_canonical_json(),
+        deploy,
+        now,
+    );
     changes.extend(scale_changes(Some(record), spec));
     changes
 }
@@ -178,7 +187,12 @@ pub fn repeated_deploy_changes(
 /// Its key is the time of the command, so an isolated member that accepts an old deploy late does not displace newer
 /// deploys.
 pub fn accept(app: &str, record: &AppRecord, revision: &Revision) -> DocumentChange {
-    let asked_at = record.deploys.get(&record.desired).map(|deploy| deploy.at).unwrap_or_default();
+    let asked_at = record
+        .intent
+        .deploys
+        .get(&record.intent.desired)
+        .map(|deploy| deploy.at)
+        .unwrap_or_default();
     ObservedFields(app).accepted().entry(&acceptance_time(record, asked_at)).set(revision)
 }
 
@@ -190,7 +204,7 @@ fn reaccept(
     revision: &Revision,
     now: Timestamp,
 ) -> Option<DocumentChange> {
-    if record.last_good.as_ref() != Some(revision) {
+    if record.observed.last_good.as_ref() != Some(revision) {
         return None;
     }
     let acceptance = Acceptance { at: acceptance_time(record, now), revision: revision.clone() };
@@ -199,7 +213,7 @@ fn reaccept(
 
 /// A new acceptance follows all known ones, even if the command's clock is wrong.
 fn acceptance_time(record: &AppRecord, asked_at: Timestamp) -> Timestamp {
-    match record.accepted.keys().next_back() {
+    match record.observed.accepted.keys().next_back() {
         Some(latest) => asked_at.max(latest.after(Duration::from_millis(1))),
         None => asked_at,
     }
@@ -212,11 +226,11 @@ pub fn resets_scale(spec: &AppSpec, service: &str) -> bool {
 
 fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<DocumentChange> {
     let mut services: BTreeSet<&String> = spec.services.keys().collect();
-    services.extend(record.into_iter().flat_map(|record| record.scale.keys()));
+    services.extend(record.into_iter().flat_map(|record| record.intent.scale.keys()));
     services.retain(|service| resets_scale(spec, service));
     services
         .into_iter()
-        .map(|service| DesiredFields(&spec.name).scale().entry(service).unset())
+        .map(|service| IntentFields(&spec.name).scale().entry(service).unset())
         .collect()
 }
 
@@ -227,9 +241,9 @@ fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<DocumentChan
 /// its deletions counts, which is forever.
 pub fn prune_revisions(app: &str, record: &AppRecord, new: &Revision) -> Vec<DocumentChange> {
     let mut kept: BTreeSet<&Revision> = record.current_revisions().collect();
-    kept.extend(record.previous_good.iter().chain([new]));
+    kept.extend(record.observed.previous_good.iter().chain([new]));
 
-    let mut deploys = Vec::from_iter(&record.deploys);
+    let mut deploys = Vec::from_iter(&record.intent.deploys);
     deploys.sort_by_key(|(_, deploy)| deploy.at);
     for (attempt, _) in deploys.iter().rev() {
         if kept.len() < REVISIONS_MAX {
@@ -238,14 +252,16 @@ pub fn prune_revisions(app: &str, record: &AppRecord, new: &Revision) -> Vec<Doc
     }
 
     let mut changes = Vec::new();
-    for revision in record.revisions.keys().filter(|revision| !kept.contains(revision)) {
-        changes.push(DesiredFields(app).revisions().entry(revision).unset());
+    for revision in record.intent.revisions.keys().filter(|revision| !kept.contains(revision)) {
+        changes.push(IntentFields(app).revisions().entry(revision).unset());
     }
-    for (at, _) in record.accepted.iter().filter(|(_, revision)| !kept.contains(revision)) {
+    for (at, _) in record.observed.accepted.iter().filter(|(_, revision)| !kept.contains(revision))
+    {
         changes.push(ObservedFields(app).accepted().entry(at).unset());
     }
-    for attempt in record.deploys.keys().filter(|attempt| !kept.contains(attempt.revision())) {
-        changes.push(DesiredFields(app).deploys().entry(attempt).unset());
+    for attempt in record.intent.deploys.keys().filter(|attempt| !kept.contains(attempt.revision()))
+    {
+        changes.push(IntentFields(app).deploys().entry(attempt).unset());
         changes.push(ObservedFields(app).failed().entry(attempt).unset());
     }
     changes
@@ -263,7 +279,7 @@ pub fn removal_changes(
     let mut changes = vec![record_of(app).unset(), history.set_removed_at(now)];
     changes.extend(history.keep_snapshots());
 
-    for key in record.volumes.keys() {
+    for key in record.ownership.volumes.keys() {
         let mut reports = volumes.iter().filter(|report| report.name == data_name(app, key));
         let is_empty = reports.all(|report| report.is_missing || report.is_empty);
         if !outlives_app(apps, app, key, is_empty) {
@@ -287,7 +303,7 @@ pub fn leave_data(
 
 /// The revision that runs now.
 pub fn running_spec(record: &AppRecord) -> Option<&AppSpec> {
-    record.spec(record.last_good.as_ref().unwrap_or(record.desired.revision()))
+    record.spec(record.observed.last_good.as_ref().unwrap_or(record.intent.desired.revision()))
 }
 
 /// The app if only the services in `only` are taken from `new`; all are if it is empty. The error is a name
@@ -321,22 +337,24 @@ pub fn data_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> Vec<Docum
         changes.extend(history.set_owner(key, *node));
     }
     for (path, state) in &plan.host_paths {
-        if record.host_paths.get(path).cloned().unwrap_or_default() != *state {
-            changes.push(DataFields(app).host_paths().entry(path).set_all(state));
+        if record.ownership.host_paths.get(path).cloned().unwrap_or_default() != *state {
+            changes.push(OwnershipFields(app).host_paths().entry(path).set_all(state));
         }
     }
     for (name, volume) in &plan.unnamed_volumes {
         // Compose may have made another one since the attempt before.
-        for (old, _) in
-            record.unnamed_volumes.iter().filter(|(old, it)| *old != name && *it == volume)
+        for (old, _) in record
+            .ownership
+            .unnamed_volumes
+            .iter()
+            .filter(|(old, it)| *old != name && *it == volume)
         {
-            changes.push(DataFields(app).unnamed_volumes().entry(old).unset());
+            changes.push(OwnershipFields(app).unnamed_volumes().entry(old).unset());
             changes.extend(history.end(old));
         }
-        changes.push(DataFields(app).unnamed_volumes().entry(name).set(volume));
+        changes.push(OwnershipFields(app).unnamed_volumes().entry(name).set(volume));
     }
-    changes
-        .extend(plan.takeover.iter().map(|takeover| DesiredFields(app).takeover().set(takeover)));
+    changes.extend(plan.takeover.iter().map(|takeover| IntentFields(app).takeover().set(takeover)));
     changes
 }
 
@@ -441,6 +459,7 @@ mod merge_tests;
 mod tests {
     use raptor_model::HostPathRecord;
     use raptor_model::identity::testing::key;
+    use raptor_model::{AppIntent, DataOwnership};
     use serde_json::json;
 
     use super::*;
@@ -467,11 +486,16 @@ mod tests {
             let state = raptor_model::HostPathRecord { is_new, ..Default::default() };
             [("/srv/a.b".to_owned(), state)].into()
         };
-        let record = AppRecord { host_paths: path(true), ..AppRecord::default() };
+        let record = AppRecord {
+            ownership: DataOwnership { host_paths: path(true), ..DataOwnership::default() },
+            ..AppRecord::default()
+        };
         let plan = |is_new| DataPlan { host_paths: path(is_new), ..DataPlan::default() };
         assert_eq!(data_changes("shop", &record, &plan(true)), []);
-        let cleared =
-            DataFields("shop").host_paths().entry("/srv/a.b").set_all(&HostPathRecord::default());
+        let cleared = OwnershipFields("shop")
+            .host_paths()
+            .entry("/srv/a.b")
+            .set_all(&HostPathRecord::default());
         assert_eq!(data_changes("shop", &record, &plan(false)), [cleared]);
     }
 
@@ -537,7 +561,8 @@ mod tests {
     fn failed_revision_gets_another_attempt() {
         let mut record = AppRecord::default();
         assert_eq!(attempt_name(Some(&record), &"a".into()).as_str(), "a");
-        record.failed = [("a".into(), String::new()), ("a.2".into(), String::new())].into();
+        record.observed.failed =
+            [("a".into(), String::new()), ("a.2".into(), String::new())].into();
         assert_eq!(attempt_name(Some(&record), &"a".into()).as_str(), "a.3");
         assert_eq!(attempt_name(None, &"a".into()).as_str(), "a");
     }
@@ -548,11 +573,14 @@ mod tests {
         spec.services.insert("web".to_owned(), raptor_model::ServiceSpec::default());
         let node = key(1).node_id();
         let scale = [("web".to_owned(), 3)].into();
-        let record = AppRecord { node: Some(node), scale, ..AppRecord::default() };
+        let record = AppRecord {
+            intent: AppIntent { node: Some(node), scale, ..AppIntent::default() },
+            ..AppRecord::default()
+        };
         let unset = |spec: &AppSpec| {
             let deploy = Deploy::new(String::new(), raptor_model::Timestamp::default(), None);
             let (_, changes) = deploy_changes(Some(&record), spec, node, &deploy);
-            changes.contains(&DesiredFields("shop").scale().entry("web").unset())
+            changes.contains(&IntentFields("shop").scale().entry("web").unset())
         };
         assert!(!unset(&spec));
         spec.services.get_mut("web").unwrap().replicas = Replicas::Count(2);

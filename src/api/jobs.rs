@@ -7,7 +7,7 @@ use raptor_planner::services::desired::{is_pre_start, job_kind, with_jobs};
 use raptor_planner::services::plan::JobKind;
 
 use crate::DocumentChange;
-use crate::app_fields::DesiredFields;
+use crate::app_fields::IntentFields;
 
 /// What a person has asked a deploy for.
 #[derive(Debug, Clone, Copy)]
@@ -28,9 +28,9 @@ pub fn due_jobs(
 ) -> BTreeSet<String> {
     let empty = AppRecord::default();
     let record = record.unwrap_or(&empty);
-    let changes_app =
-        *attempt != record.desired && record.last_good.as_ref() != Some(attempt.revision());
-    let good = record.last_good.as_ref().and_then(|good| record.spec(good)).map(with_jobs);
+    let changes_app = *attempt != record.intent.desired
+        && record.observed.last_good.as_ref() != Some(attempt.revision());
+    let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good)).map(with_jobs);
     let spec = with_jobs(spec);
     let is_awaited_by_selection = |name: &String| {
         let mut services = spec.services.iter();
@@ -46,7 +46,7 @@ pub fn due_jobs(
         }
         Some(_) if only.contains(name) => true,
         Some(_) => {
-            let has_never_run = !record.job_runs.contains_key(*name);
+            let has_never_run = !record.observed.job_runs.contains_key(*name);
             let is_meant = only.is_empty() && !behind_profile.contains(*name);
             changes_app && (is_meant || has_never_run || is_awaited_by_selection(name))
         }
@@ -58,14 +58,15 @@ pub fn due_jobs(
 pub fn trigger(app: &str, job: &str, revision: &Revision, at: Timestamp) -> [DocumentChange; 2] {
     let trigger = JobTrigger { at, revision: revision.clone(), is_scheduled: false };
     [
-        DesiredFields(app).job_triggers().entry(job).set(&trigger),
-        DesiredFields(app).stopped().entry(job).unset(),
+        IntentFields(app).job_triggers().entry(job).set(&trigger),
+        IntentFields(app).stopped().entry(job).unset(),
     ]
 }
 
 #[cfg(test)]
 mod tests {
     use raptor_model::service::{Dependency, DependencyCondition, LifecycleCommand};
+    use raptor_model::{AppIntent, AppObservations};
     use raptor_model::{JobRun, JobState, ServiceSpec};
 
     use super::*;
@@ -92,13 +93,19 @@ mod tests {
         let (spec, node) = (app("1"), raptor_model::identity::testing::key(1).node_id());
         let run = JobRun { trigger: None, node, state: JobState::Succeeded };
         AppRecord {
-            desired: Attempt::new(&spec.revision(), 1),
-            last_good: Some(spec.revision()),
-            revisions: [(spec.revision(), spec.to_canonical_json().into())].into(),
-            observed_jobs: ["seed", "reset"].map(|it| (it.to_owned(), true)).into(),
-            job_runs: ["migrate", "seed", "reset"]
-                .map(|it| (it.to_owned(), [("1".to_owned(), run)].into()))
-                .into(),
+            intent: AppIntent {
+                desired: Attempt::new(&spec.revision(), 1),
+                revisions: [(spec.revision(), spec.to_canonical_json().into())].into(),
+                ..AppIntent::default()
+            },
+            observed: AppObservations {
+                last_good: Some(spec.revision()),
+                observed_jobs: ["seed", "reset"].map(|it| (it.to_owned(), true)).into(),
+                job_runs: ["migrate", "seed", "reset"]
+                    .map(|it| (it.to_owned(), [("1".to_owned(), run)].into()))
+                    .into(),
+                ..AppObservations::default()
+            },
             ..AppRecord::default()
         }
     }
@@ -125,7 +132,7 @@ mod tests {
     #[test]
     fn same_deploy_again_and_the_good_file_after_a_failure_run_no_job() {
         let mut record = deployed();
-        record.desired = Attempt::new(&app("2").revision(), 1);
+        record.intent.desired = Attempt::new(&app("2").revision(), 1);
         assert_eq!(due(Some(&record), "2", &[]), "");
         assert_eq!(due(Some(&record), "1", &[]), "");
     }

@@ -58,7 +58,7 @@ pub struct RunPlace {
     pub node: NodeId,
     pub name: Name,
     pub revision: Revision,
-    /// The keys of [`raptor_model::AppRecord::volumes`] that were written for it.
+    /// The keys of [`raptor_model::DataOwnership::volumes`] that were written for it.
     pub volumes: Vec<String>,
 }
 

@@ -14,12 +14,12 @@ use raptor_planner::services::volumes::{app_volumes, data_name, histories_of, is
 use raptor_store::document::VOLUMES;
 use serde_json::{Value, json};
 
-use crate::app_fields::DataFields;
+use crate::app_fields::OwnershipFields;
 use crate::snapshots::{RestoreMode, RestoreVolumes};
 use crate::{DocumentChange, deploy, fields};
 
 /// Builds the changes of the volume histories of one app, which may have been removed. Every `key` is a
-/// key of [`AppRecord::volumes`].
+/// key of [`raptor_model::DataOwnership::volumes`].
 #[derive(Debug, Clone, Copy)]
 pub struct HistoryWriter<'a> {
     pub app: &'a str,
@@ -29,7 +29,7 @@ pub struct HistoryWriter<'a> {
 impl HistoryWriter<'_> {
     /// Gives the data to `owner`, which starts with whatever it has. Returns `None` if it is the owner.
     pub fn set_owner(self, key: &str, owner: NodeId) -> Option<DocumentChange> {
-        if self.record.volumes.get(key) == Some(&owner) {
+        if self.record.ownership.volumes.get(key) == Some(&owner) {
             return None;
         }
         Some(self.add_generation(key, owner, DataOrigin::Unrelated))
@@ -48,7 +48,7 @@ impl HistoryWriter<'_> {
         }
 
         let mut epoch = self.next_epoch(key, owner);
-        let mut previous_owner = self.record.volumes.get(key).copied();
+        let mut previous_owner = self.record.ownership.volumes.get(key).copied();
 
         if previous_owner == Some(owner) {
             if matches!(origin, DataOrigin::SameVolume { .. }) {
@@ -61,7 +61,7 @@ impl HistoryWriter<'_> {
             }
         }
 
-        let app_removed_at = self.record.data.app_removed_at;
+        let app_removed_at = self.record.ownership.data.app_removed_at;
         let generation = Generation { epoch, owner, previous_owner, origin, app_removed_at };
         self.set(&["histories", key, "generations", &generation.id()], json!(generation))
     }
@@ -89,7 +89,12 @@ impl HistoryWriter<'_> {
                 RestoredFork { name: snapshot.name.clone(), generation: self.current_id(key) };
             return Some(DocumentChange::Set { path, value: json!(fork) });
         }
-        self.record.data.restored_forks.contains_key(key).then_some(DocumentChange::Unset { path })
+        self.record
+            .ownership
+            .data
+            .restored_forks
+            .contains_key(key)
+            .then_some(DocumentChange::Unset { path })
     }
 
     /// Records what `holder` stores of the app after its removal.
@@ -109,10 +114,10 @@ impl HistoryWriter<'_> {
     /// Saves the standbys and snapshot holders of an app whose record is about to be removed.
     pub(crate) fn keep_snapshots(self) -> Vec<DocumentChange> {
         let mut holders = BTreeMap::<NodeId, KeptSnapshots>::new();
-        for holder in &self.record.snapshot_holders {
+        for holder in &self.record.ownership.snapshot_holders {
             holders.entry(*holder).or_default().has_named = true;
         }
-        for (owner, standbys) in &self.record.standbys {
+        for (owner, standbys) in &self.record.ownership.standbys {
             for standby in standbys {
                 holders.entry(*standby).or_default().owners.insert(*owner);
             }
@@ -126,7 +131,9 @@ impl HistoryWriter<'_> {
 
     /// Records that the data has no owner any more.
     pub(crate) fn end(self, key: &str) -> Vec<DocumentChange> {
-        let Some(history) = self.record.data.histories.get(key) else { return Vec::new() };
+        let Some(history) = self.record.ownership.data.histories.get(key) else {
+            return Vec::new();
+        };
         let Some(owner) = history.owner() else { return Vec::new() };
         let origin = DataOrigin::Ended { parent: self.current_id(key) };
         let mut changes = vec![self.add_generation(key, owner, origin)];
@@ -151,7 +158,7 @@ impl HistoryWriter<'_> {
         let own_epoch = self.record.generation(key).map(|generation| generation.epoch);
         let beside = latest.iter().filter(|other| other.owner == owner && !other.is_end());
         if let Some(epoch) = beside.map(|other| other.epoch).max()
-            && !self.record.volumes.contains_key(key)
+            && !self.record.ownership.volumes.contains_key(key)
             && Some(epoch) > own_epoch
         {
             return epoch;
@@ -179,7 +186,7 @@ pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<Do
         for (other, record) in apps.iter().filter(|(other, _)| *other != app) {
             let is_used = is_exclusive(record, key)
                 || used.iter().any(|volume| volume.app == *other && volume.name == *key);
-            if record.volumes.get(key) == Some(node) && !is_used {
+            if record.ownership.volumes.get(key) == Some(node) && !is_used {
                 changes.extend(HistoryWriter { app: other, record }.end(key));
             }
         }
@@ -190,7 +197,7 @@ pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<Do
 /// A volume with a history that no deployed app uses, as after `service rm`.
 pub struct KeptVolume<'a> {
     pub history: HistoryWriter<'a>,
-    /// The key in [`AppRecord::volumes`].
+    /// The key in [`raptor_model::DataOwnership::volumes`].
     pub key: &'a str,
     /// `None` if the volume was deleted.
     pub owner: Option<NodeId>,
@@ -204,8 +211,10 @@ impl<'a> KeptVolume<'a> {
             return found;
         }
         for (app, record) in apps {
-            for key in record.data.histories.keys().filter(|key| data_name(app, key) == name) {
-                let owner = record.volumes.get(key).copied();
+            for key in
+                record.ownership.data.histories.keys().filter(|key| data_name(app, key) == name)
+            {
+                let owner = record.ownership.volumes.get(key).copied();
                 found.push(Self { history: HistoryWriter { app, record }, key, owner });
             }
         }
@@ -243,7 +252,7 @@ pub fn restore_changes(
         }
 
         for (app, record) in apps {
-            for (key, owner) in &record.volumes {
+            for (key, owner) in &record.ownership.volumes {
                 let is_selected = volume.keys.is_empty() || volume.keys.contains(key);
                 if is_selected && *owner == restore.node && data_name(app, key) == volume.name {
                     changes.extend(HistoryWriter { app, record }.set_restored(key, snapshot));
@@ -304,7 +313,7 @@ impl DeletedVolume<'_> {
                 }
             }
 
-            for (key, history) in &record.data.histories {
+            for (key, history) in &record.ownership.data.histories {
                 if data_name(app, key) == name
                     && let Some(generation) = history.last_on(node)
                     && let Some(check) = history.check(generation)
@@ -315,24 +324,24 @@ impl DeletedVolume<'_> {
                 }
             }
 
-            for (key, owner) in &record.volumes {
+            for (key, owner) in &record.ownership.volumes {
                 if *owner == node && data_name(app, key) == name {
                     changes.extend(writer.end(key));
-                    changes.push(DataFields(app).unnamed_volumes().entry(key).unset());
+                    changes.push(OwnershipFields(app).unnamed_volumes().entry(key).unset());
                 }
             }
 
-            let mut pending = record.data.pending_deletions.clone();
+            let mut pending = record.ownership.data.pending_deletions.clone();
             pending.retain(|deletion| deletion.name != name || deletion.node != node);
-            if pending != record.data.pending_deletions {
+            if pending != record.ownership.data.pending_deletions {
                 changes.push(writer.set_pending_deletions(&pending));
             }
 
-            for (key, owners) in &record.global_volumes {
+            for (key, owners) in &record.ownership.global_volumes {
                 if owners.contains(&node) && data_name(app, key) == name {
                     let mut others = owners.clone();
                     others.remove(&node);
-                    changes.push(DataFields(app).global_volumes().entry(key).set(&others));
+                    changes.push(OwnershipFields(app).global_volumes().entry(key).set(&others));
                 }
             }
         }

@@ -56,7 +56,8 @@ pub(crate) fn own_volumes(
     };
     let is_left = |report: &VolumeReport| {
         let member = members.iter().find(|member| Some(&member.name) == report.node.as_ref());
-        let history = apps.get(app).and_then(|record| record.data.histories.get(&report.name));
+        let history =
+            apps.get(app).and_then(|record| record.ownership.data.histories.get(&report.name));
         member.zip(history).is_some_and(|(member, history)| history.has_been_on(member.id))
     };
     let of_app = known.iter().filter(|it| it.apps.iter().any(|user| user == app) || is_left(it));
@@ -138,7 +139,8 @@ pub(crate) fn kept_folders(document: &Value, app: &str, members: &[Member]) -> V
     };
     let Some(record) = records(document).remove(app) else { return Vec::new() };
     // Compose finds these only through its old containers, which a prune removes.
-    let unnamed = record.unnamed_volumes.iter().filter(|_| record.takeover.is_some());
+    let unnamed =
+        record.ownership.unnamed_volumes.iter().filter(|_| record.intent.takeover.is_some());
     let unnamed = unnamed.map(|(name, volume)| {
         format!(
             "{} of {} is the volume {name}; if Compose's old container is gone, mount it by that name",

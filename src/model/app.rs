@@ -17,14 +17,80 @@ use crate::service::{AppSpec, is_default};
 use crate::time::Timestamp;
 use crate::volume_history::{DataRecord, Generation};
 
-/// An app. Each revision is one string, so that two deploys at the same time never mix.
+/// An app. The document stores the fields of all three parts side by side, at `apps.<app>`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppRecord {
+    #[serde(flatten)]
+    pub intent: AppIntent,
+    #[serde(flatten)]
+    pub observed: AppObservations,
+    #[serde(flatten)]
+    pub ownership: DataOwnership,
+    /// Why this version cannot read the record. It has no revisions then, so its tasks are left alone.
+    #[serde(skip)]
+    pub unreadable: Option<String>,
+    /// Fields of newer versions.
+    #[serde(flatten)]
+    pub rest: Map<String, Value>,
+}
+
+/// What users want of an app. Each revision is one string, so that two concurrent deploys never mix.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AppIntent {
     pub desired: Attempt,
     /// The member that runs the app.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
+    /// When it was first deployed. After `service rm`, the same name is another app.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created_at: Option<Timestamp>,
+    pub revisions: BTreeMap<Revision, StoredSpec>,
+    /// Who wanted each attempt.
+    pub deploys: BTreeMap<Attempt, Deploy>,
+    /// The number of tasks of a service, if a person has set it.
+    pub scale: BTreeMap<String, u32>,
+    /// Services that a person has stopped.
+    pub stopped: BTreeMap<String, bool>,
+    /// A new value restarts the tasks of a service.
+    pub restarts: BTreeMap<String, String>,
+    /// The members to which a person moves services, while they move.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub moves: BTreeMap<String, NodeId>,
+    /// The destinations of the services that a user has moved since the last deploy. Their replicas are not spread
+    /// again.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub moved: BTreeMap<String, NodeId>,
+    /// By service and member, the ports that may be open to the internet.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub public_ports: BTreeMap<String, BTreeMap<NodeId, PortConsent>>,
+    /// By service.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub job_triggers: BTreeMap<String, JobTrigger>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub takeover: Option<Takeover>,
+}
+
+/// What the coordinator has observed of the deploys and tasks of an app.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AppObservations {
+    /// The revisions that have become ready, by the time of their deploy or rollback (decision 62).
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub accepted: BTreeMap<Timestamp, Revision>,
+    /// The last command that has asked for the last good revision again. [`AppRecord::read`] adds it to
+    /// [`Self::accepted`]. It is a single value, so that repeated deploys do not make the document grow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reaccepted: Option<Acceptance>,
+    /// The last accepted revision. [`AppRecord::read`] derives this field and the next from [`Self::accepted`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_good: Option<Revision>,
+    /// The one before it, for a rollback.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previous_good: Option<Revision>,
+    /// The attempts that did not become ready, and why.
+    pub failed: BTreeMap<Attempt, String>,
     /// The members on which each service has tasks. Requests for a service go there from all members.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: BTreeMap<String, BTreeSet<NodeId>>,
@@ -34,22 +100,31 @@ pub struct AppRecord {
     /// By worker and service, the slots that the coordinator has given to it. Only tasks in these count.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub worker_slots: BTreeMap<NodeId, BTreeMap<String, BTreeSet<u32>>>,
-    /// By service and member, the ports that may be open to the internet.
+    /// The services that have tasks which run, and none that is ready.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub public_ports: BTreeMap<String, BTreeMap<NodeId, PortConsent>>,
+    pub unready: BTreeMap<String, bool>,
     /// By service, the hash of a command with which it has listened on a port that the file does not name.
     /// With that command it is a server, however it ends.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub servers: BTreeMap<String, String>,
-    /// The services that have tasks which run, and none that is ready.
+    /// The services that have ended with status 0. They are jobs, although the file does not say so.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub unready: BTreeMap<String, bool>,
-    /// When it was first deployed. After `service rm`, the same name is another app.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub created_at: Option<Timestamp>,
+    pub observed_jobs: BTreeMap<String, bool>,
+    /// By service and slot.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub recorded_runs: BTreeMap<String, BTreeMap<String, RecordedRuns>>,
+    /// The run that counts, by service and slot. [`AppRecord::read`] derives this field from [`Self::recorded_runs`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub job_runs: BTreeMap<String, BTreeMap<String, JobRun>>,
+}
+
+/// Which members have or protect the data of an app.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DataOwnership {
     /// The member that has each piece of data. The key is the name of a volume on that member, an absolute
     /// path, a path of the project folder (`./data`), or the name of an exclusive service.
-    /// The document does not store this field: [`Self::with_data`] derives it from the histories.
+    /// The document does not store this field: [`AppRecord::with_data`] derives it from the histories.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<String, NodeId>,
     /// The histories of the app's data, which the document stores at `volumes.<app>`.
@@ -76,57 +151,6 @@ pub struct AppRecord {
     /// What the members said about the absolute paths that services mount.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub host_paths: BTreeMap<String, HostPathRecord>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub takeover: Option<Takeover>,
-    /// By service.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub job_triggers: BTreeMap<String, JobTrigger>,
-    /// By service and slot.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub recorded_runs: BTreeMap<String, BTreeMap<String, RecordedRuns>>,
-    /// The run that counts, by service and slot. [`Self::read`] derives this field from [`Self::recorded_runs`].
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub job_runs: BTreeMap<String, BTreeMap<String, JobRun>>,
-    /// The services that have ended with status 0. They are jobs, although the file does not say so.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub observed_jobs: BTreeMap<String, bool>,
-    /// The destinations of the services that a user has moved since the last deploy. Their replicas are not spread
-    /// again.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub moved: BTreeMap<String, NodeId>,
-    /// The members to which a person moves services, while they move.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub moves: BTreeMap<String, NodeId>,
-    /// The revisions that have become ready, by the time of their deploy or rollback (decision 62).
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub accepted: BTreeMap<Timestamp, Revision>,
-    /// The last command that has asked for the last good revision again. [`Self::read`] adds it to
-    /// [`Self::accepted`]. It is a single value, so that repeated deploys do not make the document grow.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub reaccepted: Option<Acceptance>,
-    /// The last accepted revision. [`Self::read`] derives this field and the next from [`Self::accepted`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_good: Option<Revision>,
-    /// The one before it, for a rollback.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub previous_good: Option<Revision>,
-    pub revisions: BTreeMap<Revision, StoredSpec>,
-    /// Who wanted each attempt.
-    pub deploys: BTreeMap<Attempt, Deploy>,
-    /// The attempts that did not become ready, and why.
-    pub failed: BTreeMap<Attempt, String>,
-    /// The number of tasks of a service, if a person has set it.
-    pub scale: BTreeMap<String, u32>,
-    /// Services that a person has stopped.
-    pub stopped: BTreeMap<String, bool>,
-    /// A new value restarts the tasks of a service.
-    pub restarts: BTreeMap<String, String>,
-    /// Why this version cannot read the record. It has no revisions then, so its tasks are left alone.
-    #[serde(skip)]
-    pub unreadable: Option<String>,
-    /// Fields of newer versions.
-    #[serde(flatten)]
-    pub rest: Map<String, Value>,
 }
 
 impl AppRecord {
@@ -138,8 +162,8 @@ impl AppRecord {
                 key != "revisions" && Self::deserialize(serde_json::json!({key: value})).is_ok()
             });
             let mut record = Self::deserialize(Value::Object(fields)).unwrap_or_default();
-            if record.desired.is_empty() {
-                record.desired = "unreadable".into();
+            if record.intent.desired.is_empty() {
+                record.intent.desired = "unreadable".into();
             }
             Self { unreadable: Some(error.to_string()), ..record }
         });
@@ -156,7 +180,9 @@ impl AppRecord {
         json: &str,
         revisions: BTreeMap<Revision, StoredSpec>,
     ) -> serde_json::Result<Self> {
-        Ok(Self { revisions, ..serde_json::from_str(json)? }.with_derived_fields())
+        let mut record: Self = serde_json::from_str(json)?;
+        record.intent.revisions = revisions;
+        Ok(record.with_derived_fields())
     }
 
     fn with_derived_fields(mut self) -> Self {
@@ -164,8 +190,8 @@ impl AppRecord {
         self.derive_job_runs();
 
         // This is derived, because a write of the coordinator could replace a newer command (decision 62).
-        if self.failed.contains_key(&self.desired) {
-            self.scale = self.scale_of_last_good();
+        if self.observed.failed.contains_key(&self.intent.desired) {
+            self.intent.scale = self.scale_of_last_good();
         }
         self
     }
@@ -173,46 +199,53 @@ impl AppRecord {
     /// Returns the numbers of replicas that `service scale` has set for the last good revision. A deploy discards
     /// them, but they apply again if it is rolled back.
     pub fn scale_of_last_good(&self) -> BTreeMap<String, u32> {
-        let is_update = self.last_good.as_ref().is_some_and(|good| good != self.desired.revision());
-        let mut scale = match self.deploys.get(&self.desired) {
+        let is_update = self
+            .observed
+            .last_good
+            .as_ref()
+            .is_some_and(|good| good != self.intent.desired.revision());
+        let mut scale = match self.intent.deploys.get(&self.intent.desired) {
             Some(deploy) if is_update => deploy.discarded_scale.clone(),
             _ => BTreeMap::new(),
         };
-        scale.extend(self.scale.clone());
+        scale.extend(self.intent.scale.clone());
         scale
     }
 
     fn derive_good_revisions(&mut self) {
-        if let Some(Acceptance { at, revision }) = self.reaccepted.clone() {
-            self.accepted.entry(at).or_insert(revision);
+        if let Some(Acceptance { at, revision }) = self.observed.reaccepted.clone() {
+            self.observed.accepted.entry(at).or_insert(revision);
         }
 
         // A concurrent deploy may have pruned the revision that the other side has rolled back to.
         let exists = |revision: &&Revision| {
-            self.unreadable.is_some() || self.revisions.contains_key(*revision)
+            self.unreadable.is_some() || self.intent.revisions.contains_key(*revision)
         };
-        let mut newest_first = self.accepted.values().rev().filter(exists);
+        let mut newest_first = self.observed.accepted.values().rev().filter(exists);
         let Some(last) = newest_first.next() else { return };
 
-        self.previous_good = newest_first.find(|revision| *revision != last).cloned();
-        self.last_good = Some(last.clone());
+        self.observed.previous_good = newest_first.find(|revision| *revision != last).cloned();
+        self.observed.last_good = Some(last.clone());
 
         // An isolated member may have given up an attempt while the others saw it become ready.
-        self.failed.retain(|attempt, _| {
-            let was_accepted = self
-                .deploys
-                .get(attempt)
-                .is_some_and(|deploy| self.accepted.get(&deploy.at) == Some(attempt.revision()));
-            attempt.revision() != last && (*attempt == self.desired || !was_accepted)
+        self.observed.failed.retain(|attempt, _| {
+            let was_accepted = self.intent.deploys.get(attempt).is_some_and(|deploy| {
+                self.observed.accepted.get(&deploy.at) == Some(attempt.revision())
+            });
+            attempt.revision() != last && (*attempt == self.intent.desired || !was_accepted)
         });
     }
 
     fn derive_job_runs(&mut self) {
-        for (service, slots) in &self.recorded_runs {
-            let trigger = self.job_triggers.get(service);
+        for (service, slots) in &self.observed.recorded_runs {
+            let trigger = self.intent.job_triggers.get(service);
             for (slot, runs) in slots {
                 if let Some(run) = runs.current(trigger) {
-                    self.job_runs.entry(service.clone()).or_default().insert(slot.clone(), run);
+                    self.observed
+                        .job_runs
+                        .entry(service.clone())
+                        .or_default()
+                        .insert(slot.clone(), run);
                 }
             }
         }
@@ -243,9 +276,9 @@ impl AppRecord {
     pub fn combine(deployed: Option<Self>, volumes: Option<&str>) -> Option<Self> {
         let mut deployed = deployed.filter(|record| !record.is_removed());
         if let Some(record) = &mut deployed
-            && !record.volumes.is_empty()
+            && !record.ownership.volumes.is_empty()
         {
-            record.revisions.clear();
+            record.intent.revisions.clear();
             record.unreadable = Some(
                 "a development version has recorded its volumes: remove the app, which keeps the \
                  volumes, and deploy it again"
@@ -258,11 +291,12 @@ impl AppRecord {
         Some(match serde_json::from_str(json) {
             Ok(data) => record.with_data(data),
             // Without its histories, the app would start on new volumes.
-            Err(error) => Self {
-                unreadable: Some(error.to_string()),
-                revisions: BTreeMap::new(),
-                ..record.with_data(DataRecord::salvage(json))
-            },
+            Err(error) => {
+                let mut record = record.with_data(DataRecord::salvage(json));
+                record.unreadable = Some(error.to_string());
+                record.intent.revisions.clear();
+                record
+            }
         })
     }
 
@@ -271,48 +305,53 @@ impl AppRecord {
     pub fn with_data(mut self, data: DataRecord) -> Self {
         for (key, history) in &data.histories {
             if let Some(owner) = history.owner() {
-                self.volumes.insert(key.clone(), owner);
+                self.ownership.volumes.insert(key.clone(), owner);
             }
         }
 
         if self.is_removed() {
             for (holder, kept) in &data.kept_snapshots {
                 if kept.has_named {
-                    self.snapshot_holders.insert(*holder);
+                    self.ownership.snapshot_holders.insert(*holder);
                 }
-                for owner in self.volumes.values().filter(|owner| kept.owners.contains(*owner)) {
-                    self.standbys.entry(*owner).or_default().insert(*holder);
+                for owner in
+                    self.ownership.volumes.values().filter(|owner| kept.owners.contains(*owner))
+                {
+                    self.ownership.standbys.entry(*owner).or_default().insert(*holder);
                 }
             }
         }
-        Self { data, ..self }
+
+        self.ownership.data = data;
+        self
     }
 
     /// Returns each owner with each pair of grantors that could start a failover from it.
     pub fn possible_grantors(&self) -> impl Iterator<Item = (NodeId, Grantors)> {
-        let all = self.grantors.iter().chain(&self.outgoing_grantors);
+        let all = self.ownership.grantors.iter().chain(&self.ownership.outgoing_grantors);
         all.map(|(owner, grantors)| (*owner, *grantors))
     }
 
     /// Whether only the data of the app is left.
     pub fn is_removed(&self) -> bool {
-        self.desired.is_empty()
+        self.intent.desired.is_empty()
     }
 
-    /// The current generation for a key of [`Self::volumes`].
+    /// The current generation for a key of [`DataOwnership::volumes`].
     pub fn generation(&self, key: &str) -> Option<&Generation> {
-        self.data.histories.get(key)?.current()
+        self.ownership.data.histories.get(key)?.current()
     }
 
     /// None if the document lacks the revision, or this version cannot read it.
     pub fn spec(&self, revision: &Revision) -> Option<&AppSpec> {
-        self.revisions.get(revision)?.spec().ok()
+        self.intent.revisions.get(revision)?.spec().ok()
     }
 
     /// The revisions that must run or still run: the desired one, then the last good one.
     pub fn current_revisions(&self) -> impl Iterator<Item = &Revision> {
-        let desired = self.desired.revision();
-        std::iter::once(desired).chain(self.last_good.iter().filter(move |good| *good != desired))
+        let desired = self.intent.desired.revision();
+        std::iter::once(desired)
+            .chain(self.observed.last_good.iter().filter(move |good| *good != desired))
     }
 
     pub fn current_specs(&self) -> impl Iterator<Item = &AppSpec> {
@@ -321,17 +360,17 @@ impl AppRecord {
 
     /// The takeover, until a revision has become ready. Until then Compose's containers can come back.
     pub fn pending_takeover(&self) -> Option<&Takeover> {
-        self.takeover.as_ref().filter(|_| self.last_good.is_none())
+        self.intent.takeover.as_ref().filter(|_| self.observed.last_good.is_none())
     }
 
     /// True if the first deploy over a Compose app has failed. Then nothing of the app runs or is published.
     pub fn is_takeover_failed(&self) -> bool {
-        self.pending_takeover().is_some() && self.failed.contains_key(&self.desired)
+        self.pending_takeover().is_some() && self.observed.failed.contains_key(&self.intent.desired)
     }
 
     /// Also those that are kept for a rollback.
     pub fn all_specs(&self) -> impl Iterator<Item = &AppSpec> {
-        self.revisions.values().filter_map(|stored| stored.spec().ok())
+        self.intent.revisions.values().filter_map(|stored| stored.spec().ok())
     }
 }
 
@@ -352,7 +391,7 @@ pub struct Deploy {
     /// The revision that ran then. The times do not tell: a rollback overwrites that of its attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<Revision>,
-    /// The entries of [`AppRecord::scale`] that the deploy has discarded. They apply again if it is rolled back.
+    /// The entries of [`AppIntent::scale`] that the deploy has discarded. They apply again if it is rolled back.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub discarded_scale: BTreeMap<String, u32>,
 }
@@ -363,7 +402,7 @@ impl Deploy {
     }
 }
 
-/// An entry of [`AppRecord::accepted`].
+/// An entry of [`AppObservations::accepted`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acceptance {
     pub at: Timestamp,
@@ -375,7 +414,7 @@ pub struct Acceptance {
 pub struct UnnamedVolume {
     pub service: String,
     /// 0 for a global service: it has one such volume on each member, and no entry in
-    /// [`AppRecord::volumes`].
+    /// [`DataOwnership::volumes`].
     pub slot: u32,
     /// Where it is mounted.
     pub target: String,
@@ -548,7 +587,7 @@ mod tests {
             "failed": {"b": "why"}, "scale": {}, "stopped": {}, "restarts": {},
         });
         let record: AppRecord = serde_json::from_value(value.clone()).unwrap();
-        assert_eq!(record.desired, Attempt::new(&"b".into(), 2));
+        assert_eq!(record.intent.desired, Attempt::new(&"b".into(), 2));
         assert_eq!(
             record.current_revisions().map(Revision::as_str).collect::<Vec<_>>(),
             ["b", "a"]
@@ -577,7 +616,7 @@ mod tests {
             data["histories"]["db"][section]["bad"] = json!(1);
 
             let record = read_removed(&data);
-            assert_eq!(record.volumes["db"], node(1));
+            assert_eq!(record.ownership.volumes["db"], node(1));
             assert_eq!(record.unreadable.is_some(), is_unreadable);
         }
     }
@@ -589,7 +628,10 @@ mod tests {
             json!({"has_named": true, "owners": [node(1), node(3)]});
 
         let record = read_removed(&data);
-        assert_eq!(record.snapshot_holders, BTreeSet::from([node(2)]));
-        assert_eq!(record.standbys, BTreeMap::from([(node(1), BTreeSet::from([node(2)]))]));
+        assert_eq!(record.ownership.snapshot_holders, BTreeSet::from([node(2)]));
+        assert_eq!(
+            record.ownership.standbys,
+            BTreeMap::from([(node(1), BTreeSet::from([node(2)]))])
+        );
     }
 }

@@ -300,7 +300,7 @@ pub struct OwnerReport {
     /// Why it cannot save the writes that it has made to a volume which another member owns now.
     pub fork_error: Option<String>,
     /// The volumes that it used to own and has checked for missing writes, by their keys in
-    /// [`crate::AppRecord::volumes`]. The coordinator records the checks, because a worker cannot.
+    /// [`crate::DataOwnership::volumes`]. The coordinator records the checks, because a worker cannot.
     pub fork_checks: BTreeMap<String, ForkCheck>,
     pub pause_ms: u64,
     /// Projected from the snapshots of the last day but the first.

@@ -17,7 +17,7 @@ use crate::time::Timestamp;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DataRecord {
-    /// The keys are those of [`crate::AppRecord::volumes`].
+    /// The keys are those of [`crate::DataOwnership::volumes`].
     pub histories: BTreeMap<String, VolumeHistory>,
     /// When the app was last removed. This tells successive apps of the same name apart.
     pub app_removed_at: Option<Timestamp>,

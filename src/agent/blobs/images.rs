@@ -632,7 +632,7 @@ fn app_images(apps: &AppRecords, with_old: bool) -> BTreeMap<String, Vec<String>
 fn needed_images(apps: &AppRecords) -> Option<BTreeSet<String>> {
     for record in apps.values() {
         let has_unreadable_revision =
-            record.revisions.keys().any(|revision| record.spec(revision).is_none());
+            record.intent.revisions.keys().any(|revision| record.spec(revision).is_none());
         if record.unreadable.is_some() || has_unreadable_revision {
             return None;
         }
@@ -1041,6 +1041,7 @@ impl Images {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::AppIntent;
     use raptor_sys::error::SystemError;
 
     use super::*;
@@ -1068,8 +1069,11 @@ mod tests {
         let revisions = [("old", PullPolicy::Never), ("new", PullPolicy::Missing)];
         let revisions = revisions.map(|(name, pull)| (name.into(), revision(name, pull).into()));
         let record = AppRecord {
-            desired: "new.2".into(),
-            revisions: revisions.into(),
+            intent: AppIntent {
+                desired: "new.2".into(),
+                revisions: revisions.into(),
+                ..AppIntent::default()
+            },
             ..AppRecord::default()
         };
         let apps = AppRecords::from([("shop".to_owned(), record.into())]);

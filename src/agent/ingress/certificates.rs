@@ -149,7 +149,7 @@ fn own_certificates(apps: &AppRecords) -> BTreeMap<String, OwnCertificate> {
     let mut hosts = BTreeMap::new();
     for app in apps.values() {
         let is_rolled_back =
-            app.failed.contains_key(&app.desired) && app.current_specs().count() > 1;
+            app.observed.failed.contains_key(&app.intent.desired) && app.current_specs().count() > 1;
         let specs = app.current_specs().skip(usize::from(is_rolled_back));
         for route in
             specs.flat_map(|spec| spec.services.values()).flat_map(ServiceSpec::http_routes)
@@ -169,7 +169,7 @@ enum OwnCertificateError {
     Secret { name: String, error: VaultError },
     /// The gateway would reject it.
     #[error("{reason}")]
-    Rejected { reason: raptor_gateway::tls::CertificateError },
+    Rejected { reason: raptor_gateway::CertificateError },
 }
 
 fn open_own(

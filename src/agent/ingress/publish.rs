@@ -111,7 +111,7 @@ pub(crate) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
         let ports =
             service.ports.iter().filter(|port| publisher.network.may_publish(service, port));
         listeners.extend(ports.filter_map(|port| publisher.published(name, port)));
-        let nodes = publisher.record.nodes.get(name);
+        let nodes = publisher.record.observed.nodes.get(name);
         if nodes.is_some_and(|nodes| nodes.contains(&publisher.me)) {
             let mut asked_for: BTreeSet<_> =
                 service.ports.iter().map(|port| (port.target, task_protocol(port))).collect();
@@ -119,7 +119,7 @@ pub(crate) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
             for (port, protocol) in asked_for {
                 let key = ListenerKey::Internal { app, service: name, port, protocol };
                 listeners.push(internal(key, protocol, publisher.own_route(name, port, false)));
-                if publisher.record.unready.contains_key(name) {
+                if publisher.record.observed.unready.contains_key(name) {
                     let key = ListenerKey::Running { app, service: name, port, protocol };
                     listeners.push(internal(key, protocol, publisher.own_route(name, port, true)));
                 }
@@ -270,15 +270,21 @@ impl Publisher<'_> {
         or_running: bool,
     ) -> Route {
         let (app, takes_running) =
-            (&self.app.name, or_running && self.record.unready.contains_key(service));
+            (&self.app.name, or_running && self.record.observed.unready.contains_key(service));
         let mut route = self.own_route(service, port, takes_running);
         let name = if takes_running {
             ListenerKey::Running { app, service, port, protocol }.to_string()
         } else {
             ListenerKey::Internal { app, service, port, protocol }.to_string()
         };
-        let others =
-            self.record.nodes.get(service).into_iter().flatten().filter(|node| **node != self.me);
+        let others = self
+            .record
+            .observed
+            .nodes
+            .get(service)
+            .into_iter()
+            .flatten()
+            .filter(|node| **node != self.me);
         route.backends.extend(others.map(|node| member(*node, &name, self.socket)));
         route
     }
@@ -334,7 +340,7 @@ impl Publisher<'_> {
         for (slot, backend) in self.own_slots(service, port) {
             replicas.extend(backend.map(|backend| replica(slot, self.me, backend)));
         }
-        let slots = self.record.slots.get(service).into_iter().flatten();
+        let slots = self.record.observed.slots.get(service).into_iter().flatten();
         for &(slot, node) in slots.filter(|(_, node)| *node != self.me) {
             let name = ListenerKey::Slot { app: &self.app.name, service, port, slot }.to_string();
             replicas.push(replica(slot, node, member(node, &name, self.socket)));
@@ -491,6 +497,7 @@ pub(crate) fn place(
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::AppObservations;
     use raptor_model::Moment;
     use raptor_model::TaskPhase;
     use raptor_model::identity::testing::key;
@@ -527,7 +534,10 @@ mod tests {
         };
         let tasks = [KnownTask::adopted(now, RuntimeKind::Process, status).routed(now)];
         let nodes = BTreeMap::from([("web".to_owned(), nodes.iter().copied().collect())]);
-        let record = &AppRecord { nodes, ..AppRecord::default() };
+        let record = &AppRecord {
+            observed: AppObservations { nodes, ..AppObservations::default() },
+            ..AppRecord::default()
+        };
         let (app, socket) = (&app(port), Path::new("/agent.sock"));
         let network = &MemberNetwork::default();
         let found = listeners(&Publisher { app, tasks: &tasks, record, me, network, socket });

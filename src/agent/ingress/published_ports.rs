@@ -52,7 +52,7 @@ impl PublishedPorts {
                         && port.limits.scope != Some(Scope::Loopback);
                     let number = port.published.or(port.http.as_ref().and_then(usual_port));
                     let Some(number) = number.filter(|_| is_on_mesh) else { continue };
-                    let nodes = record.nodes.get(service).into_iter().flatten().copied();
+                    let nodes = record.observed.nodes.get(service).into_iter().flatten().copied();
                     let entry = LimitedPort {
                         port: (if port.protocol == PortProtocol::Udp { UDP } else { TCP }, number),
                         names: port.limits.members.clone(),

@@ -80,7 +80,7 @@ impl Core {
             zone.add(&admission.name, node.address(), at);
         }
         for (app, record) in self.committed.apps.iter() {
-            let services = record.nodes.keys().map(|name| name.to_ascii_lowercase());
+            let services = record.observed.nodes.keys().map(|name| name.to_ascii_lowercase());
             zone.services.insert(app.clone(), services.collect());
         }
         self.parts.names.zone.replace(zone);

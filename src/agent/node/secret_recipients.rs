@@ -168,7 +168,7 @@ impl Core {
         let inbox = self.inbox.clone();
         spawn(async move {
             if let Err(why) = secrets::keep_authorized(&user, &line, &revoked).await {
-                tracing::warn!(user, why, "the cluster's SSH key cannot log in here");
+                tracing::warn!(user, %why, "the cluster's SSH key cannot log in here");
                 let _ = inbox.send(CoreEvent::NotAuthorized).await;
             }
         });

@@ -137,5 +137,5 @@ pub(super) fn affects_secret_readers(old: &DocumentView, new: &DocumentView) -> 
 
 /// Returns each app with those of its services that have a DNS name.
 fn service_names(document: &DocumentView) -> impl Iterator<Item = (&String, Vec<&String>)> {
-    document.apps.iter().map(|(name, app)| (name, app.nodes.keys().collect()))
+    document.apps.iter().map(|(name, app)| (name, app.observed.nodes.keys().collect()))
 }

@@ -36,20 +36,27 @@ impl KnownApp {
             .map(|(node, member, task)| self.task(node, member, task));
         AppView {
             name: name.to_owned(),
-            home: self.record.node,
-            volumes: self.record.volumes.clone(),
-            moves: self.record.moves.clone(),
+            home: self.record.intent.node,
+            volumes: self.record.ownership.volumes.clone(),
+            moves: self.record.intent.moves.clone(),
             is_member_missing,
             is_quiet: false,
             awaits_engine: false,
             outdated_reports: BTreeSet::new(),
             takeover: self.record.pending_takeover().map(|takeover| takeover.node),
-            stopped: self.record.stopped.iter().filter(|it| *it.1).map(|it| it.0.clone()).collect(),
+            stopped: self
+                .record
+                .intent
+                .stopped
+                .iter()
+                .filter(|it| *it.1)
+                .map(|it| it.0.clone())
+                .collect(),
             job_triggers: jobs::triggers(&self.record, wall_clock()),
             job_runs: jobs::runs(&self.record),
-            desired: self.record.desired.clone(),
-            last_good: self.record.last_good.clone(),
-            failed: self.record.failed.keys().cloned().collect(),
+            desired: self.record.intent.desired.clone(),
+            last_good: self.record.observed.last_good.clone(),
+            failed: self.record.observed.failed.keys().cloned().collect(),
             revisions: self.targets().clone(),
             tasks: tasks.collect(),
             fetches: fetches_of(name, members),
@@ -93,7 +100,7 @@ impl KnownApp {
         // A job goes on after a rollback or a deploy that removes it, and a person may have to stop it.
         let is_active = |runs: &BTreeMap<_, JobRun>| runs.values().any(|run| run.state.is_active());
         let unknown = ServiceSpec::default();
-        for (job, _) in self.record.job_runs.iter().filter(|(_, runs)| is_active(runs)) {
+        for (job, _) in self.record.observed.job_runs.iter().filter(|(_, runs)| is_active(runs)) {
             services.entry(job).or_insert(&unknown);
         }
         let tasks = AppTasks::new(name, members);
@@ -102,7 +109,7 @@ impl KnownApp {
         };
         AppReport {
             revision: plan.revision.clone(),
-            attempt: self.record.desired.clone(),
+            attempt: self.record.intent.desired.clone(),
             is_complete: plan.is_complete
                 && tasks_of(name, members)
                     .all(|(.., it)| it.report.state != ReportedState::Unknown),
@@ -129,7 +136,7 @@ impl KnownApp {
             let is_old = matches!(state, TaskState::Ready { lasted } if lasted >= LISTEN_TIME);
             is_old
                 && !task.is_listening
-                && self.record.servers.contains_key(task.report.id.service())
+                && self.record.observed.servers.contains_key(task.report.id.service())
         });
         deaf.map(|(.., task)| {
             let service = Subject::service(app, task.report.id.service());
@@ -182,7 +189,7 @@ impl KnownApp {
         let job = target.is_none_or(|target| target.job.is_some());
         let job = job.then(|| jobs::report(&self.record, (service, spec), plan, members, now));
         if let Some(job) = &job {
-            let is_due = self.record.job_triggers.get(service).is_some_and(|trigger| {
+            let is_due = self.record.intent.job_triggers.get(service).is_some_and(|trigger| {
                 !trigger.is_scheduled && trigger.awaits_run(&plan.revision, job.at)
             });
             let is_done = matches!(job.state, None | Some(JobState::Succeeded | JobState::Stopped));

@@ -300,7 +300,7 @@ impl Coordinator {
             let rollout = RolloutId {
                 app: app.clone(),
                 service: service.to_owned(),
-                attempt: known.record.desired.clone(),
+                attempt: known.record.intent.desired.clone(),
             };
             let is_allowed = term.recoveries.allows(self.clock.now(), &rollout);
             if is_allowed {
@@ -492,6 +492,7 @@ impl Coordinator {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::AppObservations;
     use raptor_model::AppRecord;
     use raptor_model::Moment;
 
@@ -501,8 +502,13 @@ mod tests {
 
     #[test]
     fn task_that_flaps_causes_few_writes() {
-        let record =
-            AppRecord { unready: [("web".to_owned(), true)].into(), ..AppRecord::default() };
+        let record = AppRecord {
+            observed: AppObservations {
+                unready: [("web".to_owned(), true)].into(),
+                ..AppObservations::default()
+            },
+            ..AppRecord::default()
+        };
         let mut recoveries = Recoveries::default();
         let mut writes = |seconds: u64, attempt: &str| {
             let now = Moment::at(Duration::from_secs(seconds));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::DocumentChange;
-use raptor_api::app_fields::DataFields;
+use raptor_api::app_fields::OwnershipFields;
 use raptor_api::volume_history::HistoryWriter;
 use raptor_model::lease::Grantors;
 use raptor_model::snapshot::CopyStatus;
@@ -58,14 +58,15 @@ pub(super) fn changed_standbys(
     if !view.revisions.contains_key(view.target()) {
         return changes;
     }
-    for owner in record.standbys.keys().filter(|owner| groups.iter().all(|it| it.owner != **owner))
+    for owner in
+        record.ownership.standbys.keys().filter(|owner| groups.iter().all(|it| it.owner != **owner))
     {
-        changes.push(DataFields(app).standbys().entry(owner).unset());
+        changes.push(OwnershipFields(app).standbys().entry(owner).unset());
     }
     let mut grantors = BTreeMap::new();
     let mut outgoing = BTreeMap::new();
     for group in &groups {
-        let current = record.standbys.get(&group.owner).cloned().unwrap_or_default();
+        let current = record.ownership.standbys.get(&group.owner).cloned().unwrap_or_default();
         let mut unfit = unfit.clone();
         // A worker must not choose its standby, or fill the document's history by changing its mind.
         if seen.members.get(&group.owner).is_some_and(|owner| !owner.role.is_worker())
@@ -76,12 +77,12 @@ pub(super) fn changed_standbys(
         }
         let chosen = choose_standbys((group, &current), view, members, &unfit);
         // An empty set is recorded too, because `status` warns only once the choice has been made.
-        if record.standbys.get(&group.owner) != Some(&chosen) {
-            changes.push(DataFields(app).standbys().entry(&group.owner).set(&chosen));
+        if record.ownership.standbys.get(&group.owner) != Some(&chosen) {
+            changes.push(OwnershipFields(app).standbys().entry(&group.owner).set(&chosen));
         }
 
         if may_fail_over(record) {
-            let current = record.grantors.get(&group.owner).copied();
+            let current = record.ownership.grantors.get(&group.owner).copied();
             let chosen = choose_grantors((group, &chosen, current), view, members, &absent);
             grantors.extend(chosen.map(|chosen| (group.owner, chosen)));
         }
@@ -94,9 +95,12 @@ pub(super) fn changed_standbys(
         }
     }
 
-    changes.extend(DataFields(app).grantors().update(&record.grantors, &grantors));
-    changes
-        .extend(DataFields(app).outgoing_grantors().update(&record.outgoing_grantors, &outgoing));
+    changes.extend(OwnershipFields(app).grantors().update(&record.ownership.grantors, &grantors));
+    changes.extend(
+        OwnershipFields(app)
+            .outgoing_grantors()
+            .update(&record.ownership.outgoing_grantors, &outgoing),
+    );
     changes
 }
 
@@ -113,7 +117,12 @@ fn grantors_of_lease(
         if !may_fail_over(record) {
             return None;
         }
-        return record.outgoing_grantors.get(&owner).or(record.grantors.get(&owner)).copied();
+        return record
+            .ownership
+            .outgoing_grantors
+            .get(&owner)
+            .or(record.ownership.grantors.get(&owner))
+            .copied();
     };
 
     // A worker must not be able to name members of its choice.
@@ -129,8 +138,8 @@ fn changed_holders(
     reports: &KnownReports,
 ) -> Option<DocumentChange> {
     let was_holder = |node: &NodeId| {
-        record.snapshot_holders.contains(node)
-            || record.data.kept_snapshots.get(node).is_some_and(|kept| kept.has_named)
+        record.ownership.snapshot_holders.contains(node)
+            || record.ownership.data.kept_snapshots.get(node).is_some_and(|kept| kept.has_named)
     };
     let is_holder = |node: &NodeId| {
         let Some(known) = reports.get(node).filter(|it| it.report.copies.is_complete) else {
@@ -143,14 +152,16 @@ fn changed_holders(
 
     // A member that was removed with a fork stays listed, so that `status` can tell a lost fork from a
     // forgotten fork.
-    let checks = record.data.histories.values().flat_map(|history| history.checks.values());
+    let checks =
+        record.ownership.data.histories.values().flat_map(|history| history.checks.values());
     for holder in checks.filter_map(|check| check.fork_holder) {
         if !seen.members.contains_key(&holder) && was_holder(&holder) {
             holders.insert(holder);
         }
     }
 
-    (holders != record.snapshot_holders).then(|| DataFields(app).snapshot_holders().set(&holders))
+    (holders != record.ownership.snapshot_holders)
+        .then(|| OwnershipFields(app).snapshot_holders().set(&holders))
 }
 
 /// Records the leftovers that their members have checked. Each member speaks only for its own files.
@@ -184,7 +195,11 @@ pub(super) fn awaits_news(
 ) -> bool {
     let has_told = |it: &ClusterMember| it.status == Status::Alive && it.status_for >= SYNC_TIME;
     uptime < NEWS_TIMEOUT
-        && record.standbys.get(&me).is_some_and(|standbys| standbys.iter().any(|node| *node != me))
+        && record
+            .ownership
+            .standbys
+            .get(&me)
+            .is_some_and(|standbys| standbys.iter().any(|node| *node != me))
         && seen.members.iter().all(|(node, member)| *node == me || !has_told(member))
 }
 
@@ -221,6 +236,7 @@ pub(super) fn assess(
 #[cfg(test)]
 mod tests {
     use raptor_api::MemberReport;
+    use raptor_model::DataOwnership;
     use raptor_model::identity::testing::key;
     use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
     use raptor_model::{Name, Role};
@@ -255,7 +271,10 @@ mod tests {
             notice: None,
         }));
         let snapshot_holders = was_holder.then_some(node).into_iter().collect();
-        let record = AppRecord { snapshot_holders, ..AppRecord::default() };
+        let record = AppRecord {
+            ownership: DataOwnership { snapshot_holders, ..DataOwnership::default() },
+            ..AppRecord::default()
+        };
         let seen = Membership { members: [(node, member)].into(), ..Membership::default() };
         let reports =
             [(node, KnownReport { may_be_ahead: false, name, report, age: Duration::ZERO })].into();

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_api::app_fields::{DataFields, ObservedFields};
+use raptor_api::app_fields::{ObservedFields, OwnershipFields};
 use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{DocumentChange, MemberTask};
 use raptor_model::service::Replicas;
@@ -39,7 +39,8 @@ fn server_changes(
     tasks: &[(NodeId, &MemberTask)],
 ) -> Vec<DocumentChange> {
     // One revision only: the tasks of two would take turns in the record.
-    let revision = known.record.last_good.as_ref().unwrap_or(known.record.desired.revision());
+    let revision =
+        known.record.observed.last_good.as_ref().unwrap_or(known.record.intent.desired.revision());
     let Some(spec) = known.specs.get(revision) else { return Vec::new() };
     let mut servers = BTreeMap::new();
     for (_, task) in tasks.iter().filter(|(_, task)| task.is_listening) {
@@ -48,7 +49,7 @@ fn server_changes(
             servers.extend(spec.services.get(name).and_then(command_hash).map(|hash| (name, hash)));
         }
     }
-    servers.retain(|name, hash| known.record.servers.get(*name) != Some(hash));
+    servers.retain(|name, hash| known.record.observed.servers.get(*name) != Some(hash));
     let changes = |(name, hash): (&str, String)| {
         let is_no_job = ObservedFields(app).observed_jobs().entry(name).unset();
         [ObservedFields(app).servers().entry(name).set(&hash), is_no_job]
@@ -62,23 +63,24 @@ fn unnamed_changes(
     tasks: &[(NodeId, &MemberTask)],
 ) -> Vec<DocumentChange> {
     let record = &known.record;
-    let mut recorded: Vec<&UnnamedVolume> = record.unnamed_volumes.values().collect();
+    let mut recorded: Vec<&UnnamedVolume> = record.ownership.unnamed_volumes.values().collect();
     let mut changes = Vec::new();
     for (node, task) in tasks {
         for (name, volume) in &task.unnamed_volumes {
             if !recorded.contains(&volume) {
                 recorded.push(volume);
-                changes.push(DataFields(app).unnamed_volumes().entry(name).set(volume));
-                if volume.slot != 0 && !record.volumes.contains_key(name) {
+                changes.push(OwnershipFields(app).unnamed_volumes().entry(name).set(volume));
+                if volume.slot != 0 && !record.ownership.volumes.contains_key(name) {
                     changes.extend(HistoryWriter { app, record }.set_owner(name, *node));
                 }
             }
         }
     }
     // Until then a rollback may need any of them.
-    let accepted = record.last_good.as_ref().filter(|good| *good == record.desired.revision());
+    let accepted =
+        record.observed.last_good.as_ref().filter(|good| *good == record.intent.desired.revision());
     let Some(accepted) = accepted else { return changes };
-    for (name, volume) in &record.unnamed_volumes {
+    for (name, volume) in &record.ownership.unnamed_volumes {
         let is_settled = tasks.iter().any(|(_, task)| {
             let id = &task.report.id;
             id.service() == volume.service
@@ -89,7 +91,7 @@ fn unnamed_changes(
         });
         // Its history stays until `volume rm`, so that no rule removes the machine.
         if is_settled && !tasks.iter().any(|(_, task)| task.unnamed_volumes.contains_key(name)) {
-            changes.push(DataFields(app).unnamed_volumes().entry(name).unset());
+            changes.push(OwnershipFields(app).unnamed_volumes().entry(name).unset());
         }
     }
     changes
@@ -114,10 +116,10 @@ fn global_changes(
     }
     let mut changes = Vec::new();
     for (key, mut nodes) in found {
-        let recorded = known.record.global_volumes.get(&key);
+        let recorded = known.record.ownership.global_volumes.get(&key);
         nodes.extend(recorded.into_iter().flatten());
         if recorded != Some(&nodes) {
-            changes.push(DataFields(app).global_volumes().entry(&key).set(&nodes));
+            changes.push(OwnershipFields(app).global_volumes().entry(&key).set(&nodes));
         }
     }
     changes

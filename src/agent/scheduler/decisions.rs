@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::DocumentChange;
-use raptor_api::app_fields::{DesiredFields, ObservedFields};
+use raptor_api::app_fields::{IntentFields, ObservedFields};
 use raptor_api::deploy::accept;
 use raptor_api::volume_history::HistoryWriter;
 use raptor_model::service::FailureAction;
@@ -77,11 +77,11 @@ impl Decisions {
     }
 
     pub(crate) fn end_move(&mut self, app: &str, service: &str, outcome: &MoveOutcome) {
-        let mut changes = vec![DesiredFields(app).moves().entry(service).unset()];
+        let mut changes = vec![IntentFields(app).moves().entry(service).unset()];
 
         if let MoveOutcome::Abandoned { reason } = outcome {
             // The replicas may spread again. A command that waits for the move reads this as its failure.
-            changes.push(DesiredFields(app).moved().entry(service).unset());
+            changes.push(IntentFields(app).moved().entry(service).unset());
             let text = format!("gave up moving {app}/{service}");
             self.events.push((EventKind::Deploy, app.to_owned(), text, Some(reason.clone())));
         }
@@ -128,7 +128,7 @@ pub(super) fn placed(
     }
     // The last known members stay while a service has no task: its requests wait there.
     for (service, nodes) in
-        nodes.iter().filter(|(name, nodes)| record.nodes.get(*name) != Some(*nodes))
+        nodes.iter().filter(|(name, nodes)| record.observed.nodes.get(*name) != Some(*nodes))
     {
         changes.push(ObservedFields(app).nodes().entry(service).set(nodes));
     }
@@ -150,8 +150,8 @@ pub(crate) fn changed_unready(
     for task in view.tasks.iter().filter(|task| task.is_serving()) {
         unready.remove(&task.service);
     }
-    let over = record.unready.keys().filter(|it| !unready.contains(it) && may_recover(it));
-    let new = unready.iter().filter(|service| !record.unready.contains_key(**service));
+    let over = record.observed.unready.keys().filter(|it| !unready.contains(it) && may_recover(it));
+    let new = unready.iter().filter(|service| !record.observed.unready.contains_key(**service));
     over.map(|service| ObservedFields(&view.name).unready().entry(service).unset())
         .chain(new.map(|service| ObservedFields(&view.name).unready().entry(*service).set(&true)))
         .collect()
@@ -168,11 +168,11 @@ pub(crate) fn changed_slots(app: &KnownApp, view: &AppView) -> Vec<DocumentChang
         }
     }
     let mut changes = Vec::new();
-    for service in app.record.slots.keys().filter(|service| !is_hashed(service)) {
+    for service in app.record.observed.slots.keys().filter(|service| !is_hashed(service)) {
         changes.push(ObservedFields(&view.name).slots().entry(service).unset());
     }
     for (service, slots) in slots {
-        if app.record.slots.get(service) != Some(&slots) {
+        if app.record.observed.slots.get(service) != Some(&slots) {
             changes.push(ObservedFields(&view.name).slots().entry(service).set(&slots));
         }
     }
@@ -185,18 +185,20 @@ pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Ve
         let service = owning_service(name);
         record.all_specs().any(|spec| spec.services.contains_key(service))
     };
-    for (job, runs) in record.job_runs.iter().filter(|(job, _)| !has_service(job)) {
+    for (job, runs) in record.observed.job_runs.iter().filter(|(job, _)| !has_service(job)) {
         if !runs.values().any(|run| run.state.is_active()) {
             changes.extend([
                 ObservedFields(app).recorded_runs().entry(job).unset(),
-                DesiredFields(app).job_triggers().entry(job).unset(),
+                IntentFields(app).job_triggers().entry(job).unset(),
                 ObservedFields(app).observed_jobs().entry(job).unset(),
             ]);
         }
     }
-    for attempt in record.failed.keys() {
+    for attempt in record.observed.failed.keys() {
         // Earlier failures of this revision are over.
-        if !record.revisions.contains_key(attempt.revision()) || attempt.revision() == revision {
+        if !record.intent.revisions.contains_key(attempt.revision())
+            || attempt.revision() == revision
+        {
             changes.push(ObservedFields(app).failed().entry(attempt).unset());
         }
     }

@@ -25,12 +25,13 @@ impl DeployArrivals {
     pub(crate) fn note(&self, records: &AppRecords) {
         let mut by_app = lock(&self.by_app);
         by_app.retain(|app, arrival| {
-            records.get(app).is_some_and(|record| record.desired == arrival.attempt)
+            records.get(app).is_some_and(|record| record.intent.desired == arrival.attempt)
         });
         for (app, record) in records {
-            by_app
-                .entry(app.clone())
-                .or_insert_with(|| Arrival { attempt: record.desired.clone(), at: Instant::now() });
+            by_app.entry(app.clone()).or_insert_with(|| Arrival {
+                attempt: record.intent.desired.clone(),
+                at: Instant::now(),
+            });
         }
     }
 

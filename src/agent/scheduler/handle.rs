@@ -53,18 +53,18 @@ impl SchedulerHandle {
         seen: &FleetObservation,
     ) -> Result<Vec<Step>, AgentError> {
         let mut record = record.cloned().unwrap_or_default();
-        record.desired = Attempt::new(&request.revision, 1);
-        record.failed.remove(&record.desired);
-        record.revisions.insert(request.revision.clone(), request.json.as_str().into());
-        record.node = request.node.or(record.node);
+        record.intent.desired = Attempt::new(&request.revision, 1);
+        record.observed.failed.remove(&record.intent.desired);
+        record.intent.revisions.insert(request.revision.clone(), request.json.as_str().into());
+        record.intent.node = request.node.or(record.intent.node);
         request.data.add_to(&mut record);
         for job in &request.jobs {
             let revision = request.revision.clone();
-            record.job_triggers.insert(
+            record.intent.job_triggers.insert(
                 job.clone(),
                 JobTrigger { at: wall_clock(), revision, is_scheduled: false },
             );
-            record.stopped.remove(job);
+            record.intent.stopped.remove(job);
         }
         let known = KnownApp::read(&Arc::new(record), vault, None);
         if !known.specs.contains_key(&request.revision) {
@@ -94,20 +94,21 @@ impl SchedulerHandle {
             let is_concerned = match request {
                 PlanMoves::Service { app, .. } => app == name,
                 PlanMoves::Drain { sources, .. } => {
-                    record.volumes.values().any(|owner| sources.contains(owner))
+                    record.ownership.volumes.values().any(|owner| sources.contains(owner))
                 }
                 PlanMoves::Evacuate { source, .. } => {
-                    record.volumes.values().any(|owner| owner == source)
+                    record.ownership.volumes.values().any(|owner| owner == source)
                 }
             };
-            let view = match views.get(name).filter(|view| view.desired == record.desired) {
+            let view = match views.get(name).filter(|view| view.desired == record.intent.desired) {
                 _ if !is_concerned => continue,
                 Some(view) => view.clone(),
                 None => return Err(AgentError::Unavailable(format!("no member plans {name}"))),
             };
             // The view is older than what its own round has written.
-            let (volumes, last_good) = (record.volumes.clone(), record.last_good.clone());
-            let failed = record.failed.keys().cloned().collect();
+            let (volumes, last_good) =
+                (record.ownership.volumes.clone(), record.observed.last_good.clone());
+            let failed = record.observed.failed.keys().cloned().collect();
             let mut members =
                 with_load(members, views.values().filter(|other| other.name != *name));
             match request {
@@ -165,7 +166,7 @@ impl SchedulerHandle {
         let record = records.get(app);
         // A deploy ends as soon as the document says so, and the round that wrote it a moment later.
         let view =
-            views.get(app).filter(|view| record.is_some_and(|it| it.desired == view.desired));
+            views.get(app).filter(|view| record.is_some_and(|it| it.intent.desired == view.desired));
         let (Some(view), Some(record)) = (view, record) else {
             return Err(AgentError::Unavailable(format!("no member plans the app {app}")));
         };
@@ -175,7 +176,7 @@ impl SchedulerHandle {
             ));
         }
         // The view is older than what its own round has written.
-        let view = AppView { volumes: record.volumes.clone(), ..view.clone() };
+        let view = AppView { volumes: record.ownership.volumes.clone(), ..view.clone() };
         let (node, volumes) =
             place_one_off(&view, members, service).map_err(|error| refusal(&error.to_string()))?;
         let name = members.get(&node).ok_or_else(|| refusal("its member has left"))?.name.clone();

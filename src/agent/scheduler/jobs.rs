@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_api::app_fields::{DesiredFields, ObservedFields};
+use raptor_api::app_fields::{IntentFields, ObservedFields};
 use raptor_api::{DocumentChange, JobReport};
 use raptor_model::{AppRecord, JobState, JobTrigger, NodeId, ServiceSpec, Timestamp};
 use raptor_planner::services::plan::JobRuns;
@@ -16,14 +16,14 @@ use crate::tasks::known_app::KnownApp;
 const SCHEDULE_WINDOW: Duration = Duration::from_secs(60);
 
 pub(super) fn triggers(record: &AppRecord, now: Timestamp) -> BTreeMap<String, JobTrigger> {
-    let mut triggers = record.job_triggers.clone();
+    let mut triggers = record.intent.job_triggers.clone();
     triggers.retain(|_, trigger| !trigger.is_scheduled || now.since(trigger.at) < SCHEDULE_WINDOW);
     triggers
 }
 
 pub(super) fn runs(record: &AppRecord) -> JobRuns {
     let mut runs = JobRuns::new();
-    for (service, slots) in &record.job_runs {
+    for (service, slots) in &record.observed.job_runs {
         let slots = slots.iter().filter_map(|(slot, run)| Some((slot.parse().ok()?, *run)));
         runs.extend(slots.map(|(slot, run)| ((service.clone(), slot), run)));
     }
@@ -46,12 +46,12 @@ pub(super) fn changes(
     // A revision that is on its way, or has never been ready, may lack what its jobs need.
     let accepted = app.target_spec().filter(|_| view.last_good.as_ref() == Some(view.target()));
     for (service, spec) in accepted.into_iter().flat_map(|spec| &spec.services) {
-        let last = record.job_triggers.get(service).map(|trigger| trigger.at);
+        let last = record.intent.job_triggers.get(service).map(|trigger| trigger.at);
         if let Some(at) = spec.schedule.as_ref().and_then(|schedule| schedule.due(now, last))
             && !view.stopped.contains(service)
         {
             let trigger = JobTrigger { at, revision: view.target().clone(), is_scheduled: true };
-            changes.push(DesiredFields(name).job_triggers().entry(service).set(&trigger));
+            changes.push(IntentFields(name).job_triggers().entry(service).set(&trigger));
         }
     }
     changes
@@ -71,7 +71,8 @@ fn changed_runs(
     let mut changes = Vec::new();
     for ((service, slot), run) in current {
         let slot = slot.to_string();
-        let recorded = record.recorded_runs.get(&service).and_then(|slots| slots.get(&slot));
+        let recorded =
+            record.observed.recorded_runs.get(&service).and_then(|slots| slots.get(&slot));
         let recorded = recorded.cloned().unwrap_or_default();
         if recorded.latest() != Some(run) {
             let runs = ObservedFields(&view.name).recorded_runs().entry(&service).entry(&slot);
@@ -89,7 +90,7 @@ pub(super) fn report(
     members: &KnownReports,
     now: Timestamp,
 ) -> JobReport {
-    let runs = record.job_runs.get(service).into_iter().flat_map(BTreeMap::values);
+    let runs = record.observed.job_runs.get(service).into_iter().flat_map(BTreeMap::values);
     let states = runs.map(|run| {
         let is_lost = run.state.is_active() && !members.contains_key(&run.node);
         (run.trigger, if is_lost { JobState::Unknown } else { run.state })
@@ -97,11 +98,11 @@ pub(super) fn report(
     let last =
         states.max_by_key(|(at, state)| (*at, state.is_active(), *state != JobState::Succeeded));
     let at = last.and_then(|(at, _)| at);
-    let is_missed = record.job_triggers.get(service).is_some_and(|trigger| {
+    let is_missed = record.intent.job_triggers.get(service).is_some_and(|trigger| {
         trigger.is_scheduled
             && trigger.awaits_run(&plan.revision, at)
             && now.since(trigger.at) >= SCHEDULE_WINDOW
-            && !record.stopped.contains_key(service)
+            && !record.intent.stopped.contains_key(service)
     });
     JobReport {
         is_missed,

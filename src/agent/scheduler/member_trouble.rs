@@ -35,7 +35,7 @@ pub(super) fn note_unreachable_members(
 ) {
     // The state of a job's run already says if its member is unreachable.
     for service in report.services.iter_mut().filter(|service| service.job.is_none()) {
-        let last_seen_on = record.nodes.get(&service.service).into_iter().flatten();
+        let last_seen_on = record.observed.nodes.get(&service.service).into_iter().flatten();
         service.unreachable_nodes = last_seen_on
             .filter(|node| !reports.contains_key(node))
             .filter_map(|node| Some(seen.members.get(node)?.name.clone()))
@@ -104,14 +104,14 @@ pub(super) fn plugin_warnings(
     let mut warnings = Vec::new();
     for (name, service) in &app.services {
         let Some(plugin) = &service.plugin else { continue };
-        let Some(hosts) = record.nodes.get(name) else { continue };
+        let Some(hosts) = record.observed.nodes.get(name) else { continue };
 
         for (node, member) in
             members.iter().filter(|(_, member)| !member.report.plugins.contains(plugin))
         {
             let is_standby = hosts
                 .iter()
-                .filter_map(|host| record.standbys.get(host))
+                .filter_map(|host| record.ownership.standbys.get(host))
                 .any(|standbys| standbys.contains(node));
             let action = if hosts.contains(node) {
                 "restart"

@@ -199,7 +199,8 @@ impl Term {
 
             let Some(member) = seen.members.get(node) else { continue };
             // A worker must not hold up all plans by coming and going. Without slots, it has no tasks.
-            let has_slots = records.values().any(|record| record.worker_slots.contains_key(node));
+            let has_slots =
+                records.values().any(|record| record.observed.worker_slots.contains_key(node));
             let is_new = waited < FIRST_REPORT_TIMEOUT;
             if !member.role.is_worker() || (has_slots && is_new) {
                 awaited.push(member);
@@ -574,6 +575,7 @@ impl Term {
         let (revision, nodes) = (view.target().clone(), nodes(view));
         let standbys: BTreeSet<NodeId> = self.known[app]
             .record
+            .ownership
             .standbys
             .values()
             .flatten()
@@ -655,6 +657,6 @@ fn is_member_missing(app: &KnownApp, seen: &Membership) -> bool {
         // An agent that has just started sees the others as booting until it hears of them.
         matches!(member.status, Status::Failed | Status::Booting)
             && (member.status_for < LOSS_GRACE
-                || app.record.volumes.values().any(|owner| owner == node))
+                || app.record.ownership.volumes.values().any(|owner| owner == node))
     })
 }

@@ -608,7 +608,7 @@ impl Cluster {
 
     pub(crate) fn is_deployed(&self, app: &str) -> bool {
         let record = self.record(app);
-        record.last_good.as_ref() == Some(record.desired.revision())
+        record.observed.last_good.as_ref() == Some(record.intent.desired.revision())
     }
 
     fn member(&self, node: NodeId) -> &Member {

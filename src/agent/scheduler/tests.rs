@@ -92,7 +92,7 @@ fn deploy_job(cluster: &Cluster, word: &str, triggered_at_ms: u64) {
 
     let trigger = JobTrigger {
         at: Timestamp::from_millis(triggered_at_ms),
-        revision: cluster.record("shop").desired.revision().clone(),
+        revision: cluster.record("shop").intent.desired.revision().clone(),
         is_scheduled: false,
     };
     cluster.edit(|apps| {
@@ -123,7 +123,7 @@ async fn later_deploy_cancels_a_job_only_if_its_program_cannot_have_begun() {
         pass(5).await;
 
         assert_eq!(docker.started(), [running], "{slow:?}");
-        assert_eq!(cluster.record("shop").job_runs["main"]["1"].state, JobState::Running);
+        assert_eq!(cluster.record("shop").observed.job_runs["main"]["1"].state, JobState::Running);
     }
 }
 
@@ -186,7 +186,7 @@ async fn order_whose_coordinator_has_given_up_is_not_carried_out() {
     member.ignores_orders.store(true, Ordering::Relaxed);
     cluster.deploy("shop", web("one"));
     pass(6).await;
-    let (apps, revision) = (member.apps(), cluster.record("shop").desired.revision().clone());
+    let (apps, revision) = (member.apps(), cluster.record("shop").intent.desired.revision().clone());
     let fingerprint = member.scheduler().views.borrow().0["shop"].revisions[&revision]["main"]
         .fingerprint
         .clone();
@@ -347,7 +347,7 @@ async fn update_fails_in_time_although_the_engine_has_died() {
     pass(10).await;
     owner.docker.set_down(true);
     pass(100).await;
-    assert_eq!(cluster.record("shop").failed.len(), 1);
+    assert_eq!(cluster.record("shop").observed.failed.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -372,12 +372,12 @@ async fn spare_starts_while_a_member_is_suspected_and_goes_if_that_answers_again
         pass(1).await;
         assert_eq!(other.docker.started(), ["one"], "{suspect}");
         assert!(other.states()[0].starts_with("shop."), "{:?}", other.states());
-        assert_eq!(cluster.record("shop").nodes["main"], [other.id].into());
-        assert_eq!(cluster.record("data").nodes["main"], [member.id].into());
+        assert_eq!(cluster.record("shop").observed.nodes["main"], [other.id].into());
+        assert_eq!(cluster.record("data").observed.nodes["main"], [member.id].into());
         silence(false);
         pass(10).await;
         assert_eq!((member.states(), other.docker.tasks().len()), (before, 0), "{suspect}");
-        assert_eq!(cluster.record("shop").nodes["main"], [member.id].into());
+        assert_eq!(cluster.record("shop").observed.nodes["main"], [member.id].into());
     }
 }
 
@@ -434,9 +434,9 @@ async fn only_the_time_of_the_task_itself_counts_against_it() {
     pass(95).await;
     member.docker.hang(&[]);
     pass(85).await;
-    assert_eq!(cluster.record("shop").failed.len(), 0);
+    assert_eq!(cluster.record("shop").observed.failed.len(), 0);
     pass(10).await;
-    let reasons: Vec<String> = cluster.record("shop").failed.values().cloned().collect();
+    let reasons: Vec<String> = cluster.record("shop").observed.failed.values().cloned().collect();
     assert_eq!(reasons, ["main: its health check or port 80 does not answer, after 90 s"]);
     assert_eq!(member.states(), ["shop.main.1.1 ready"]);
 }
@@ -514,7 +514,7 @@ async fn failed_update_is_rolled_back_with_its_last_lines() {
     cluster.deploy("shop", db("crash"));
     pass(2).await;
     assert_eq!(
-        cluster.record("shop").failed.values().cloned().collect::<Vec<_>>(),
+        cluster.record("shop").observed.failed.values().cloned().collect::<Vec<_>>(),
         ["main: exited 3"]
     );
     assert_eq!(member.scheduler().reports.borrow().as_ref().unwrap()["shop"].log, ["last words"]);
@@ -531,7 +531,7 @@ async fn coordinator_does_not_wait_for_the_log_of_a_failed_task() {
     pass(1).await;
     assert!(cluster.is_deployed("tool"));
     pass(2).await;
-    assert_eq!(cluster.record("shop").failed.len(), 1);
+    assert_eq!(cluster.record("shop").observed.failed.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -544,7 +544,7 @@ async fn deploy_waits_for_the_first_report_of_a_slow_member_but_not_for_ever() {
         service.placement.members.insert("m1".to_owned());
         cluster.deploy("shop", service);
         pass(delay).await;
-        assert_eq!(!cluster.record("shop").failed.is_empty(), fails, "after {delay} s");
+        assert_eq!(!cluster.record("shop").observed.failed.is_empty(), fails, "after {delay} s");
         slow.withholds_reports.store(false, Ordering::Relaxed);
         pass(3).await;
         assert_eq!(slow.states(), ["shop.main.1.1 ready"]);
@@ -646,7 +646,7 @@ async fn all_members_lead_each_slot_to_the_same_task_and_balance_restarts_none()
         cluster.deploy("shop", cache(word, Replicas::Count(3), key.clone()));
         pass(20).await;
         assert_eq!((replicas(&cluster, 0), replicas(&cluster, 1)), (expected.clone(), expected));
-        assert_eq!(cluster.record("shop").slots.is_empty(), key.is_none());
+        assert_eq!(cluster.record("shop").observed.slots.is_empty(), key.is_none());
     }
 }
 
@@ -672,12 +672,12 @@ async fn move_ends_without_its_command_and_pins_no_later_replica() {
         apps["shop"]["moved"]["main"] = json!(destination.id);
     });
     pass(10).await;
-    assert_eq!(cluster.record("shop").nodes["main"], [destination.id].into());
-    assert!(cluster.record("shop").moves.is_empty());
+    assert_eq!(cluster.record("shop").observed.nodes["main"], [destination.id].into());
+    assert!(cluster.record("shop").intent.moves.is_empty());
 
     cluster.edit(|apps| apps["shop"]["scale"]["main"] = json!(2));
     pass(10).await;
-    assert_eq!(cluster.record("shop").nodes["main"].len(), 2);
+    assert_eq!(cluster.record("shop").observed.nodes["main"].len(), 2);
 }
 
 #[tokio::test(start_paused = true)]

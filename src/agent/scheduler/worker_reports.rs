@@ -40,7 +40,7 @@ impl WorkerTasks {
         report.tasks.retain_mut(|task| {
             let id = task.report.id.clone();
             let Some(record) = records.get(id.app()) else { return self.believed.contains(&id) };
-            let slots = record.worker_slots.get(&node).and_then(|it| it.get(id.service()));
+            let slots = record.observed.worker_slots.get(&node).and_then(|it| it.get(id.service()));
             // One of an earlier revision may still finish its requests.
             let counts = slots.is_some_and(|slots| slots.contains(&id.slot()))
                 && (grant.runs(id.app(), id.service()) || task.traffic != Traffic::Open);
@@ -55,13 +55,14 @@ impl WorkerTasks {
 
 /// The coordinator records the task's member as the owner of each.
 fn keep_own_volumes(cluster: ClusterId, record: &AppRecord, task: &mut MemberTask) {
-    let (id, mut room) = (&task.report.id, VOLUMES_MAX.saturating_sub(record.volumes.len()));
+    let (id, mut room) =
+        (&task.report.id, VOLUMES_MAX.saturating_sub(record.ownership.volumes.len()));
     task.unnamed_volumes.retain(|name, volume| {
         room = room.saturating_sub(1);
         volume.service == owning_service(id.service())
             && [0, id.slot()].contains(&volume.slot)
             && *name == unnamed_volume_name(cluster, id.app(), record, volume)
-            && (room > 0 || record.unnamed_volumes.contains_key(name))
+            && (room > 0 || record.ownership.unnamed_volumes.contains_key(name))
     });
 }
 
@@ -73,7 +74,7 @@ pub(super) fn changed_slots(
     grants: &Grants,
     reports: &KnownReports,
 ) -> Vec<DocumentChange> {
-    let mut wanted = record.worker_slots.clone();
+    let mut wanted = record.observed.worker_slots.clone();
     let is_known = |node: &NodeId| reports.get(node).is_some_and(|known| !known.may_be_ahead);
     wanted.retain(|node, _| grants.contains_key(node) && !is_known(node));
     let reported = reports.iter().flat_map(|(node, known)| {
@@ -88,5 +89,5 @@ pub(super) fn changed_slots(
         let services: &mut BTreeMap<_, _> = wanted.entry(node).or_default();
         services.entry(service.to_owned()).or_default().insert(slot);
     }
-    ObservedFields(app).worker_slots().update(&record.worker_slots, &wanted)
+    ObservedFields(app).worker_slots().update(&record.observed.worker_slots, &wanted)
 }

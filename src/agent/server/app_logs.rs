@@ -80,7 +80,7 @@ async fn merge(
             () = agent.cluster().view().apps_changed(&records) => {
                 records = agent.cluster().apps();
                 let record = records.get(&query.app);
-                let placed = record.into_iter().flat_map(|record| record.nodes.values().flatten());
+                let placed = record.into_iter().flat_map(|record| record.observed.nodes.values().flatten());
                 for node in placed.copied().collect::<Vec<_>>() {
                     if nodes.insert(node) {
                         let since = u64::try_from(started.elapsed().as_millis()).ok();

@@ -305,7 +305,7 @@ fn statuses(
 ) -> Vec<AppStatus> {
     let mut apps = Vec::new();
     for (app, record) in records {
-        let deploy_age = agent.scheduler().deploy_arrivals.age(app, &record.desired);
+        let deploy_age = agent.scheduler().deploy_arrivals.age(app, &record.intent.desired);
         apps.push(status(app, record, reports, deploy_age));
     }
     for (app, report) in reports.into_iter().flatten() {
@@ -351,9 +351,9 @@ fn status(
 ) -> AppStatus {
     let empty = AppReport::default();
     let report = known.and_then(|reports| reports.get(app)).unwrap_or(&empty);
-    let is_good = record.last_good.as_ref() == Some(record.desired.revision());
-    let failure = record.failed.get(&record.desired);
-    let is_current = report.attempt == record.desired;
+    let is_good = record.observed.last_good.as_ref() == Some(record.intent.desired.revision());
+    let failure = record.observed.failed.get(&record.intent.desired);
+    let is_current = report.attempt == record.intent.desired;
     let (state, error) = match failure {
         _ if known.is_none() => {
             let error =
@@ -361,7 +361,7 @@ fn status(
                     .to_owned();
             (AppState::Unreachable, Some(error))
         }
-        Some(why) if record.last_good.is_none() => (AppState::Failed, Some(why.clone())),
+        Some(why) if record.observed.last_good.is_none() => (AppState::Failed, Some(why.clone())),
         Some(why) if is_current && report.is_settled => (AppState::RolledBack, Some(why.clone())),
         Some(why) => (AppState::RollingBack, Some(why.clone())),
         None if is_good && is_current && report.is_complete => (AppState::Ready, None),
@@ -371,8 +371,8 @@ fn status(
     AppStatus {
         app: app.to_owned(),
         nodes: nodes(report),
-        desired: record.desired.clone(),
-        by: record.deploys.get(&record.desired).map(|deploy| deploy.by.clone()),
+        desired: record.intent.desired.clone(),
+        by: record.intent.deploys.get(&record.intent.desired).map(|deploy| deploy.by.clone()),
         state,
         is_settled: report.is_settled,
         error,
@@ -392,8 +392,8 @@ fn status(
 /// A deploy that has not reached the coordinator, although it reached this member `age` ago.
 fn unattended(app: &str, record: &AppRecord, report: &AppReport, age: Duration) -> Option<Problem> {
     // An attempt that this member does not know is a newer one.
-    let is_behind = report.attempt != record.desired
-        && (report.attempt.is_empty() || record.deploys.contains_key(&report.attempt));
+    let is_behind = report.attempt != record.intent.desired
+        && (report.attempt.is_empty() || record.intent.deploys.contains_key(&report.attempt));
     (is_behind && age > PICK_UP_TIME).then(|| {
         let message =
             format!("nobody works on the deploy of {app}: the member that plans lacks it");
@@ -404,7 +404,7 @@ fn unattended(app: &str, record: &AppRecord, report: &AppReport, age: Duration) 
 
 /// The services of an app while nobody knows how they are.
 fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
-    let spec = record.spec(record.desired.revision()).map(with_jobs);
+    let spec = record.spec(record.intent.desired.revision()).map(with_jobs);
     let service = |(name, spec): (String, ServiceSpec)| ServiceReport {
         service: name,
         counts: None,
@@ -528,6 +528,7 @@ mod tests {
     use raptor_machines::config::Home;
     use raptor_mesh::StreamEndpoint;
     use raptor_mesh::stream::packet_channel::packet_channel;
+    use raptor_model::AppIntent;
     use raptor_model::Genesis;
     use raptor_model::identity::testing::key;
 
@@ -565,7 +566,10 @@ mod tests {
             let at = raptor_model::Timestamp::default();
             let deploy = raptor_model::Deploy::new(String::new(), at, None);
             let deploys = [("a".into(), deploy.clone()), ("b".into(), deploy)].into();
-            let record = AppRecord { desired: "b".into(), deploys, ..AppRecord::default() };
+            let record = AppRecord {
+                intent: AppIntent { desired: "b".into(), deploys, ..AppIntent::default() },
+                ..AppRecord::default()
+            };
             let report = AppReport { attempt: planned.into(), ..AppReport::default() };
             unattended("shop", &record, &report, age).is_some()
         };

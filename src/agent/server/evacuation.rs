@@ -250,7 +250,7 @@ fn leaving(request: &PlanEvacuation, seen: &FleetObservation) -> BTreeMap<NodeId
 
 fn reachable_owners(departure: &Departure) -> BTreeSet<NodeId> {
     let deployed = departure.apps.values().filter(|record| !record.is_removed());
-    let owners = deployed.flat_map(|record| record.volumes.values().copied());
+    let owners = deployed.flat_map(|record| record.ownership.volumes.values().copied());
     owners
         .filter(|owner| {
             departure.leaving.contains_key(owner) && departure.reachable.contains(owner)

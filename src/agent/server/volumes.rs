@@ -93,7 +93,7 @@ async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>,
         all.extend(reports.into_iter().map(|report| VolumeReport { node: node.clone(), ..report }));
     }
     let is_owner = |report: &VolumeReport| {
-        let mut owners = apps.values().filter_map(|app| app.volumes.get(&report.name));
+        let mut owners = apps.values().filter_map(|app| app.ownership.volumes.get(&report.name));
         owners.any(|owner| name(*owner) == report.node)
     };
     Ok(distinct(all, is_owner))

@@ -111,11 +111,11 @@ impl DataGuard {
             }
             // The document learns of an unnamed volume only when it exists. The notes do not cover a
             // volume that an earlier app of this name has left.
-            let is_inherited =
-                record.data.is_inherited(&name) && spec.service.replicas != Replicas::Global;
+            let is_inherited = record.ownership.data.is_inherited(&name)
+                && spec.service.replicas != Replicas::Global;
             let is_recorded = is_inherited
-                || (record.unnamed_volumes.contains_key(&name)
-                    && record.volumes.contains_key(&name));
+                || (record.ownership.unnamed_volumes.contains_key(&name)
+                    && record.ownership.volumes.contains_key(&name));
             let found = self.identity(runtime, driver, &name).await?;
             let key = self.key(driver, &name);
             if (is_recorded && found.is_none())
@@ -162,7 +162,7 @@ impl DataGuard {
         path: &str,
     ) -> Result<(), DataError> {
         let is_new = spec.service.replicas == Replicas::Global
-            || record.host_paths.get(path).is_some_and(|known| known.is_new);
+            || record.ownership.host_paths.get(path).is_some_and(|known| known.is_new);
         if exists(&self.note_path(path, spec.id.app(), record)).await {
             return Err(DataError::PathLost { path: path.to_owned() });
         }
@@ -285,7 +285,7 @@ impl DataGuard {
     }
 
     fn note_path(&self, key: &str, app: &str, record: &AppRecord) -> PathBuf {
-        let created = record.created_at.map_or(0, Timestamp::as_millis);
+        let created = record.intent.created_at.map_or(0, Timestamp::as_millis);
         self.notes.join(format!("{}.{app}.{created}", digest_of(key.as_bytes())))
     }
 
@@ -420,6 +420,7 @@ impl FileJob for CreatePath {
 #[cfg(test)]
 mod tests {
     use raptor_api::error::chain;
+    use raptor_model::AppIntent;
     use raptor_model::{ClusterId, HostPathRecord, ServiceSpec};
     use serde_json::json;
 
@@ -458,7 +459,10 @@ mod tests {
             fs::remove_dir_all(&guard.volumes).unwrap();
             let error = start(&guard, &record, &source, "").await.unwrap_err();
             assert!(error.contains("is missing") && !guard.volumes.exists(), "{error}");
-            let next = AppRecord { created_at: Some(Timestamp::from_millis(1)), ..record };
+            let next = AppRecord {
+                intent: AppIntent { created_at: Some(Timestamp::from_millis(1)), ..record.intent },
+                ..record
+            };
             start(&guard, &next, &source, "").await.unwrap();
         }
     }
@@ -520,6 +524,7 @@ mod tests {
             (MountSource::HostPath { path: path.clone() }, AppRecord::default());
         assert!(start(&guard, &record, &source, "").await.is_err());
         record
+            .ownership
             .host_paths
             .insert(path, HostPathRecord { is_new: true, ..HostPathRecord::default() });
         assert!(start(&guard, &record, &source, "nocreate").await.is_err());

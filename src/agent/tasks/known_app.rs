@@ -51,8 +51,9 @@ impl KnownApp {
         let mut specs = BTreeMap::new();
         let mut secret_versions = BTreeMap::new();
         for revision in record.current_revisions() {
-            let Some(stored) = record.revisions.get(revision) else { continue };
-            let earlier = earlier.filter(|app| app.record.revisions.get(revision) == Some(stored));
+            let Some(stored) = record.intent.revisions.get(revision) else { continue };
+            let earlier =
+                earlier.filter(|app| app.record.intent.revisions.get(revision) == Some(stored));
             let known = earlier.and_then(|app| app.specs.get(revision)).cloned();
             match known.map_or_else(|| stored.spec().map(desired::with_jobs).map(Arc::new), Ok) {
                 Ok(spec) => {
@@ -93,7 +94,7 @@ impl KnownApp {
         if self.specs.contains_key(revision) {
             return revision;
         }
-        self.record.last_good.as_ref().unwrap_or(self.record.desired.revision())
+        self.record.observed.last_good.as_ref().unwrap_or(self.record.intent.desired.revision())
     }
 
     /// What a task of a service runs in a revision.
@@ -132,7 +133,7 @@ impl KnownApp {
 
     /// The last good revision, while another is on its way. What it publishes must still work.
     pub(crate) fn replaced_spec(&self) -> Option<&Arc<AppSpec>> {
-        let good = self.specs.get(self.record.last_good.as_ref()?)?;
+        let good = self.specs.get(self.record.observed.last_good.as_ref()?)?;
         self.target_spec().filter(|target| !Arc::ptr_eq(target, good)).map(|_| good)
     }
 
@@ -147,9 +148,9 @@ impl KnownApp {
         if self.record.is_takeover_failed() {
             return None;
         }
-        let has_failed = self.record.failed.contains_key(&self.record.desired);
-        let good = self.record.last_good.as_ref().filter(|_| has_failed);
+        let has_failed = self.record.observed.failed.contains_key(&self.record.intent.desired);
+        let good = self.record.observed.last_good.as_ref().filter(|_| has_failed);
         let good = good.filter(|good| self.specs.contains_key(*good));
-        Some(good.unwrap_or(self.record.desired.revision()))
+        Some(good.unwrap_or(self.record.intent.desired.revision()))
     }
 }

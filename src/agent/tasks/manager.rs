@@ -691,7 +691,7 @@ impl TaskManager {
         let network = &self.input.network;
         // If two apps want one port, every gateway must give it to the same one: the first in the table.
         let mut by_age: Vec<_> = self.known.iter().collect();
-        by_age.sort_by_key(|(_, known)| known.record.created_at);
+        by_age.sort_by_key(|(_, known)| known.record.intent.created_at);
         for (name, known) in by_age {
             let Some(app) = known.target_spec() else { continue };
             let tasks = by_app.get(name.as_str()).map_or(&[][..], Vec::as_slice);
@@ -815,8 +815,8 @@ impl TaskManager {
 
         // The previous agent may have exited before it told the gateway of a new task.
         let is_being_deployed = self.known.get(task.id.app()).is_some_and(|app| {
-            *app.record.desired.revision() == task.revision
-                && app.record.last_good.as_ref() != Some(&task.revision)
+            *app.record.intent.desired.revision() == task.revision
+                && app.record.observed.last_good.as_ref() != Some(&task.revision)
         });
         if is_being_deployed { task.before_ready() } else { task.clone() }
     }

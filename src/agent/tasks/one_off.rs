@@ -41,7 +41,8 @@ impl TasksHandle {
         let CommandRequest { app, target, .. } = &run.command;
         let find = |records: &AppRecords| {
             let record = records.get(app)?;
-            let has_data = volumes.iter().all(|key| record.volumes.get(key) == Some(&node));
+            let has_data =
+                volumes.iter().all(|key| record.ownership.volumes.get(key) == Some(&node));
             record.spec(&revision).filter(|_| has_data).map(desired::with_jobs)
         };
         let _ =

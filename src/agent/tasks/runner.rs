@@ -277,7 +277,7 @@ impl TaskRunner {
     fn had_lease(&self) -> bool {
         let task = self.task.borrow();
         task.app().zip(task.service()).is_some_and(|(app, service)| needs_lease(app, service))
-            && self.record().volumes.values().any(|node| *node == self.context.me)
+            && self.record().ownership.volumes.values().any(|node| *node == self.context.me)
     }
 
     /// The last step before the task is created: it changes data. A stop waits for its end.
@@ -454,7 +454,8 @@ impl TaskRunner {
     fn successor_waits(&self) -> bool {
         let record = self.record();
         let name = self.id.service();
-        let desired = record.spec(record.desired.revision()).and_then(|app| app.services.get(name));
+        let desired =
+            record.spec(record.intent.desired.revision()).and_then(|app| app.services.get(name));
 
         let task = self.task.borrow();
         task.service().into_iter().chain(desired).any(|service| stops_first(&record, name, service))

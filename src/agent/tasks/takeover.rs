@@ -165,7 +165,8 @@ impl Takeovers {
     fn record(&self, app: &str) -> Option<(Arc<AppRecord>, Takeover)> {
         let records = self.apps.view.apps();
         let record = records.get(app)?;
-        let takeover = record.takeover.as_ref().filter(|takeover| takeover.node == self.me)?;
+        let takeover =
+            record.intent.takeover.as_ref().filter(|takeover| takeover.node == self.me)?;
         Some((record.clone(), takeover.clone()))
     }
 
@@ -184,7 +185,7 @@ impl Takeovers {
             let Some((record, takeover)) = known else {
                 return Err(TakeoverError::Ended);
             };
-            if record.last_good.is_none() {
+            if record.observed.last_good.is_none() {
                 let stopped = self.stop_project(app, &takeover).await;
                 stopped.map_err(|error| TakeoverError::NotStopped(Box::new(error)))?;
             }
@@ -302,7 +303,7 @@ impl Takeovers {
             return Ok(Requeue::OnChange);
         };
         match self.record(app).filter(|(record, _)| !record.is_takeover_failed()) {
-            Some((record, _)) if record.last_good.is_none() => Ok(Requeue::OnChange),
+            Some((record, _)) if record.observed.last_good.is_none() => Ok(Requeue::OnChange),
             Some((record, _)) => {
                 if !note.was_accepted || !note.stopped.is_empty() {
                     (note.was_accepted, note.stopped) = (true, Vec::new());
@@ -317,7 +318,7 @@ impl Takeovers {
             None if !self.has_left(app) => Ok(Requeue::After(ENDING_INTERVAL)),
             None => match self.bring_back(app, note).await {
                 Ok(()) => Ok(Requeue::OnChange),
-                Err(cause) => Err(Fault::ComposeNotRestored { app: app.to_owned(), cause }),
+                Err(error) => Err(Fault::ComposeNotRestored { app: app.to_owned(), cause: error.to_string() }),
             },
         }
     }
@@ -357,7 +358,7 @@ impl Takeovers {
         // An engine that does not answer is a problem of its own.
         let mut running = self.list().await.unwrap_or_default();
         running.retain(|it| {
-            let shares_data = record.volumes.keys().any(|key| it.container.writes(key));
+            let shares_data = record.ownership.volumes.keys().any(|key| it.container.writes(key));
             (it.container.is_running && it.is_of(takeover))
                 || (it.project == takeover.project && shares_data)
         });

@@ -87,7 +87,7 @@ pub(super) async fn note_snapshots(
 /// Whether all data that the store's owner once had of the app has gone to other members.
 fn is_of_former_owner(store: &StoreId, apps: &AppRecords) -> bool {
     let Some(record) = apps.get(&store.app) else { return false };
-    let histories = || record.data.histories.values();
+    let histories = || record.ownership.data.histories.values();
     histories().any(|history| history.has_been_on(store.owner))
         && histories().all(|history| history.owner() != Some(store.owner))
 }
@@ -109,7 +109,7 @@ async fn replace_notes(
 fn changed_snapshots(me: NodeId, apps: &AppRecords, stores: &[StoreReport]) -> Vec<DocumentChange> {
     let mut changes = Vec::new();
     for (app, record) in apps {
-        let recorded = record.data.kept_snapshots.get(&me);
+        let recorded = record.ownership.data.kept_snapshots.get(&me);
         if (record.is_removed() || recorded.is_some())
             && let Some(kept) = kept_snapshots(app, stores)
             && kept != recorded.cloned().unwrap_or_default()
@@ -146,7 +146,7 @@ mod tests {
     fn holder_clears_only_its_own_record_when_its_snapshots_are_gone() {
         let holder = key(1).node_id();
         let mut removed = AppRecord::default();
-        removed.data.kept_snapshots.entry(holder).or_default().has_named = true;
+        removed.ownership.data.kept_snapshots.entry(holder).or_default().has_named = true;
         let apps = AppRecords::from([("shop".to_owned(), removed.into())]);
 
         assert!(matches!(

@@ -323,7 +323,7 @@ impl Transfer<'_> {
         let request = WriteRequest { note, changes: changes.collect() };
         let written = agent.cluster.write(request).await;
         let is_given = |apps: &AppRecords| {
-            let is_kept = |it: &AppRecord, key| it.volumes.get(key) == Some(&plan.source);
+            let is_kept = |it: &AppRecord, key| it.ownership.volumes.get(key) == Some(&plan.source);
             !apps.get(app).is_some_and(|it| plan.keys.iter().all(|key| is_kept(it, key)))
         };
         // The view decides, not the result: another write may have changed the owner as well.
@@ -344,7 +344,8 @@ impl Transfer<'_> {
         let Ok(written) = written_paths(own.folder.join(name)).await else { return true };
 
         let is_recorded = |path: &String| {
-            let mut recorded = self.record.volumes.keys().filter(|key| key.starts_with('.'));
+            let mut recorded =
+                self.record.ownership.volumes.keys().filter(|key| key.starts_with('.'));
             recorded.any(|key| is_within(&location(path), &location(key)))
         };
         !written.iter().all(is_recorded)

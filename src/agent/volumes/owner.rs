@@ -339,7 +339,7 @@ fn is_unreadable(folder: &std::path::Path) -> bool {
 }
 
 pub(super) fn standbys(agent: &VolumeContext, record: &AppRecord) -> Vec<NodeId> {
-    record.standbys.get(&agent.cluster.me()).into_iter().flatten().copied().collect()
+    record.ownership.standbys.get(&agent.cluster.me()).into_iter().flatten().copied().collect()
 }
 
 /// Takes a snapshot that a person or a deploy asks for, on each standby or on the requested holder.
@@ -442,7 +442,7 @@ impl Controller for SnapshotScheduler {
         let me = agent.cluster.me();
         let is_concerned = |app: &String| {
             apps.get(app).is_some_and(|record| {
-                record.volumes.values().any(|node| *node == me)
+                record.ownership.volumes.values().any(|node| *node == me)
                     || !forks::own_leftovers(app, record, me).is_empty()
             })
         };
@@ -544,12 +544,13 @@ impl Schedule {
         self.report.since.retain(|node, _| standbys.contains(node));
         let Some(group) = group else { return };
         let epochs = group.volumes.iter().map(|it| (it.name.clone(), epoch(record, it))).collect();
-        let basis = Some((epochs, group.interval(), record.last_good.is_some()));
+        let basis = Some((epochs, group.interval(), record.observed.last_good.is_some()));
         if self.basis != basis {
             (self.basis, self.due) = (basis, BTreeMap::new());
         }
         // A database that is half set up would not start from its copy.
-        let delay = if record.last_good.is_some() { FIRST_DELAY } else { group.interval() };
+        let delay =
+            if record.observed.last_good.is_some() { FIRST_DELAY } else { group.interval() };
         for standby in standbys {
             self.report.since.entry(standby).or_insert_with(wall_clock);
             self.due.entry(standby).or_insert_with(|| (Instant::now() + delay, 0));

@@ -165,7 +165,7 @@ fn requested_paths(
         // Paths that only earlier revisions write come along, because the author may never return.
         let uses = own.uses(VolumeDriver::Folder, &volume.name);
         for path in paths_on(record, volume.store.owner) {
-            let is_used = record.global_volumes.contains_key(&path)
+            let is_used = record.ownership.global_volumes.contains_key(&path)
                 || uses.iter().any(|used| used.placed_by.contains(&path));
             if request.mode == RestoreMode::TakeOver && !is_used && !kept.contains(&path) {
                 taken.insert(path);

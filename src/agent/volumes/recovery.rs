@@ -254,7 +254,7 @@ fn generations(
 ) -> Result<Vec<DocumentChange>, AgentError> {
     let (app, mut changes) = (plan.app.as_str(), Vec::new());
     let is_lost = |key: &&String| {
-        apps.get(app).is_some_and(|it| it.volumes.get(*key) == Some(&plan.previous_owner))
+        apps.get(app).is_some_and(|it| it.ownership.volumes.get(*key) == Some(&plan.previous_owner))
     };
     let are_all_lost = plan.volumes.iter().flat_map(|it| &it.keys).all(|key| is_lost(&key));
     // The owner may have come back, and a person may have let it go on.

@@ -580,10 +580,12 @@ impl Stores {
         let mut needed = self.change(store, mark).await?;
 
         // While an owner is unreachable, nobody knows whether its standby has a later copy.
-        let stranded = record.volumes.iter().filter(|(_, owner)| !reachable.contains(owner));
+        let stranded =
+            record.ownership.volumes.iter().filter(|(_, owner)| !reachable.contains(owner));
         needed.extend(stranded.map(|(key, _)| data_name(&store.app, key)));
 
         if record
+            .ownership
             .standbys
             .get(&store.owner)
             .is_some_and(|standbys| standbys.contains(&agent.cluster.me()))
@@ -802,7 +804,7 @@ impl Controller for StoreUpkeep {
     type Input = BTreeMap<String, DataRecord>;
 
     fn input(view: &ClusterView) -> Self::Input {
-        view.document.apps.iter().map(|(name, app)| (name.clone(), app.data.clone())).collect()
+        view.document.apps.iter().map(|(name, app)| (name.clone(), app.ownership.data.clone())).collect()
     }
 
     async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {

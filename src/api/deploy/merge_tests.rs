@@ -1,6 +1,7 @@
 //! Runs commands on two copies of a real document, as on both sides of a network partition, and merges.
 
 use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
+use raptor_model::DataOwnership;
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{FieldChange, SecretKey};
 use raptor_planner::services::forks::leftovers;
@@ -9,7 +10,7 @@ use raptor_store::document::{Document, Records};
 use serde_json::json;
 
 use super::*;
-use crate::app_fields::{DesiredFields, ObservedFields};
+use crate::app_fields::{IntentFields, ObservedFields};
 
 const APP: &str = "shop";
 const VOLUME: &str = "shop_db";
@@ -56,11 +57,11 @@ fn writes(
     me: NodeId,
     now: Timestamp,
 ) -> Vec<Vec<DocumentChange>> {
-    let deploy = Deploy::new("test".to_owned(), now, record.last_good.clone());
+    let deploy = Deploy::new("test".to_owned(), now, record.observed.last_good.clone());
     let history = HistoryWriter { app: APP, record };
     let parent = history.current_id(VOLUME);
     let content = now.to_string();
-    let owner = record.volumes.get(VOLUME);
+    let owner = record.ownership.volumes.get(VOLUME);
 
     let changes = match command {
         Command::Deploy(version) => {
@@ -80,18 +81,18 @@ fn writes(
         }
         _ if record.is_removed() => return Vec::new(),
         Rollback => {
-            let kept = record
-                .deploys
-                .iter()
-                .filter(|(attempt, _)| record.revisions.contains_key(attempt.revision()));
+            let kept =
+                record.intent.deploys.iter().filter(|(attempt, _)| {
+                    record.intent.revisions.contains_key(attempt.revision())
+                });
             let (oldest, _) = kept.min_by_key(|(_, deploy)| deploy.at).unwrap();
             let attempt = attempt_name(Some(record), oldest.revision());
-            let json = &record.revisions[oldest.revision()];
+            let json = &record.intent.revisions[oldest.revision()];
             desire(APP, Some(record), &attempt, json, &deploy, deploy.at)
         }
-        Stop => vec![DesiredFields(APP).stopped().entry("db").set(&true)],
-        Start => vec![DesiredFields(APP).stopped().entry("db").unset()],
-        Scale(count) => vec![DesiredFields(APP).scale().entry("db").set(&u32::from(count))],
+        Stop => vec![IntentFields(APP).stopped().entry("db").set(&true)],
+        Start => vec![IntentFields(APP).stopped().entry("db").unset()],
+        Scale(count) => vec![IntentFields(APP).scale().entry("db").set(&u32::from(count))],
         Remove => {
             let volume = VolumeReport::named(VOLUME, crate::VolumeDriver::Docker);
             let apps = AppRecords::from([(APP.to_owned(), record.clone().into())]);
@@ -114,11 +115,11 @@ fn writes(
         }
         Recover | Move => return Vec::new(),
         Accept => {
-            let mut changes = vec![accept(APP, record, record.desired.revision())];
+            let mut changes = vec![accept(APP, record, record.intent.desired.revision())];
             changes.extend(history.set_owner(VOLUME, *owner.unwrap_or(&me)));
             changes
         }
-        Fail => vec![ObservedFields(APP).failed().entry(&record.desired).set("it exits")],
+        Fail => vec![ObservedFields(APP).failed().entry(&record.intent.desired).set("it exits")],
     };
     vec![changes]
 }
@@ -200,9 +201,9 @@ impl Partition {
         if merged.is_removed() {
             assert_eq!(stored, Value::Null, "nothing of a removed app stays");
         } else {
-            assert!(merged.spec(merged.desired.revision()).is_some(), "the revision exists");
-            assert!(merged.deploys.contains_key(&merged.desired));
-            assert!(merged.created_at.is_some() && merged.node.is_some());
+            assert!(merged.spec(merged.intent.desired.revision()).is_some(), "the revision exists");
+            assert!(merged.intent.deploys.contains_key(&merged.intent.desired));
+            assert!(merged.intent.created_at.is_some() && merged.intent.node.is_some());
         }
         self.check_winner(&before, &merged);
         check_data(&before, &merged);
@@ -218,8 +219,11 @@ impl Partition {
 
         if let Some(removal) = last(|command| command == Remove) {
             let expected = AppRecord {
-                data: merged.data.clone(),
-                volumes: merged.volumes.clone(),
+                ownership: DataOwnership {
+                    data: merged.ownership.data.clone(),
+                    volumes: merged.ownership.volumes.clone(),
+                    ..before[removal.side].ownership.clone()
+                },
                 ..before[removal.side].clone()
             };
             assert_eq!(*merged, expected, "a removal beats all changes of the other side");
@@ -227,13 +231,13 @@ impl Partition {
         }
 
         if let Some(run) = last(|command| matches!(command, Command::Deploy(_) | Rollback)) {
-            assert_eq!(merged.desired, run.after.desired);
+            assert_eq!(merged.intent.desired, run.after.intent.desired);
         }
         if let Some(run) = last(|command| matches!(command, Stop | Start)) {
-            assert_eq!(merged.stopped, run.after.stopped);
+            assert_eq!(merged.intent.stopped, run.after.intent.stopped);
         }
         if let Some(run) = last(|command| matches!(command, Scale(_))) {
-            assert_eq!(merged.scale, run.after.scale);
+            assert_eq!(merged.intent.scale, run.after.intent.scale);
         }
     }
 }
@@ -249,11 +253,11 @@ fn check_secrets(merged: &AppRecord, secrets: &Secrets) {
 /// The writes of each side's owner are in the current data, or raptor looks for them on a member.
 fn check_data(before: &[AppRecord; 2], merged: &AppRecord) {
     let leftovers = leftovers(APP, merged);
-    let mut watched: BTreeSet<NodeId> = merged.volumes.values().copied().collect();
+    let mut watched: BTreeSet<NodeId> = merged.ownership.volumes.values().copied().collect();
     watched.extend(leftovers.iter().map(|leftover| leftover.generation.owner));
 
     for known in before.iter().filter_map(|record| record.generation(VOLUME)) {
-        let history = &merged.data.histories[VOLUME];
+        let history = &merged.ownership.data.histories[VOLUME];
         assert!(history.generations.contains_key(&known.id()), "no generation is lost");
         let of_owner = history.generations.values().filter(|other| other.owner == known.owner);
         let last = of_owner.max_by_key(|generation| generation.epoch).unwrap();
@@ -321,7 +325,7 @@ fn every_pair_of_commands_merges_and_keeps_the_owner_of_the_volume() {
 
             let merged = partition.heal();
             assert_eq!(merged.is_removed(), [earlier, later].contains(&Remove));
-            assert!(merged.volumes.contains_key(VOLUME));
+            assert!(merged.ownership.volumes.contains_key(VOLUME));
         }
     }
 }
@@ -332,18 +336,18 @@ fn failed_deploy_has_a_revision_to_return_to_after_a_concurrent_rollback() {
     for (side, command) in [(0, Rollback), (0, Accept), (1, Command::Deploy(5)), (1, Fail)] {
         partition.run(side, command);
     }
-    assert_eq!(partition.heal().last_good, Some(spec(4, &Secrets::new()).revision()));
+    assert_eq!(partition.heal().observed.last_good, Some(spec(4, &Secrets::new()).revision()));
 }
 
 #[test]
 fn write_that_was_planned_before_a_removal_does_not_reach_the_next_app() {
     let mut partition = Partition::after(&[Command::Deploy(0), Accept, Remove]);
-    partition.write(0, vec![DesiredFields(APP).stopped().entry("db").set(&true)]);
+    partition.write(0, vec![IntentFields(APP).stopped().entry("db").set(&true)]);
     partition.run(0, Command::Deploy(0));
 
     let record = partition.heal();
-    assert!(record.stopped.is_empty());
-    assert!(record.data.is_inherited(VOLUME));
+    assert!(record.intent.stopped.is_empty());
+    assert!(record.ownership.data.is_inherited(VOLUME));
 }
 
 #[test]
@@ -367,15 +371,15 @@ fn pending_deletion_survives_a_merge_and_ends_with_its_volume() {
 
     let mut partition = Partition::after(&[Command::Deploy(1), Accept, Remove]);
     let record = partition.record(0);
-    let node = record.volumes[VOLUME];
+    let node = record.ownership.volumes[VOLUME];
     let pending = [PendingDeletion { name: VOLUME.to_owned(), node, is_container: true }];
     let change = HistoryWriter { app: APP, record: &record }.set_pending_deletions(&pending);
     partition.write(0, vec![change]);
     partition.heal();
-    assert_eq!(partition.record(1).data.pending_deletions, pending);
+    assert_eq!(partition.record(1).ownership.data.pending_deletions, pending);
 
     let apps = AppRecords::from([(APP.to_owned(), partition.record(1).into())]);
     let deleted = DeletedVolume { name: VOLUME, node, had_files: true };
     partition.write(1, deleted.changes(&apps, &MachineRecords::new()));
-    assert!(partition.record(1).data.pending_deletions.is_empty());
+    assert!(partition.record(1).ownership.data.pending_deletions.is_empty());
 }

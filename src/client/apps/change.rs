@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::app_fields::{DesiredFields, ObservedFields};
+use raptor_api::app_fields::{IntentFields, ObservedFields};
 use raptor_api::deploy::{self, DeployResult};
 use raptor_api::jobs::trigger;
 use raptor_api::{ApiClient, AppStatus, DocumentChange, ServiceReport, WriteRequest};
@@ -119,7 +119,8 @@ impl ServiceWrite {
             let Some(record) = deploy::records(&document).remove(&self.app) else { continue };
 
             // A deploy clears `moved`, but lets a move in progress continue.
-            let current = record.moves.get(&self.service).or(record.moved.get(&self.service));
+            let current =
+                record.intent.moves.get(&self.service).or(record.intent.moved.get(&self.service));
             if current != Some(&destination) {
                 return CommandError::user(format!("could not {}", self.request.note))
                     .with_hint("`raptor events --kind deploy` says why, and `raptor services` shows where it runs");
@@ -203,7 +204,7 @@ impl ServiceWrite {
 /// Runs a job once more, and waits for its end.
 fn run_again(target @ (app, service): AppService<'_>) -> ServiceWrite {
     let at = wall_clock();
-    let change = DesiredFields(&app.app).stopped().entry(&service.service).unset();
+    let change = IntentFields(&app.app).stopped().entry(&service.service).unset();
     let mut write = ServiceWrite::new(target, (["run", "ran"], ""), change, move |now| {
         jobs::outcome(now, at).is_some()
     });
@@ -228,7 +229,7 @@ pub fn restart(target @ (app, service): AppService<'_>) -> Result<ServiceWrite, 
     let nonce = clock::value_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let old: BTreeSet<String> = service.tasks.iter().map(|task| task.id.to_string()).collect();
     let words = (["restart", "restarted"], "");
-    let change = DesiredFields(&app.app).restarts().entry(&service.service).set(&nonce);
+    let change = IntentFields(&app.app).restarts().entry(&service.service).set(&nonce);
     Ok(ServiceWrite::new(target, words, change, move |now| {
         now.is_ready() && now.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
     }))
@@ -236,7 +237,7 @@ pub fn restart(target @ (app, service): AppService<'_>) -> Result<ServiceWrite, 
 
 pub fn stop(target @ (app, service): AppService<'_>) -> ServiceWrite {
     let words = (["stop", "stopped"], "");
-    let change = DesiredFields(&app.app).stopped().entry(&service.service).set(&true);
+    let change = IntentFields(&app.app).stopped().entry(&service.service).set(&true);
     ServiceWrite::new(target, words, change, |now| {
         now.replicas() == Some(0) && now.tasks.is_empty()
     })
@@ -248,7 +249,7 @@ pub fn start(target @ (app, service): AppService<'_>) -> ServiceWrite {
         return run_again(target);
     }
     let words = (["start", "started"], "");
-    let change = DesiredFields(&app.app).stopped().entry(&service.service).unset();
+    let change = IntentFields(&app.app).stopped().entry(&service.service).unset();
     ServiceWrite::new(target, words, change, |now| now.wants_tasks() && now.is_ready())
 }
 
@@ -269,7 +270,7 @@ pub fn scale(target @ (app, service): AppService<'_>, count: u32) -> ServiceWrit
     let tasks = if count == 1 { "task" } else { "tasks" };
     let rest = format!(" to {count} {tasks}");
     let words = (["scale", "scaled"], rest.as_str());
-    let change = DesiredFields(&app.app).scale().entry(&service.service).set(&count);
+    let change = IntentFields(&app.app).scale().entry(&service.service).set(&count);
     ServiceWrite::new(target, words, change, move |now| {
         now.replicas() == Some(count)
             && (now.job.is_some() || (now.is_ready() && now.tasks.len() == count as usize))
@@ -315,9 +316,10 @@ impl Rollback {
             apps.get(&app).ok_or_else(|| CommandError::user(format!("{app} was removed")))?;
         let revision = match prefix {
             Some(prefix) => {
-                let mut found = record.revisions.keys().filter(|known| known.starts_with(&prefix));
+                let mut found =
+                    record.intent.revisions.keys().filter(|known| known.starts_with(&prefix));
                 let (Some(only), None) = (found.next(), found.next()) else {
-                    let known = record.revisions.keys().map(Revision::as_str);
+                    let known = record.intent.revisions.keys().map(Revision::as_str);
                     let hint = format!("`raptor service history {app}` lists them");
                     return Err(CommandError::unknown("revision", &prefix, known, &hint));
                 };
@@ -333,13 +335,13 @@ impl Rollback {
             exposure::refuse_taken_port(&apps, deploy::running_spec(record), spec)?;
         }
         let attempt = deploy::attempt_name(Some(record), &revision);
-        let by = Deploy::new(operator(), wall_clock(), record.last_good.clone());
-        let Some(json) = record.revisions.get(&revision) else {
+        let by = Deploy::new(operator(), wall_clock(), record.observed.last_good.clone());
+        let Some(json) = record.intent.revisions.get(&revision) else {
             return Err(CommandError::user(format!("{app} no longer has the revision {revision}"))
                 .with_hint(format!("`raptor service history {app}` lists its revisions")));
         };
         let mut changes = deploy::desire(&app, Some(record), &attempt, json, &by, by.at);
-        changes.push(DesiredFields(&app).job_triggers().unset());
+        changes.push(IntentFields(&app).job_triggers().unset());
         let request = WriteRequest { note: format!("roll {app} back to {revision}"), changes };
         Ok(Self { app, revision, attempt, request })
     }
@@ -399,28 +401,39 @@ impl Rollback {
 
 /// The revision that ran before the desired one, or runs until that is ready.
 fn revision_before(record: &AppRecord) -> Option<&Revision> {
-    let is_under_way = !record.failed.contains_key(&record.desired)
-        && record.last_good.as_ref() != Some(record.desired.revision());
-    if is_under_way { record.last_good.as_ref() } else { record.previous_good.as_ref() }
+    let is_under_way = !record.observed.failed.contains_key(&record.intent.desired)
+        && record.observed.last_good.as_ref() != Some(record.intent.desired.revision());
+    if is_under_way {
+        record.observed.last_good.as_ref()
+    } else {
+        record.observed.previous_good.as_ref()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use raptor_model::{AppIntent, AppObservations};
 
     #[test]
     fn rollback_during_a_deploy_returns_to_the_revision_that_still_runs() {
         let good = |text: &str| Some(Revision::from(text));
-        let mut record = AppRecord { desired: "b".into(), ..AppRecord::default() };
+        let mut record = AppRecord {
+            intent: AppIntent { desired: "b".into(), ..AppIntent::default() },
+            ..AppRecord::default()
+        };
         assert_eq!(revision_before(&record), None, "the first deploy");
-        record.last_good = good("a");
+        record.observed.last_good = good("a");
         assert_eq!(revision_before(&record), good("a").as_ref());
-        record.failed = [("b".into(), String::new())].into();
+        record.observed.failed = [("b".into(), String::new())].into();
         assert_eq!(revision_before(&record), None, "it was rolled back already");
         record = AppRecord {
-            desired: "b.2".into(),
-            last_good: good("b"),
-            previous_good: good("a"),
+            intent: AppIntent { desired: "b.2".into(), ..AppIntent::default() },
+            observed: AppObservations {
+                last_good: good("b"),
+                previous_good: good("a"),
+                ..AppObservations::default()
+            },
             ..AppRecord::default()
         };
         assert_eq!(revision_before(&record), good("a").as_ref());

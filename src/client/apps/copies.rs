@@ -101,7 +101,7 @@ pub async fn announce(
     let Some(record) = records(&client.app_sections().await?).remove(app) else {
         return Ok(Vec::new());
     };
-    let before = before.filter(|record| record.last_good.is_some());
+    let before = before.filter(|record| record.observed.last_good.is_some());
     let known = before.map(|record| volume_groups(app, record)).unwrap_or_default();
     let known: Vec<&String> = known.iter().flat_map(|it| &it.volumes).map(|it| &it.name).collect();
     let (members, mut lines) = (client.members().await?, Vec::new());
@@ -135,14 +135,17 @@ pub async fn announce(
         );
     }
     let is_new = |time: &u64| {
-        before.is_none_or(|old| failover(old) != Some(*time) || old.grantors != record.grantors)
+        before.is_none_or(|old| {
+            failover(old) != Some(*time) || old.grantors != record.ownership.grantors
+        })
     };
     let Some(after_ms) = failover(&record).filter(is_new) else {
         return Ok(lines);
     };
     let after = format_duration(Duration::from_millis(after_ms));
     for VolumeGroup { owner, .. } in volume_groups(app, &record) {
-        let (grantors, owner) = (record.grantors.get(&owner), name(&owner).unwrap_or_default());
+        let (grantors, owner) =
+            (record.ownership.grantors.get(&owner), name(&owner).unwrap_or_default());
         let names = grantors
             .and_then(|grantors| Some((name(&grantors.standby)?, name(&grantors.witness)?)));
         lines.push(match names {

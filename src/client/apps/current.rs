@@ -26,7 +26,9 @@ pub(crate) fn current_app() -> Option<String> {
 pub fn is_deployed(record: Option<&AppRecord>, service: &str) -> bool {
     let Some(record) = record else { return false };
     let spec = running_spec(record).and_then(|spec| spec.services.get(service));
-    spec.is_some_and(|it| it.replicas != Replicas::Count(0) || record.scale.contains_key(service))
+    spec.is_some_and(|it| {
+        it.replicas != Replicas::Count(0) || record.intent.scale.contains_key(service)
+    })
 }
 
 /// The services in `only`, and those that they need and that are not deployed.
@@ -49,6 +51,7 @@ pub fn with_dependencies(
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::AppIntent;
     use serde_json::json;
 
     use super::*;
@@ -65,9 +68,12 @@ mod tests {
         assert_eq!(with_dependencies(None, &file, &web), ["web", "api", "cache", "db"]);
         let running = app(json!({"api": {}, "cache": {"replicas": {"count": 0}}})).unwrap();
         let revisions = [("a".into(), running.to_canonical_json().into())].into();
-        let mut record = AppRecord { desired: "a".into(), revisions, ..AppRecord::default() };
+        let mut record = AppRecord {
+            intent: AppIntent { desired: "a".into(), revisions, ..AppIntent::default() },
+            ..AppRecord::default()
+        };
         assert_eq!(with_dependencies(Some(&record), &file, &web), ["web", "cache"]);
-        record.scale.insert("cache".to_owned(), 2);
+        record.intent.scale.insert("cache".to_owned(), 2);
         assert_eq!(with_dependencies(Some(&record), &file, &web), ["web"]);
     }
 }

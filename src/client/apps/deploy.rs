@@ -7,7 +7,7 @@ use std::io::{ErrorKind, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::app_fields::DesiredFields;
+use raptor_api::app_fields::IntentFields;
 use raptor_api::deploy::{self, DeployOutcome, DeployResult};
 use raptor_api::jobs::{Selection, due_jobs, trigger};
 use raptor_api::volume_history::adoption_changes;
@@ -258,7 +258,7 @@ impl Deployment {
         self.warnings.extend(exposure::unknown_members(&self.spec, &self.networks));
         exposure::ask_about_loopback(&self.spec, &self.networks, &mut self.data);
         for ((service, node), consent) in &self.exposure.consents {
-            let ports = DesiredFields(&self.spec.name).public_ports();
+            let ports = IntentFields(&self.spec.name).public_ports();
             self.writes.push(ports.entry(service).entry(node).set(consent));
             self.is_same = false;
         }

@@ -32,23 +32,23 @@ pub async fn history(client: &ApiClient, app: &str) -> Result<Vec<HistoryRow>, C
 
 /// The oldest first.
 fn rows(record: &AppRecord) -> Vec<HistoryRow> {
-    let mut deploys: Vec<_> = record.deploys.iter().collect();
+    let mut deploys: Vec<_> = record.intent.deploys.iter().collect();
     deploys.sort_by_key(|(_, deploy)| deploy.at);
     let (mut rows, mut before) = (Vec::new(), None);
     for &(attempt, deploy) in &deploys {
-        let (revision, error) = (attempt.revision(), record.failed.get(attempt).cloned());
+        let (revision, error) = (attempt.revision(), record.observed.failed.get(attempt).cloned());
         // A revision that has become ready forgets why its earlier attempts failed.
         let is_repeated = deploys.iter().any(|(other, later)| {
             other.revision() == revision
                 && later.at > deploy.at
-                && !record.failed.contains_key(*other)
+                && !record.observed.failed.contains_key(*other)
         });
         let state = match Some(revision) {
             _ if error.is_some() => "failed",
             _ if is_repeated => "repeated",
-            good if good == record.last_good.as_ref() => "running",
-            _ if *attempt == record.desired => "deploying",
-            good if good == record.previous_good.as_ref() => "previous",
+            good if good == record.observed.last_good.as_ref() => "running",
+            _ if *attempt == record.intent.desired => "deploying",
+            good if good == record.observed.previous_good.as_ref() => "previous",
             _ => "earlier",
         };
         let spec = record.spec(revision);
@@ -71,6 +71,7 @@ fn rows(record: &AppRecord) -> Vec<HistoryRow> {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::{AppIntent, AppObservations};
     use raptor_model::{AppSpec, Deploy, ServiceSpec};
 
     use super::*;
@@ -81,9 +82,9 @@ mod tests {
         let environment = [(revision.to_string(), String::new())].into();
         let services = [("web".to_owned(), ServiceSpec { environment, ..Default::default() })];
         let spec = AppSpec { services: services.into(), ..AppSpec::default() };
-        record.revisions.insert(revision, spec.to_canonical_json().into());
+        record.intent.revisions.insert(revision, spec.to_canonical_json().into());
         let (at, replaces) = (Timestamp::from_millis(millis), replaces.map(Into::into));
-        record.deploys.insert(attempt, Deploy::new("ann@home".to_owned(), at, replaces));
+        record.intent.deploys.insert(attempt, Deploy::new("ann@home".to_owned(), at, replaces));
     }
 
     #[test]
@@ -103,10 +104,13 @@ mod tests {
     #[test]
     fn each_attempt_has_its_state_and_its_changes_against_what_ran() {
         let mut record = AppRecord {
-            desired: "e".into(),
-            last_good: Some("d".into()),
-            previous_good: Some("b".into()),
-            failed: [("c".into(), "web: exited 3".to_owned())].into(),
+            intent: AppIntent { desired: "e".into(), ..AppIntent::default() },
+            observed: AppObservations {
+                last_good: Some("d".into()),
+                previous_good: Some("b".into()),
+                failed: [("c".into(), "web: exited 3".to_owned())].into(),
+                ..AppObservations::default()
+            },
             ..AppRecord::default()
         };
         for (millis, attempt) in (1..).zip(["z", "b", "c", "d", "d.2", "e"]) {

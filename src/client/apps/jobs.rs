@@ -67,7 +67,7 @@ pub(crate) async fn wait_for_jobs(
 
 /// Warnings about `jobs` whose last run may have done its work, or half of it.
 pub(crate) fn unknown_outcomes(record: Option<&AppRecord>, jobs: &BTreeSet<String>) -> Vec<String> {
-    let runs = record.into_iter().flat_map(|record| &record.job_runs);
+    let runs = record.into_iter().flat_map(|record| &record.observed.job_runs);
     runs.filter(|(job, runs)| {
         jobs.contains(*job) && runs.values().any(|run| run.state == JobState::Unknown)
     })

@@ -178,21 +178,28 @@ struct Earlier {
 impl Earlier {
     fn of(record: &AppRecord, key: AppKey) -> Self {
         let is_desired = |revision: &Revision| {
-            revision == record.desired.revision() && !record.failed.contains_key(&record.desired)
+            revision == record.intent.desired.revision()
+                && !record.observed.failed.contains_key(&record.intent.desired)
         };
-        let mut revisions: Vec<&Revision> = record.revisions.keys().collect();
+        let mut revisions: Vec<&Revision> = record.intent.revisions.keys().collect();
         revisions.sort_by_key(|&revision| {
             let deploys =
-                record.deploys.iter().filter(|(attempt, _)| attempt.revision() == revision);
+                record.intent.deploys.iter().filter(|(attempt, _)| attempt.revision() == revision);
             let at = deploys.map(|(_, deploy)| deploy.at.as_millis()).max();
-            (is_desired(revision), record.last_good.as_ref() == Some(revision), at)
+            (is_desired(revision), record.observed.last_good.as_ref() == Some(revision), at)
         });
         Self {
             specs: revisions
                 .into_iter()
                 .filter_map(|revision| record.spec(revision).cloned())
                 .collect(),
-            data_paths: record.volumes.keys().filter(|key| key.starts_with('.')).cloned().collect(),
+            data_paths: record
+                .ownership
+                .volumes
+                .keys()
+                .filter(|key| key.starts_with('.'))
+                .cloned()
+                .collect(),
             manifests: BTreeMap::new(),
             stored: BTreeSet::new(),
             key,

@@ -1,6 +1,6 @@
 //! Moves a service to another member.
 
-use raptor_api::app_fields::DesiredFields;
+use raptor_api::app_fields::IntentFields;
 use raptor_api::request::GetSshInfo;
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{ApiClient, WriteRequest, fields};
@@ -65,14 +65,14 @@ pub async fn plan<'a>(
     }
     let rest = format!(" to {}", member.name);
     let words = (["move", "moved"], rest.as_str());
-    let change = DesiredFields(&app.app).moves().entry(&service.service).set(&member.node);
+    let change = IntentFields(&app.app).moves().entry(&service.service).set(&member.node);
     let mut write = ServiceWrite::new(target, words, change, move |now| {
         now.is_ready() && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
     });
     write
         .request
         .changes
-        .push(DesiredFields(&app.app).moved().entry(&service.service).set(&member.node));
+        .push(IntentFields(&app.app).moved().entry(&service.service).set(&member.node));
     Ok(Relocation::Tasks(PlannedChange::new(write.request.clone(), async move {
         write.perform_move(session, &client, member.node, &interrupt).await
     })))

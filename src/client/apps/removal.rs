@@ -191,7 +191,10 @@ pub async fn check_removable(
     }
 
     // An app is still listed while its last tasks stop, but its file no longer tells which volumes are its own.
-    if all_apps.get(app).is_some_and(|record| record.is_removed() && !record.volumes.is_empty()) {
+    if all_apps
+        .get(app)
+        .is_some_and(|record| record.is_removed() && !record.ownership.volumes.is_empty())
+    {
         return Err(
             CommandError::user(format!("{app} is already removed")).with_hint(LEFT_VOLUMES_HINT)
         );

@@ -40,8 +40,8 @@ pub(crate) async fn find_data(
             &[format!("the history of its volumes cannot be read: {error}")],
         ));
     }
-    let (mut members, mut takeover) = (Vec::new(), record.takeover.clone());
-    let is_first = record.last_good.is_none();
+    let (mut members, mut takeover) = (Vec::new(), record.intent.takeover.clone());
+    let is_first = record.observed.last_good.is_none();
     if is_first {
         members = ask(connection, reading, spec, &record).await?;
         takeover = find_takeover(spec, &record, &members)
@@ -94,7 +94,7 @@ async fn ask(
     }
     let mut members = connection.client.call(&survey).await?;
     members.retain(|member| member.has_say(spec));
-    let home = record.node.unwrap_or(connection.status.node);
+    let home = record.intent.node.unwrap_or(connection.status.node);
     members.sort_by_key(|member| member.node != home);
     Ok(members)
 }

@@ -79,7 +79,7 @@ pub(crate) fn is_unchecked(apps: &AppRecords, members: &[Member], volume: &Volum
 fn kept_volumes(apps: &AppRecords, node: NodeId) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for (app, record) in apps.iter().filter(|(_, record)| record.is_removed()) {
-        let owned = record.volumes.iter().filter(|(_, owner)| **owner == node);
+        let owned = record.ownership.volumes.iter().filter(|(_, owner)| **owner == node);
         names.extend(owned.map(|(key, _)| data_name(app, key)));
     }
     names

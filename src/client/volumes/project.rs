@@ -45,7 +45,7 @@ impl<'a> Project<'a> {
 
         // A directory that no app uses can be restored on any member, which then owns the paths.
         if !self.used_paths.is_empty() {
-            paths.retain(|path| self.record.volumes.get(path) == Some(&node));
+            paths.retain(|path| self.record.ownership.volumes.get(path) == Some(&node));
         }
         paths
     }
@@ -80,7 +80,7 @@ impl<'a> Project<'a> {
         now: Timestamp,
     ) -> OtherPaths {
         let mut others = OtherPaths::default();
-        for (path, owner) in &self.record.volumes {
+        for (path, owner) in &self.record.ownership.volumes {
             if !path.starts_with('.') || restored.contains(path) {
                 continue;
             }

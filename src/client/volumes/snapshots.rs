@@ -107,8 +107,8 @@ pub async fn forget(
     let mut holders = BTreeSet::<NodeId>::new();
     for row in rows.iter().filter(|row| row.name == name) {
         if let Some(record) = apps.get(&row.store.app) {
-            holders.extend(&record.snapshot_holders);
-            holders.extend(record.standbys.get(&row.store.owner).into_iter().flatten());
+            holders.extend(&record.ownership.snapshot_holders);
+            holders.extend(record.ownership.standbys.get(&row.store.owner).into_iter().flatten());
         }
     }
     let members = connection.client.members().await?;

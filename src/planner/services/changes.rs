@@ -74,7 +74,7 @@ pub fn changes_with_order(
     for change in &mut found {
         if let Some(service) = new.services.get(&change.service)
             && service.replicas == Replicas::Unset
-            && let Some(scaled) = record.scale.get(&change.service)
+            && let Some(scaled) = record.intent.scale.get(&change.service)
         {
             change.replicas = *scaled;
         }
@@ -175,6 +175,7 @@ fn why_stop_first(service: &ServiceSpec) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::AppIntent;
     use raptor_model::UnnamedVolume;
     use raptor_model::service::PullPolicy;
 
@@ -208,7 +209,10 @@ mod tests {
         let mut new = app("a:2", &["api", "web"]);
         new.services.get_mut("api").unwrap().replicas = Replicas::Count(2);
         let scale = [("api".to_owned(), 5), ("web".to_owned(), 3)].into();
-        let record = AppRecord { scale, ..AppRecord::default() };
+        let record = AppRecord {
+            intent: AppIntent { scale, ..AppIntent::default() },
+            ..AppRecord::default()
+        };
 
         let found = changes_with_order(&record, Some(&old), &new, &BTreeSet::new());
         let replicas: Vec<u32> = found.iter().map(|change| change.replicas).collect();
@@ -219,7 +223,7 @@ mod tests {
     fn order_is_that_of_the_planner() {
         let (old, mut record) = (app("a:1", &["db"]), AppRecord::default());
         let volume = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/d".to_owned() };
-        record.unnamed_volumes.insert("v".to_owned(), volume);
+        record.ownership.unnamed_volumes.insert("v".to_owned(), volume);
         let details = |new: &AppSpec| {
             changes_with_order(&record, Some(&old), new, &BTreeSet::new()).remove(0).details
         };

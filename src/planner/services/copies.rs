@@ -141,7 +141,8 @@ pub fn copied_data(spec: &AppSpec) -> BTreeMap<String, Option<&'static str>> {
 
 pub fn volume_groups(app: &str, record: &AppRecord) -> Vec<VolumeGroup> {
     let mut groups = BTreeMap::new();
-    let volumes = if record.volumes.is_empty() { Vec::new() } else { volumes_of(app, record) };
+    let volumes =
+        if record.ownership.volumes.is_empty() { Vec::new() } else { volumes_of(app, record) };
     for volume in volumes.into_iter().filter(|volume| is_copied(record, volume)) {
         let Some(owner) = volume.node else { continue };
         let group = groups.entry(owner).or_insert_with(|| VolumeGroup {
@@ -173,7 +174,7 @@ pub fn is_given_away(
     (service, names): (&str, &[String]),
     node: NodeId,
 ) -> bool {
-    record.data.histories.values().any(|history| history.generations.len() > 1)
+    record.ownership.data.histories.values().any(|history| history.generations.len() > 1)
         && volumes_of(app, record).iter().any(|volume| {
             names.contains(&volume.name)
                 && volume.services.iter().any(|name| name == service)
@@ -186,7 +187,8 @@ fn generations<'a>(
     record: &'a AppRecord,
     volume: &'a AppVolume,
 ) -> impl Iterator<Item = &'a Generation> {
-    let histories = volume.placed_by.iter().filter_map(|key| record.data.histories.get(key));
+    let histories =
+        volume.placed_by.iter().filter_map(|key| record.ownership.data.histories.get(key));
     histories.flat_map(|history| history.generations.values())
 }
 
@@ -203,7 +205,14 @@ pub fn lost_volumes(app: &str, record: &AppRecord, node: NodeId) -> Vec<AppVolum
 
 /// The hashes of earlier states of an app's volumes from which the current data descends.
 pub fn superseded_contents(record: &AppRecord) -> BTreeSet<String> {
-    record.data.histories.values().flat_map(VolumeHistory::earlier_contents).cloned().collect()
+    record
+        .ownership
+        .data
+        .histories
+        .values()
+        .flat_map(VolumeHistory::earlier_contents)
+        .cloned()
+        .collect()
 }
 
 /// Whether a snapshot of the present owner is from after it has got the volume. It may have had it before.
@@ -230,7 +239,8 @@ pub fn latest_copy<'a>(
             && (is_owner(store)
                 || generations(record, volume).any(|former| former.owner == store.id.owner))
     });
-    let histories = volume.placed_by.iter().filter_map(|key| record.data.histories.get(key));
+    let histories =
+        volume.placed_by.iter().filter_map(|key| record.ownership.data.histories.get(key));
     let first_epoch = histories.map(VolumeHistory::first_epoch).min().unwrap_or(0);
     let is_usable = |snapshot: &&Snapshot| {
         snapshot.kind.is_of_live_data()
@@ -284,23 +294,25 @@ pub fn accept_later_owners(apps: &AppRecords, stores: &mut [StoreReport]) {
 pub fn last_copies(apps: &AppRecords, answers: impl Fn(NodeId) -> bool) -> Vec<(NodeId, String)> {
     let mut copies = Vec::new();
     for (app, record) in apps {
-        for (owner, standbys) in record.standbys.iter().filter(|(owner, _)| !answers(**owner)) {
+        for (owner, standbys) in
+            record.ownership.standbys.iter().filter(|(owner, _)| !answers(**owner))
+        {
             let others = standbys.iter().filter(|node| *node != owner);
             copies.extend(others.map(|node| (*node, format!("the last copy of {app}'s data"))));
         }
 
         // A move leaves the old files of a volume without copies behind.
-        for (key, history) in &record.data.histories {
+        for (key, history) in &record.ownership.data.histories {
             if let Some(owner) = history.owner()
                 && !answers(owner)
-                && !record.standbys.contains_key(&owner)
+                && !record.ownership.standbys.contains_key(&owner)
                 && let Some(former) = history.lineage().find(|earlier| earlier.owner != owner)
             {
                 copies.push((former.owner, format!("the old files of {key} of {app}")));
             }
         }
 
-        let holders = record.snapshot_holders.iter();
+        let holders = record.ownership.snapshot_holders.iter();
         copies.extend(holders.map(|node| (*node, format!("named snapshots of {app}"))));
     }
     copies

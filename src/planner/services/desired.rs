@@ -87,7 +87,7 @@ fn classify_job(
     if service.schedule.is_some() {
         return Some(JobKind::Scheduled);
     }
-    (app.observed_jobs.contains_key(name) && may_be_job(app, name, service))
+    (app.observed.observed_jobs.contains_key(name) && may_be_job(app, name, service))
         .then_some(JobKind::Observed)
 }
 
@@ -107,7 +107,7 @@ fn is_server(service: &ServiceSpec) -> bool {
 }
 
 fn has_listened(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
-    app.servers.get(name).is_some_and(|hash| command_hash(service).as_ref() == Some(hash))
+    app.observed.servers.get(name).is_some_and(|hash| command_hash(service).as_ref() == Some(hash))
 }
 
 fn has_ports(service: &ServiceSpec) -> bool {
@@ -176,7 +176,7 @@ pub fn targets(
             has_healthcheck: service.has_healthcheck(),
             slot_binds: unnamed,
             lacking: lacking(app, service),
-            moved_to: app.moved.get(name).copied(),
+            moved_to: app.intent.moved.get(name).copied(),
             job: classify_job(app, name, service, dependents),
             may_be_job: may_be_job(app, name, service),
         };
@@ -203,7 +203,7 @@ fn unnamed_volumes(
     let mut slots: BTreeMap<u32, BTreeSet<HostResource>> = BTreeMap::new();
     // A `pre_start` command prepares the volumes of its service's first replica.
     let owner = owning_service(name);
-    for (key, volume) in app.unnamed_volumes.iter().filter(|(_, volume)| volume.service == owner) {
+    for (key, volume) in app.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == owner) {
         let mount = service.mounts.iter().find(|mount| mount.target == volume.target);
         if mount.is_none_or(is_unnamed) {
             slots.entry(volume.slot).or_default().insert(HostResource::Volume(key.clone()));
@@ -214,7 +214,7 @@ fn unnamed_volumes(
 
 fn lacking(app: &AppRecord, service: &ServiceSpec) -> BTreeSet<NodeId> {
     let paths = service.mounts.iter().filter_map(|mount| match &mount.source {
-        MountSource::HostPath { path } => app.host_paths.get(path),
+        MountSource::HostPath { path } => app.ownership.host_paths.get(path),
         _ => None,
     });
     paths.flat_map(|path| &path.lacking).copied().collect()
@@ -231,14 +231,14 @@ fn failure_action(service: &ServiceSpec, dependents: &[&Dependency]) -> FailureA
 
 /// A number set by hand counts more than the file's. `deploy` removes it if the file has one.
 fn replicas(app: &AppRecord, name: &str, service: &ServiceSpec) -> u32 {
-    if app.stopped.get(name) == Some(&true) {
+    if app.intent.stopped.get(name) == Some(&true) {
         return 0;
     }
     let in_file = match service.replicas {
         Replicas::Count(count) => count,
         Replicas::Unset | Replicas::Global => 1,
     };
-    app.scale.get(name).copied().unwrap_or(in_file)
+    app.intent.scale.get(name).copied().unwrap_or(in_file)
 }
 
 /// Identifies what a task runs. It leaves out what can change while the task runs.
@@ -306,7 +306,7 @@ fn content(
     let networks: Vec<_> = service.networks.iter().map(|name| spec.networks.get(name)).collect();
     let secrets: BTreeMap<&str, String> =
         versioned_secrets(service).map(|secret| (secret, secret_version(secret))).collect();
-    let content = json!([task, volumes, networks, secrets, app.restarts.get(name)]);
+    let content = json!([task, volumes, networks, secrets, app.intent.restarts.get(name)]);
     // A fence knows a task by what it was started with.
     if needs_lease(spec, service) { json!([content, "lease"]) } else { content }
 }
@@ -327,7 +327,7 @@ fn binds(
             Some(HostResource::Folder(path)) => {
                 let now = spec.services.values().flat_map(|other| written_keys(spec, other));
                 // Who has an absolute path that nobody writes, each deploy asks anew.
-                let earlier = app.volumes.keys().filter(|key| key.starts_with('.')).cloned();
+                let earlier = app.ownership.volumes.keys().filter(|key| key.starts_with('.')).cloned();
                 let written = now.chain(earlier).filter(|key| paths_overlap(key, &path));
                 binds.extend(written.map(HostResource::Folder));
             }

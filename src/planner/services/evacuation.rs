@@ -94,7 +94,7 @@ pub fn orphans(
     let mut orphans = Vec::new();
     for (app, record) in apps {
         for group in volume_groups(app, record).iter().filter(|group| is_gone(group.owner)) {
-            let mut standbys = record.standbys.get(&group.owner).into_iter().flatten();
+            let mut standbys = record.ownership.standbys.get(&group.owner).into_iter().flatten();
             let has_standby = standbys.any(|standby| !is_gone(*standby));
             let copied = group.volumes.iter().find(|volume| {
                 let remaining = stores.iter().filter(|store| !is_gone(store.holder));
@@ -195,7 +195,7 @@ impl Departure {
     /// Whether the files of a volume still exist after the removal. An added machine keeps its volumes.
     fn original_survives(&self, app: &str, volume: &str) -> bool {
         let Some(record) = self.apps.get(app) else { return false };
-        record.volumes.iter().any(|(key, owner)| {
+        record.ownership.volumes.iter().any(|(key, owner)| {
             let is_added = self
                 .machines
                 .values()
@@ -258,11 +258,16 @@ impl Departure {
         for (app, record) in &self.apps {
             let may_have_copy = |node: &NodeId| {
                 self.stores.iter().any(|store| store.holder == *node && store.id.app == *app)
-                    || record.standbys.values().any(|standbys| standbys.contains(node))
-                    || record.data.histories.values().any(|history| history.has_been_on(*node))
+                    || record.ownership.standbys.values().any(|standbys| standbys.contains(node))
+                    || record
+                        .ownership
+                        .data
+                        .histories
+                        .values()
+                        .any(|history| history.has_been_on(*node))
             };
             if self.leaving.keys().any(may_have_copy) {
-                owners.extend(record.volumes.values());
+                owners.extend(record.ownership.volumes.values());
             }
         }
         &owners & &self.reachable
@@ -287,7 +292,7 @@ fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
         node: Some(*owner),
         placed_by: [key.clone()].into(),
     };
-    record.volumes.iter().filter(|(key, _)| is_kept(key)).map(volume).collect()
+    record.ownership.volumes.iter().filter(|(key, _)| is_kept(key)).map(volume).collect()
 }
 
 /// Collects the losses of one member.
@@ -396,7 +401,7 @@ impl<'a> LeavingMember<'a> {
                 !leftover.is_current_data_of(departure.apps.values().map(AsRef::as_ref))
             });
 
-            for (key, history) in &record.data.histories {
+            for (key, history) in &record.ownership.data.histories {
                 let Some(last) = history.last_on(self.node) else { continue };
                 let is_former_owner =
                     history.current().is_some_and(|current| current.owner != self.node);
@@ -490,7 +495,7 @@ impl<'a> LeavingMember<'a> {
     fn may_have_last_copy(&self, record: &AppRecord, owner: NodeId, volume: &AppVolume) -> bool {
         let departure = self.departure;
         if !self.is_reachable() {
-            let standbys = record.standbys.get(&owner);
+            let standbys = record.ownership.standbys.get(&owner);
             return self.node != owner
                 && standbys.is_some_and(|standbys| standbys.contains(&self.node));
         }
@@ -536,7 +541,7 @@ impl<'a> LeavingMember<'a> {
         let node = self.node;
         if !self.is_reachable() {
             for (app, record) in &departure.apps {
-                if record.snapshot_holders.contains(&node) {
+                if record.ownership.snapshot_holders.contains(&node) {
                     self.lose(Some(app), "named snapshots or forks", LossReason::Unreachable);
                 }
             }

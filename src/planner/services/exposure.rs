@@ -34,8 +34,12 @@ impl<'a> Site<'a> {
     ) -> Self {
         Self {
             network,
-            consent: record.public_ports.get(service).and_then(|members| members.get(&node)),
-            runs_service: record.nodes.get(service).is_some_and(|nodes| nodes.contains(&node)),
+            consent: record.intent.public_ports.get(service).and_then(|members| members.get(&node)),
+            runs_service: record
+                .observed
+                .nodes
+                .get(service)
+                .is_some_and(|nodes| nodes.contains(&node)),
         }
     }
 
@@ -181,7 +185,7 @@ fn needs_same_socket(one: &PublishedPort, other: &PublishedPort) -> bool {
 pub struct ExposurePlan {
     /// By service, after the deploy.
     pub open: BTreeMap<String, Vec<OpenPorts>>,
-    /// The entries of [`AppRecord::public_ports`] that change.
+    /// The entries of [`raptor_model::AppIntent::public_ports`] that change.
     pub consents: BTreeMap<(String, NodeId), PortConsent>,
     /// What a person must agree to, such as `db 5432/tcp on b (203.0.113.5)`.
     pub questions: Vec<String>,

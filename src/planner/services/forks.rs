@@ -21,7 +21,7 @@ use crate::services::volumes::{
 pub struct Leftover<'a> {
     app: &'a str,
     record: &'a AppRecord,
-    /// The key in [`AppRecord::volumes`].
+    /// The key in [`raptor_model::DataOwnership::volumes`].
     pub key: &'a String,
     /// The name of the volume.
     pub name: String,
@@ -34,7 +34,7 @@ pub struct Leftover<'a> {
 /// The leftovers of all volumes of an app, on all members.
 pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
     let mut found = Vec::new();
-    for (key, history) in &record.data.histories {
+    for (key, history) in &record.ownership.data.histories {
         let Some(current) = history.current() else { continue };
         if history.generations.len() == 1 || !can_have_copies(record, key) {
             continue;
@@ -96,13 +96,13 @@ struct ForkedVolume {
 
 fn forked_volumes(app: &str, record: &AppRecord) -> Vec<ForkedVolume> {
     let mut found = Vec::new();
-    for (key, history) in &record.data.histories {
+    for (key, history) in &record.ownership.data.histories {
         for generation in history.generations.values() {
             // A member is no longer a snapshot holder once a user has forgotten its forks.
             if let Some(check) = history.check(generation)
                 && let Some(holder) = check.fork_holder
                 && check.had_files
-                && record.snapshot_holders.contains(&holder)
+                && record.ownership.snapshot_holders.contains(&holder)
                 && history.last_on(generation.owner) == Some(generation)
             {
                 found.push(ForkedVolume {
@@ -290,8 +290,9 @@ pub fn lost_fork_problems(
 pub fn is_adopted(app: &str, record: &AppRecord, fork: &Snapshot) -> bool {
     fork.volumes.keys().all(|volume| {
         let keys: Vec<&String> =
-            record.volumes.keys().filter(|key| data_name(app, key) == *volume).collect();
-        !keys.is_empty() && keys.iter().all(|key| record.data.continues_fork(key, &fork.name))
+            record.ownership.volumes.keys().filter(|key| data_name(app, key) == *volume).collect();
+        !keys.is_empty()
+            && keys.iter().all(|key| record.ownership.data.continues_fork(key, &fork.name))
     })
 }
 

@@ -27,7 +27,7 @@ pub use takeover::{TakeoverError, find_takeover, use_in_place};
 #[serde(default)]
 pub struct Survey {
     pub app: String,
-    /// By their keys in [`AppRecord::volumes`].
+    /// By their keys in [`raptor_model::DataOwnership::volumes`].
     pub data: BTreeMap<String, DataKind>,
     /// Whether a decision depends on the answers. Otherwise a slow member is not waited for.
     pub is_needed: bool,
@@ -164,8 +164,8 @@ impl Survey {
         claims.retain(|_, claim| claim.is_new || claim.kind == DataKind::HostPath);
         let has_containers = spec.services.values().any(is_container);
         let is_needed = claims.values().any(|claim| claim.is_new)
-            || (has_containers && record.last_good.is_none());
-        let good = record.last_good.as_ref().and_then(|good| record.spec(good));
+            || (has_containers && record.observed.last_good.is_none());
+        let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good));
         let reads_new_path = read_paths(spec).any(|(_, new)| {
             good.into_iter().flat_map(read_paths).all(|(_, old)| old.path != new.path)
         });
@@ -247,7 +247,7 @@ pub struct Situation<'a> {
 
 impl Situation<'_> {
     fn pending_takeover(&self) -> Option<&Takeover> {
-        self.takeover.filter(|_| self.record.last_good.is_none())
+        self.takeover.filter(|_| self.record.observed.last_good.is_none())
     }
 }
 
@@ -271,13 +271,14 @@ pub struct DataPlan {
 impl DataPlan {
     /// Makes `record` what it is after the deploy has written its entries.
     pub fn add_to(&self, record: &mut AppRecord) {
-        record.volumes.extend(self.volumes.clone());
+        record.ownership.volumes.extend(self.volumes.clone());
         record
+            .ownership
             .unnamed_volumes
             .retain(|_, old| self.unnamed_volumes.values().all(|new| *new != *old));
-        record.unnamed_volumes.extend(self.unnamed_volumes.clone());
-        record.host_paths.extend(self.host_paths.clone());
-        record.takeover = self.takeover.clone().or(record.takeover.take());
+        record.ownership.unnamed_volumes.extend(self.unnamed_volumes.clone());
+        record.ownership.host_paths.extend(self.host_paths.clone());
+        record.intent.takeover = self.takeover.clone().or(record.intent.takeover.take());
     }
 }
 
@@ -286,7 +287,7 @@ pub fn plan_data(situation: &Situation<'_>) -> DataPlan {
     claim_read_data(situation, &mut claims);
     let taken =
         situation.pending_takeover().and_then(|it| takeover::plan(situation, it, &mut plan));
-    if situation.record.last_good.is_none() {
+    if situation.record.observed.last_good.is_none() {
         takeover::check_namesakes(situation, taken, &claims, &mut plan);
     }
     continuity::check(situation, &claims, &mut plan);
@@ -306,7 +307,8 @@ pub fn plan_data(situation: &Situation<'_>) -> DataPlan {
 /// The volumes and absolute paths that the tasks of a service write.
 pub fn written_data(spec: &AppSpec, record: &AppRecord, service: &str) -> Vec<String> {
     let Some(own) = spec.services.get(service) else { return Vec::new() };
-    let unnamed = record.unnamed_volumes.iter().filter(|(_, volume)| volume.service == service);
+    let unnamed =
+        record.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == service);
     written_keys(spec, own).into_iter().chain(unnamed.map(|(name, _)| name.clone())).collect()
 }
 
@@ -326,7 +328,7 @@ struct Claim<'a> {
 type Claims<'a> = BTreeMap<String, Claim<'a>>;
 
 fn claims<'a>(spec: &'a AppSpec, record: &AppRecord) -> Claims<'a> {
-    let good = record.last_good.as_ref().and_then(|good| record.spec(good));
+    let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good));
     let (old, mut claims) = (good.map(mounted).unwrap_or_default(), mounted(spec));
     for (key, claim) in &mut claims {
         claim.is_new = old.get(key).is_none_or(|old| claim.is_written && !old.is_written);
@@ -344,7 +346,7 @@ fn read_paths(spec: &AppSpec) -> impl Iterator<Item = (&ServiceSpec, ProjectPath
 /// Adds the written project paths that are only read now. The key is the path that was written: a folder
 /// above it would make all else in that folder written, too.
 fn claim_read_data<'a>(situation: &Situation<'a>, claims: &mut Claims<'a>) {
-    let (spec, recorded) = (situation.spec, &situation.record.volumes);
+    let (spec, recorded) = (situation.spec, &situation.record.ownership.volumes);
     let found =
         situation.members.iter().flat_map(|it| &it.inventory).flat_map(|it| it.found.keys());
     let mut keys: Vec<String> = found.filter(|key| key.starts_with('.')).cloned().collect();

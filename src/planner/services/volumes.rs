@@ -32,7 +32,7 @@ pub struct AppVolume {
     /// Whether it existed before the app, and outlives it.
     pub is_external: bool,
     pub node: Option<NodeId>,
-    /// The keys of [`AppRecord::volumes`] that name its member; none if each member has its own.
+    /// The keys of [`raptor_model::DataOwnership::volumes`] that name its member; none if each member has its own.
     pub placed_by: BTreeSet<String>,
 }
 
@@ -52,7 +52,7 @@ pub fn restore_marker(name: &str) -> String {
     format!("{name}.restoring")
 }
 
-/// The volume or the absolute path that a key of [`AppRecord::volumes`] stands for.
+/// The volume or the absolute path that a key of [`raptor_model::DataOwnership::volumes`] stands for.
 pub fn data_name(app: &str, key: &str) -> String {
     if key.starts_with('.') { project_volume(app) } else { key.to_owned() }
 }
@@ -96,8 +96,14 @@ fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) ->
     let is_written = |key: &&String| {
         project_paths(service).any(|mount| mount.is_written && paths_overlap(mount.path, key))
     };
-    let written = record.volumes.keys().chain(record.global_volumes.keys()).filter(is_written);
-    let unnamed = record.unnamed_volumes.iter().filter(|(_, volume)| volume.service == name);
+    let written = record
+        .ownership
+        .volumes
+        .keys()
+        .chain(record.ownership.global_volumes.keys())
+        .filter(is_written);
+    let unnamed =
+        record.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == name);
     let keyless = unnamed.map(|(key, _)| key).chain(written).map(|key| ("", key.clone()));
     let named = service.mounts.iter().filter_map(Mount::volume);
     let mut found = Vec::new();
@@ -109,10 +115,14 @@ fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) ->
             name: data_name(app, &recorded),
             is_container: service.runtime != Runtime::Process && !recorded.starts_with('.'),
             is_external: spec.volumes.get(key).is_some_and(|volume| volume.external),
-            node: record.volumes.get(&recorded).copied(),
+            node: record.ownership.volumes.get(&recorded).copied(),
             placed_by: BTreeSet::new(),
         };
-        match record.global_volumes.get(&recorded).filter(|_| service.replicas == Replicas::Global)
+        match record
+            .ownership
+            .global_volumes
+            .get(&recorded)
+            .filter(|_| service.replicas == Replicas::Global)
         {
             Some(nodes) => {
                 found.extend(
@@ -131,7 +141,7 @@ pub fn histories_of<'a>(
     record: &'a AppRecord,
     name: &'a str,
 ) -> impl Iterator<Item = &'a VolumeHistory> {
-    let histories = record.data.histories.iter();
+    let histories = record.ownership.data.histories.iter();
     histories.filter(move |(key, _)| data_name(app, key) == name).map(|(_, history)| history)
 }
 
@@ -172,13 +182,13 @@ fn declarations<'a>(record: &'a AppRecord, name: &'a str) -> impl Iterator<Item 
     })
 }
 
-/// Whether a key of [`AppRecord::volumes`] only pins an exclusive service, and stands for no data.
+/// Whether a key of [`raptor_model::DataOwnership::volumes`] only pins an exclusive service, and stands for no data.
 pub fn is_exclusive(record: &AppRecord, key: &str) -> bool {
     record.all_specs().any(|spec| spec.services.get(key).is_some_and(|service| service.exclusive))
         && declarations(record, key).next().is_none()
 }
 
-/// Whether a key of [`AppRecord::volumes`] can have snapshots, unlike an absolute path or an exclusive service.
+/// Whether a key of [`raptor_model::DataOwnership::volumes`] can have snapshots, unlike an absolute path or an exclusive service.
 pub(super) fn can_have_copies(record: &AppRecord, key: &str) -> bool {
     !key.starts_with('/') && !is_exclusive(record, key)
 }
@@ -194,7 +204,7 @@ pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> 
 
     // The history of a shared volume continues with the app that stays.
     let is_shared = |other: &AppVolume| {
-        let history = apps[&other.app].data.histories.get(key);
+        let history = apps[&other.app].ownership.data.histories.get(key);
         other.app != app
             && other.name == key
             && history.is_some_and(|history| history.has_been_on(current.owner))
@@ -202,7 +212,7 @@ pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> 
     if app_volumes(apps).iter().any(is_shared) {
         return false;
     }
-    if current.previous_owner.is_some() || record.data.is_inherited(key) {
+    if current.previous_owner.is_some() || record.ownership.data.is_inherited(key) {
         return true;
     }
 
@@ -221,15 +231,17 @@ pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> 
             keys.any(|mounted| mounted == key)
         })
     };
-    let mut tried = record.failed.keys().chain([&record.desired]).map(Attempt::revision);
-    let was_ready = record.last_good.iter().chain(&record.previous_good).any(mounts_key);
+    let mut tried =
+        record.observed.failed.keys().chain([&record.intent.desired]).map(Attempt::revision);
+    let was_ready =
+        record.observed.last_good.iter().chain(&record.observed.previous_good).any(mounts_key);
     !is_empty || was_ready || !tried.any(mounts_key)
 }
 
 /// Each volume and written path that an app has or has had, with its member.
 pub fn app_data(app: &str, record: &AppRecord) -> BTreeSet<(NodeId, String)> {
-    let pinned = record.volumes.iter().filter(|(key, _)| !is_exclusive(record, key));
-    let global = record.global_volumes.iter();
+    let pinned = record.ownership.volumes.iter().filter(|(key, _)| !is_exclusive(record, key));
+    let global = record.ownership.global_volumes.iter();
     let global = global.flat_map(|(key, nodes)| nodes.iter().map(move |node| (key, node)));
     pinned.chain(global).map(|(key, node)| (*node, data_name(app, key))).collect()
 }
@@ -348,9 +360,15 @@ pub fn unnamed_volume_name(
     record: &AppRecord,
     volume: &UnnamedVolume,
 ) -> String {
-    let recorded = record.unnamed_volumes.iter().find(|(_, known)| *known == volume);
+    let recorded = record.ownership.unnamed_volumes.iter().find(|(_, known)| *known == volume);
     recorded.map_or_else(
-        || new_name(app, volume, &json!([cluster, record.data.app_removed_at]).to_string()),
+        || {
+            new_name(
+                app,
+                volume,
+                &json!([cluster, record.ownership.data.app_removed_at]).to_string(),
+            )
+        },
         |(known, _)| known.clone(),
     )
 }
@@ -370,6 +388,7 @@ fn new_name(app: &str, volume: &UnnamedVolume, origin: &str) -> String {
 mod tests {
     use raptor_model::Timestamp;
     use raptor_model::identity::testing::key;
+    use raptor_model::{AppIntent, AppObservations, DataOwnership};
 
     use super::*;
 
@@ -392,10 +411,16 @@ mod tests {
         spec.volumes.insert("media".to_owned(), media);
         let (one, other) = (key(1).node_id(), key(2).node_id());
         let record = AppRecord {
-            desired: "a.2".into(),
-            last_good: Some("a".into()),
-            volumes: [("shop_db".to_owned(), other), ("photos".to_owned(), one)].into(),
-            revisions: [("a".into(), spec.to_canonical_json().into())].into(),
+            intent: AppIntent {
+                desired: "a.2".into(),
+                revisions: [("a".into(), spec.to_canonical_json().into())].into(),
+                ..AppIntent::default()
+            },
+            observed: AppObservations { last_good: Some("a".into()), ..AppObservations::default() },
+            ownership: DataOwnership {
+                volumes: [("shop_db".to_owned(), other), ("photos".to_owned(), one)].into(),
+                ..DataOwnership::default()
+            },
             ..AppRecord::default()
         };
         let found = app_volumes(&[("shop".to_owned(), record.into())].into());
@@ -445,10 +470,10 @@ mod tests {
         let global = ServiceSpec { replicas: Replicas::Global, ..service.clone() };
         assert_eq!(names("shop.db.1.1", &global, &record), names("shop.db.2.1", &global, &record));
 
-        record.data.app_removed_at = Some(Timestamp::from_millis(1));
+        record.ownership.data.app_removed_at = Some(Timestamp::from_millis(1));
         let taken =
             UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/var/db".to_owned() };
-        record.unnamed_volumes.insert("98b7c7".to_owned(), taken);
+        record.ownership.unnamed_volumes.insert("98b7c7".to_owned(), taken);
         let later = names("shop.db.1.1", &service, &record);
         assert_ne!(later[0], first[0]);
         assert_eq!(later[1], "98b7c7");
@@ -477,10 +502,16 @@ mod tests {
         let spec = AppSpec { name: "shop".to_owned(), services, ..AppSpec::default() };
         let volumes = [("./data", one), ("/srv", one), ("ledger", three)];
         let record = AppRecord {
-            desired: "a".into(),
-            volumes: volumes.map(|(key, node)| (key.to_owned(), node)).into(),
-            global_volumes: [("shop_logs".to_owned(), [one, two].into())].into(),
-            revisions: [("a".into(), spec.to_canonical_json().into())].into(),
+            intent: AppIntent {
+                desired: "a".into(),
+                revisions: [("a".into(), spec.to_canonical_json().into())].into(),
+                ..AppIntent::default()
+            },
+            ownership: DataOwnership {
+                volumes: volumes.map(|(key, node)| (key.to_owned(), node)).into(),
+                global_volumes: [("shop_logs".to_owned(), [one, two].into())].into(),
+                ..DataOwnership::default()
+            },
             ..AppRecord::default()
         };
         let apps: AppRecords = [("shop".to_owned(), record.into())].into();

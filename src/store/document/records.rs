@@ -132,7 +132,7 @@ impl Parser<'_> {
 
         let section_path = FieldPath::root().join(section);
         for name in self.tree.changed_keys(section, changes) {
-            let key = parse_key::<Key>(name).map_err(Malformed::invalid);
+            let key = parse_key::<Key>(name);
             if let Ok(key) = &key {
                 records.remove(key);
             }
@@ -208,7 +208,7 @@ impl Parser<'_> {
         let mut revisions = BTreeMap::new();
         for (name, node) in self.tree.children(parent) {
             if !self.changes.affects(&[APPS, app, REVISIONS, name])
-                && let Some(spec) = previous.and_then(|record| record.revisions.get(name))
+                && let Some(spec) = previous.and_then(|record| record.intent.revisions.get(name))
             {
                 revisions.insert(name.into(), spec.clone());
             } else if let Some(json) = self.tree.json(node) {

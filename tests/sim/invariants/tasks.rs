@@ -38,15 +38,24 @@ impl Wish {
         let Some(record) = record else { return Self::default() };
 
         let mut replicas =
-            record.scale.get(SERVER).map_or(app.default_replicas(), |count| *count as usize);
-        if record.stopped.get(SERVER) == Some(&true) {
+            record.intent.scale.get(SERVER).map_or(app.default_replicas(), |count| *count as usize);
+        if record.intent.stopped.get(SERVER) == Some(&true) {
             replicas = 0;
         }
 
-        let is_decided = record.failed.contains_key(&record.desired)
-            || record.last_good.as_ref() == Some(record.desired.revision());
-        let owner = record.volumes.get(&app.volume()).copied().filter(|_| record.moves.is_empty());
-        Self { replicas, owner, revision: if is_decided { record.last_good.clone() } else { None } }
+        let is_decided = record.observed.failed.contains_key(&record.intent.desired)
+            || record.observed.last_good.as_ref() == Some(record.intent.desired.revision());
+        let owner = record
+            .ownership
+            .volumes
+            .get(&app.volume())
+            .copied()
+            .filter(|_| record.intent.moves.is_empty());
+        Self {
+            replicas,
+            owner,
+            revision: if is_decided { record.observed.last_good.clone() } else { None },
+        }
     }
 }
 
@@ -143,7 +152,7 @@ impl TaskLog {
     fn check_failures(&mut self, world: &World, records: &AppRecords) -> Verdict {
         for (name, record) in records {
             let app = App::parse(name);
-            for (attempt, reason) in &record.failed {
+            for (attempt, reason) in &record.observed.failed {
                 if !self.failures.insert(attempt.clone()) {
                     continue;
                 }

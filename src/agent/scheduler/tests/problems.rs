@@ -128,6 +128,6 @@ async fn age_of_a_deploy_counts_from_its_arrival() {
     pass(3).await;
 
     let age =
-        cluster.members[0].scheduler().deploy_arrivals.age("shop", &cluster.record("shop").desired);
+        cluster.members[0].scheduler().deploy_arrivals.age("shop", &cluster.record("shop").intent.desired);
     assert_eq!(age.as_secs(), 3);
 }

@@ -35,7 +35,7 @@ async fn worker_runs_a_service_as_long_as_its_file_asks_for_it() {
     pass(30).await;
     assert_eq!(worker.docker.tasks(), NONE);
     assert_eq!(cluster.members[0].docker.started(), ["three"]);
-    assert!(cluster.record("shop").worker_slots.is_empty());
+    assert!(cluster.record("shop").observed.worker_slots.is_empty());
     cluster.deploy("blog", on_worker("four"));
     pass(30).await;
     cluster.remove("blog");
@@ -89,7 +89,7 @@ async fn worker_that_reports_tasks_of_others_attracts_none() {
         pass(60).await;
         assert_eq!(honest.states(), ["shop.main.1.1 ready"]);
         let record = cluster.record("shop");
-        assert_eq!(record.nodes["main"], [honest.id].into());
-        assert!(record.worker_slots.is_empty());
+        assert_eq!(record.observed.nodes["main"], [honest.id].into());
+        assert!(record.observed.worker_slots.is_empty());
     }
 }

@@ -52,7 +52,10 @@ impl Member {
             Mount { target: "/d".to_owned(), source, read_only: false, options: Vec::new() };
         let service = ServiceSpec { mounts: vec![mount], ..ServiceSpec::default() };
         let spec = AppSpec { services: [("a".to_owned(), service)].into(), ..AppSpec::default() };
-        self.record.revisions.insert(spec.revision(), StoredSpec::from(spec.to_canonical_json()));
+        self.record
+            .intent
+            .revisions
+            .insert(spec.revision(), StoredSpec::from(spec.to_canonical_json()));
         let (mount, mut notices) = (project_paths(&spec.services["a"]).next().unwrap(), Vec::new());
         self.projects.merge(app, mount, manifest, &self.record, &mut notices)?;
         Ok(notices)

@@ -266,7 +266,11 @@ impl Controller for OwnerWatchers {
         }
 
         let named = apps.iter().flat_map(|(app, record)| {
-            record.grantors.keys().map(|owner| StoreId { app: app.clone(), owner: *owner })
+            record
+                .ownership
+                .grantors
+                .keys()
+                .map(|owner| StoreId { app: app.clone(), owner: *owner })
         });
         for id in named.chain(leases.keys().cloned()) {
             let record = leases.get(&id).and_then(|lease| lease.record);

@@ -391,7 +391,7 @@ impl Keeper {
         let own = self.agent.tasks.own.borrow();
         own.tasks.values().any(|task| task.id.app() == self.app && task.needs_lease)
             || (may_fail_over(record)
-                && record.volumes.values().any(|node| *node == self.agent.cluster.me()))
+                && record.ownership.volumes.values().any(|node| *node == self.agent.cluster.me()))
             || (own.version == 0 && self.path.exists())
     }
 

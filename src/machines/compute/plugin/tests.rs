@@ -276,7 +276,7 @@ fn plugin_protocol_matches_the_documented_example() {
     assert_eq!(serde_json::from_slice::<Value>(&message).unwrap(), asked);
     let mut conversation = wire::PluginReplyReader::default();
     let progress = conversation.line(lines.next().unwrap().as_bytes());
-    assert_eq!(progress, Ok(Some("copying the disk".to_owned())));
+    assert_eq!(progress.unwrap().as_deref(), Some("copying the disk"));
     conversation.line(lines.next().unwrap().as_bytes()).unwrap();
     let response: PluginMachine =
         serde_json::from_value(conversation.end().unwrap().unwrap()).unwrap();

@@ -19,11 +19,11 @@ pub fn asked_failover(spec: &AppSpec) -> Option<u64> {
 
 /// The same for an app; none while tasks of a revision without it may run, because no fence ends those.
 pub fn failover(record: &AppRecord) -> Option<u64> {
-    let good = asked_failover(record.spec(record.last_good.as_ref()?)?)?;
-    if record.failed.contains_key(&record.desired) {
+    let good = asked_failover(record.spec(record.observed.last_good.as_ref()?)?)?;
+    if record.observed.failed.contains_key(&record.intent.desired) {
         return Some(good);
     }
-    asked_failover(record.spec(record.desired.revision())?)
+    asked_failover(record.spec(record.intent.desired.revision())?)
 }
 
 /// Whether a revision that runs, or is to run, asks for it.
@@ -37,16 +37,16 @@ pub fn needs_lease(spec: &AppSpec, service: &ServiceSpec) -> bool {
 }
 
 pub fn tenure(record: &AppRecord, owner: NodeId) -> Tenure {
-    let generations = record.data.generations();
+    let generations = record.ownership.data.generations();
     Tenure {
-        app_created_at: record.created_at.unwrap_or_default(),
+        app_created_at: record.intent.created_at.unwrap_or_default(),
         losses: generations.filter(|generation| generation.previous_owner == Some(owner)).count(),
     }
 }
 
 /// The lease that `owner` should have.
 pub fn lease_terms((app, record): (&str, &AppRecord), owner: NodeId) -> Option<LeaseTerms> {
-    let (grantors, failover_ms) = (*record.grantors.get(&owner)?, failover(record)?);
+    let (grantors, failover_ms) = (*record.ownership.grantors.get(&owner)?, failover(record)?);
     volume_group(app, record, owner)?;
     Some(LeaseTerms { grantors, failover_ms, tenure: tenure(record, owner) })
 }
@@ -63,7 +63,7 @@ pub fn keep_tasks_until_release(
 ) {
     let Some(grantors) = lease.grantors else { return };
     let asks = |revision| record.spec(revision).and_then(asked_failover).is_some();
-    if !record.last_good.as_ref().is_some_and(asks) || asks(&plan.revision) {
+    if !record.observed.last_good.as_ref().is_some_and(asks) || asks(&plan.revision) {
         return;
     }
 
@@ -85,7 +85,7 @@ pub fn keep_tasks_until_release(
         && grantors.all().all(|node| lease.silent.contains(&node))
     {
         let reason = format!("{service}: {reason}");
-        plan.steps.push(Step::Fail { attempt: record.desired.clone(), task: None, reason });
+        plan.steps.push(Step::Fail { attempt: record.intent.desired.clone(), task: None, reason });
     }
     for service in kept {
         let reason = "the standby or the witness must release its lease first".to_owned();
@@ -104,7 +104,7 @@ pub fn shared_volume(apps: &AppRecords, app: &str, owner: NodeId) -> Option<Stri
         return Some(format!("the app {} uses {}, too", shared.app, shared.name));
     }
 
-    let standby = apps.get(app)?.grantors.get(&owner)?.standby;
+    let standby = apps.get(app)?.ownership.grantors.get(&owner)?.standby;
     let own = all.iter().filter(|volume| volume.app == app && !volume.is_external);
     own.filter(|volume| !volume.placed_by.is_empty()).find_map(|volume| {
         let other = occupying_app(apps, app, &volume.name, standby)?;

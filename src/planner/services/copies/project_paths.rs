@@ -20,7 +20,7 @@ pub fn authored_paths(
     let mut paths = BTreeSet::new();
     let Some(taken) = snapshot.volumes.get(&project_volume(&store.app)) else { return paths };
 
-    for (key, history) in &record.data.histories {
+    for (key, history) in &record.ownership.data.histories {
         let is_authored = if snapshot.kind.is_of_live_data() {
             was_owner(history, store.owner, taken.epoch)
         } else {
@@ -50,8 +50,10 @@ fn was_owner(history: &VolumeHistory, node: NodeId, epoch: u64) -> bool {
 /// Returns the written paths whose current data is on `node`, including those of global services and of
 /// earlier revisions.
 pub fn paths_on(record: &AppRecord, node: NodeId) -> BTreeSet<String> {
-    let pinned = record.volumes.iter().filter(|(_, owner)| **owner == node).map(|(key, _)| key);
-    let global = record.global_volumes.iter().filter(|(_, owners)| owners.contains(&node));
+    let pinned =
+        record.ownership.volumes.iter().filter(|(_, owner)| **owner == node).map(|(key, _)| key);
+    let global =
+        record.ownership.global_volumes.iter().filter(|(_, owners)| owners.contains(&node));
     pinned.chain(global.map(|(key, _)| key)).filter(|key| key.starts_with('.')).cloned().collect()
 }
 

@@ -21,7 +21,7 @@ pub fn protecting_standbys(
     owner: NodeId,
     computers: &Computers,
 ) -> Vec<NodeId> {
-    let standbys = record.standbys.get(&owner).into_iter().flatten().copied();
+    let standbys = record.ownership.standbys.get(&owner).into_iter().flatten().copied();
     standbys.filter(|standby| !computers.is_shared(*standby, owner)).collect()
 }
 
@@ -78,7 +78,7 @@ pub fn assess_protection(
         }
 
         // A standby on the owner's computer gets the warning below.
-        if let Some(grantors) = record.grantors.get(&group.owner)
+        if let Some(grantors) = record.ownership.grantors.get(&group.owner)
             && computers.is_shared(grantors.witness, group.owner)
             && !computers.is_shared(grantors.standby, group.owner)
         {
@@ -89,7 +89,7 @@ pub fn assess_protection(
         let is_reachable =
             members.get(&group.owner).is_some_and(|owner| owner.silent_since.is_none());
         if is_reachable
-            && record.standbys.contains_key(&group.owner)
+            && record.ownership.standbys.contains_key(&group.owner)
             && standbys.len() < group.copies()
         {
             warnings.push(too_few_standbys(&group, standbys.len()));
@@ -156,7 +156,7 @@ pub fn missing_copies(
     for (app, record) in apps {
         for group in volume_groups(app, record) {
             let owner = group.owner;
-            let standbys = record.standbys.get(&owner);
+            let standbys = record.ownership.standbys.get(&owner);
             let mut candidates: Vec<NodeId> = holders.difference(leaving).copied().collect();
             candidates.retain(|node| *node != owner);
             if candidates.iter().any(|node| !computers.is_shared(*node, owner)) {

@@ -38,7 +38,7 @@ pub struct RecoveryPlan {
 pub struct RecoveredVolume {
     pub name: String,
     pub is_container: bool,
-    /// Its keys in [`AppRecord::volumes`].
+    /// Its keys in [`raptor_model::DataOwnership::volumes`].
     pub keys: BTreeSet<String>,
     /// The store, its member, and the snapshot. None for a cache, which begins empty.
     pub copy: Option<(StoreId, NodeId, Snapshot)>,
@@ -75,7 +75,9 @@ pub fn snapshot_origin(
     let Some(taken) = snapshot.volumes.get(&data_name(app, key)) else {
         return DataOrigin::Unrelated;
     };
-    let Some(history) = record.data.histories.get(key) else { return DataOrigin::Unrelated };
+    let Some(history) = record.ownership.data.histories.get(key) else {
+        return DataOrigin::Unrelated;
+    };
 
     // If the volume is shared, another app may have taken the snapshot, with epochs of its own.
     let candidates = history.generations.values().filter(|generation| {
@@ -299,7 +301,7 @@ pub fn plan_resumption(
 
 /// False for the data of a global service, and for a volume that an earlier revision has left.
 fn is_awaited(record: &AppRecord, app: &str, data: &str) -> bool {
-    (data.starts_with('/') && record.volumes.contains_key(data))
+    (data.starts_with('/') && record.ownership.volumes.contains_key(data))
         || volumes_of(app, record).iter().any(|it| it.name == data && !it.placed_by.is_empty())
 }
 

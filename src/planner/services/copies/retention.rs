@@ -41,7 +41,7 @@ pub fn unreplaced_copies(
 ) -> BTreeSet<String> {
     let mut unreplaced = BTreeSet::new();
     for group in volume_groups(&own.id.app, record) {
-        let standbys = record.standbys.get(&group.owner).cloned().unwrap_or_default();
+        let standbys = record.ownership.standbys.get(&group.owner).cloned().unwrap_or_default();
         let may_replace = |store: &&StoreReport| {
             // A copy beside the data does not replace a copy on another member.
             let is_as_safe = store.holder != group.owner || own.holder == group.owner;

@@ -85,7 +85,8 @@ impl<'a> Assessment<'a> {
     fn group(&mut self, group: &VolumeGroup) -> Vec<CopyStatus> {
         let owner = self.members.get(&group.owner);
         let own = owner.and_then(|owner| owner.report?.owned.get(self.app));
-        let standbys = self.record.standbys.get(&group.owner).cloned().unwrap_or_default();
+        let standbys =
+            self.record.ownership.standbys.get(&group.owner).cloned().unwrap_or_default();
         let is_silent = owner.is_none_or(|owner| owner.silent_since.is_some());
         let mut is_late = is_silent;
         if is_silent {

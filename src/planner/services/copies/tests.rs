@@ -1,3 +1,4 @@
+use raptor_model::{AppIntent, AppObservations, DataOwnership};
 use std::sync::Arc;
 
 use raptor_model::identity::testing::key;
@@ -43,12 +44,18 @@ fn shop() -> AppRecord {
         "copy_policies": {"cache": {"copies": 0}},
     });
     AppRecord {
-        desired: "a".into(),
-        revisions: [("a".into(), spec.to_string().into())].into(),
-        volumes: ["shop_db", "shop_cache", "photos", "/srv"]
-            .map(|it| (it.to_owned(), node(1)))
-            .into(),
-        standbys: [(node(1), [node(2)].into())].into(),
+        intent: AppIntent {
+            desired: "a".into(),
+            revisions: [("a".into(), spec.to_string().into())].into(),
+            ..AppIntent::default()
+        },
+        ownership: DataOwnership {
+            volumes: ["shop_db", "shop_cache", "photos", "/srv"]
+                .map(|it| (it.to_owned(), node(1)))
+                .into(),
+            standbys: [(node(1), [node(2)].into())].into(),
+            ..DataOwnership::default()
+        },
         ..AppRecord::default()
     }
 }
@@ -111,7 +118,7 @@ fn only_own_volumes_are_copied_and_the_rest_is_named() {
 #[test]
 fn snapshot_of_a_deleted_volume_is_no_copy_of_its_namesake() {
     let mut record = recovered(&[(1, 1, 1), (2, 1, 1)]);
-    let generations = &mut record.data.histories.get_mut("shop_db").unwrap().generations;
+    let generations = &mut record.ownership.data.histories.get_mut("shop_db").unwrap().generations;
     let id = |epoch| Generation::id_of(epoch, node(1));
     generations.get_mut(&id(1)).unwrap().origin = DataOrigin::Ended { parent: id(0) };
     generations.get_mut(&id(2)).unwrap().origin = DataOrigin::Recreated { parent: id(1) };
@@ -147,9 +154,9 @@ fn later_owner_counts_for_a_document_that_is_older_than_its_snapshots() {
 fn long_interval_of_one_volume_does_not_slow_down_the_others() {
     let interval = |every_ms: u64| {
         let mut record = shop();
-        let spec = record.revisions.values().next().unwrap().to_string();
+        let spec = record.intent.revisions.values().next().unwrap().to_string();
         let spec = spec.replace(r#""copies":0"#, &format!(r#""every_ms":{every_ms}"#));
-        record.revisions = [("a".into(), spec.into())].into();
+        record.intent.revisions = [("a".into(), spec.into())].into();
         volume_groups("shop", &record)[0].interval()
     };
     assert_eq!([interval(60_000), interval(3_600_000)], [MINUTE, 5 * MINUTE]);
@@ -320,11 +327,11 @@ fn fork_is_adopted_only_while_all_of_its_volumes_continue_from_it() {
 
     let restored =
         RestoredFork { name: fork.name.clone(), generation: Generation::id_of(1, node(2)) };
-    record.data.restored_forks.insert("shop_db".to_owned(), restored);
+    record.ownership.data.restored_forks.insert("shop_db".to_owned(), restored);
     assert!(is_adopted("shop", &record, &fork));
 
     let mut recovered_again = recovered(&[(1, 1, 2), (2, 2, 3)]);
-    recovered_again.data.restored_forks.clone_from(&record.data.restored_forks);
+    recovered_again.ownership.data.restored_forks.clone_from(&record.ownership.data.restored_forks);
     assert!(!is_adopted("shop", &recovered_again, &fork));
 
     fork.volumes.insert("shop_cache".to_owned(), SnapshotVolume::default());
@@ -348,7 +355,13 @@ fn copy_on_the_computer_of_the_owner_is_no_protection() {
     assert_eq!(statuses[0].protected_by, names[1..]);
 
     computers.join(node(1), node(2));
-    let alone = AppRecord { standbys: [(node(1), [node(1)].into())].into(), ..shop() };
+    let alone = AppRecord {
+        ownership: DataOwnership {
+            standbys: [(node(1), [node(1)].into())].into(),
+            ..shop().ownership
+        },
+        ..shop()
+    };
     for record in [shop(), alone] {
         let warnings = assess_protection("shop", &record, &members, &computers, &mut statuses);
         assert!(warnings[0].to_string().contains("no standby on another computer"));
@@ -457,11 +470,11 @@ fn last_snapshot_before_a_volume_was_emptied_stays_for_a_week() {
 #[test]
 fn shared_volume_is_recovered_once_and_from_its_newest_copy() {
     let mut other = shop();
-    let spec = other.revisions.values().next().unwrap().to_string();
+    let spec = other.intent.revisions.values().next().unwrap().to_string();
     let spec = spec
         .replace(r#""name":"shop""#, r#""name":"blog""#)
         .replace(r#""db":{}"#, r#""db":{"name":"shop_db"}"#);
-    other.revisions = [("a".into(), spec.into())].into();
+    other.intent.revisions = [("a".into(), spec.into())].into();
     let mut of_blog = store((1, 3), vec![snapshot(9, 0)]);
     of_blog.id.app = "blog".to_owned();
     let stores = [store((1, 2), vec![snapshot(4, 0)]), of_blog];
@@ -480,7 +493,7 @@ fn shared_volume_is_recovered_once_and_from_its_newest_copy() {
 fn recovery_avoids_a_different_volume_of_the_same_name() {
     // The other app has moved its own volume from member 4 to the standby.
     let mut stage = recovered(&[(1, 4, 2)]);
-    let history = stage.data.histories.get_mut("shop_db").unwrap();
+    let history = stage.ownership.data.histories.get_mut("shop_db").unwrap();
     history.generations.remove(&Generation::id_of(0, node(1)));
     let mut apps: AppRecords =
         [("shop".to_owned(), shop().into()), ("stage".to_owned(), stage.into())].into();
@@ -496,7 +509,7 @@ fn recovery_avoids_a_different_volume_of_the_same_name() {
     );
 
     apps.insert("shop".to_owned(), shop_that_fails_over().into());
-    Arc::make_mut(apps.get_mut("stage").unwrap()).volumes.remove("shop_cache");
+    Arc::make_mut(apps.get_mut("stage").unwrap()).ownership.volumes.remove("shop_cache");
     assert!(shared_volume(&apps, "shop", node(1)).unwrap().contains("on the standby"));
 }
 
@@ -516,7 +529,10 @@ fn standby_of_a_silent_owner_counts_as_having_data() {
     let apps: AppRecords = [("shop".to_owned(), shop().into())].into();
     assert_eq!(last_copies(&apps, |_| true), []);
     assert_eq!(last_copies(&apps, |it| it != node(1))[0].0, node(2));
-    let named = AppRecord { snapshot_holders: [node(3)].into(), ..shop() };
+    let named = AppRecord {
+        ownership: DataOwnership { snapshot_holders: [node(3)].into(), ..shop().ownership },
+        ..shop()
+    };
     assert_eq!(last_copies(&[("shop".to_owned(), named.into())].into(), |_| true)[0].0, node(3));
 }
 
@@ -525,9 +541,13 @@ fn shop_that_fails_over() -> AppRecord {
     let mut record = shop();
     let mut spec = record.spec(&"a".into()).unwrap().clone();
     spec.copy_policies.entry("db".to_owned()).or_default().failover_ms = Some(120_000);
-    record.revisions.insert("b".into(), json!(spec).to_string().into());
-    record.grantors.insert(node(1), (node(2), node(3)).into());
-    AppRecord { desired: "b".into(), last_good: Some("b".into()), ..record }
+    record.intent.revisions.insert("b".into(), json!(spec).to_string().into());
+    record.ownership.grantors.insert(node(1), (node(2), node(3)).into());
+    AppRecord {
+        intent: AppIntent { desired: "b".into(), ..record.intent },
+        observed: AppObservations { last_good: Some("b".into()), ..record.observed },
+        ..record
+    }
 }
 
 #[test]
@@ -535,7 +555,12 @@ fn app_fails_over_only_while_all_its_tasks_have_a_fence() {
     let of = |good: Option<&str>, desired: &str, has_failed: bool| {
         let failed = has_failed.then(|| (desired.into(), String::new())).into_iter().collect();
         let (last_good, desired) = (good.map(Into::into), desired.into());
-        failover(&AppRecord { desired, last_good, failed, ..shop_that_fails_over() }).is_some()
+        failover(&AppRecord {
+            intent: AppIntent { desired, ..shop_that_fails_over().intent },
+            observed: AppObservations { last_good, failed, ..shop_that_fails_over().observed },
+            ..shop_that_fails_over()
+        })
+        .is_some()
     };
     assert!(of(Some("b"), "b", false) && of(Some("b"), "a", true));
     assert!(!of(None, "b", false) && !of(Some("a"), "b", false) && !of(Some("b"), "a", false));
@@ -556,7 +581,10 @@ fn switching_failover_off_stops_no_task_before_the_lease_is_released() {
 
     let drain = vec![Step::Drain { task: "shop.db.1.1".to_owned(), node: node(1) }];
     let steps = |revision: &str, replicas, lease: &LeaseReport| {
-        let record = AppRecord { desired: revision.into(), ..shop_that_fails_over() };
+        let record = AppRecord {
+            intent: AppIntent { desired: revision.into(), ..shop_that_fails_over().intent },
+            ..shop_that_fails_over()
+        };
         let mut plan = ServicePlan {
             revision: revision.into(),
             steps: drain.clone(),
@@ -626,7 +654,7 @@ fn status_says_whether_a_volume_would_fail_over_and_why_not() {
         let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
         (volumes[0].failover.as_ref().unwrap().is_ready, problems.concat())
     };
-    let grantors = Some(record.grantors[&node(1)]);
+    let grantors = Some(record.ownership.grantors[&node(1)]);
     let held =
         LeaseReport { grantors, granted_by: [node(2), node(3)].into(), ..LeaseReport::default() };
     assert_eq!(look(Some(held.clone()), None), (true, String::new()));
@@ -677,7 +705,7 @@ fn former_standby_keeps_its_copy_until_a_present_standby_has_a_whole_newer_copy(
 #[test]
 fn witness_on_the_computer_of_the_owner_gets_a_warning() {
     let mut record = shop();
-    record.grantors.insert(node(1), Grantors { standby: node(2), witness: node(3) });
+    record.ownership.grantors.insert(node(1), Grantors { standby: node(2), witness: node(3) });
     let warnings =
         |computers: &Computers| assess_protection("shop", &record, &[].into(), computers, &mut []);
 

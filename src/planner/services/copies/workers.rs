@@ -38,8 +38,8 @@ pub enum UploadRefusal {
 /// Returns the members to which a worker may send snapshots of an app. Only the full members among them keep
 /// stores.
 pub fn holders_for_workers(record: &AppRecord) -> BTreeSet<NodeId> {
-    let standbys = record.standbys.values().flatten();
-    standbys.chain(record.volumes.values()).copied().collect()
+    let standbys = record.ownership.standbys.values().flatten();
+    standbys.chain(record.ownership.volumes.values()).copied().collect()
 }
 
 /// A worker's attempt to write to its store on the full member `holder`.

@@ -80,7 +80,7 @@ impl DiskCheck {
 
         let mut has_handed_over = false;
         for (key, history) in
-            record.data.histories.iter().filter(|(key, _)| can_have_copies(record, key))
+            record.ownership.data.histories.iter().filter(|(key, _)| can_have_copies(record, key))
         {
             let Some(last) = history.last_on(store.owner) else { continue };
             let name = data_name(&store.app, key);

@@ -1,3 +1,4 @@
+use raptor_model::{AppIntent, DataOwnership};
 use std::sync::Arc;
 
 use raptor_model::RequestId;
@@ -42,10 +43,16 @@ fn removing(leaving: &[u64]) -> Departure {
     let spec =
         json!({"name": "shop", "services": {"db": {"mounts": [mount]}}, "volumes": {"db": {}}});
     let record = AppRecord {
-        desired: "a".into(),
-        revisions: [("a".into(), spec.to_string().into())].into(),
-        volumes: [(VOLUME.to_owned(), node(OWNER))].into(),
-        standbys: [(node(OWNER), [node(STANDBY)].into())].into(),
+        intent: AppIntent {
+            desired: "a".into(),
+            revisions: [("a".into(), spec.to_string().into())].into(),
+            ..AppIntent::default()
+        },
+        ownership: DataOwnership {
+            volumes: [(VOLUME.to_owned(), node(OWNER))].into(),
+            standbys: [(node(OWNER), [node(STANDBY)].into())].into(),
+            ..DataOwnership::default()
+        },
         ..AppRecord::default()
     };
     let departure = Departure {
@@ -131,10 +138,10 @@ impl Departure {
             second.origin = DataOrigin::Move { parent: first.id(), content: String::new() };
         }
 
-        let history = self.shop().data.histories.entry(VOLUME.to_owned()).or_default();
+        let history = self.shop().ownership.data.histories.entry(VOLUME.to_owned()).or_default();
         history.generations =
             [first, second].map(|generation| (generation.id(), generation)).into();
-        self.shop().volumes.insert(VOLUME.to_owned(), node(STANDBY));
+        self.shop().ownership.volumes.insert(VOLUME.to_owned(), node(STANDBY));
         self.with_volume(STANDBY, VOLUME, "second")
     }
 
@@ -204,9 +211,9 @@ fn data_that_cannot_move_is_named_with_the_cause() {
 
     let mut departure =
         removing(&[OWNER]).with_move_to(THIRD).with_machine(MODULE_DATA, &json!("swarm"));
-    departure.shop().volumes.insert("/srv".to_owned(), node(OWNER));
-    departure.shop().volumes.insert("shop_dropped".to_owned(), node(OWNER));
-    departure.shop().global_volumes.insert("shop_logs".to_owned(), [node(OWNER)].into());
+    departure.shop().ownership.volumes.insert("/srv".to_owned(), node(OWNER));
+    departure.shop().ownership.volumes.insert("shop_dropped".to_owned(), node(OWNER));
+    departure.shop().ownership.global_volumes.insert("shop_logs".to_owned(), [node(OWNER)].into());
     let lost: Vec<String> = departure.plan().losses.into_iter().map(|loss| loss.data).collect();
     assert_eq!(lost, ["/srv", "shop_dropped", "shop_logs", "volumes"]);
 }
@@ -217,8 +224,8 @@ fn newest_copy_of_an_unavailable_volume_is_a_loss() {
     let mut deleted = removing(&[STANDBY]);
     deleted.listing(OWNER).found.clear();
     let mut removed_app = dead_owner();
-    removed_app.shop().desired = "".into();
-    removed_app.shop().revisions.clear();
+    removed_app.shop().intent.desired = "".into();
+    removed_app.shop().intent.revisions.clear();
     assert_eq!(removed_app.reasons(), [LossReason::LastCopyOfUnusedVolume]);
 
     for departure in [
@@ -245,8 +252,8 @@ fn copy_of_an_unused_volume_stays_unless_its_owner_shows_the_data() {
     for desired in ["", "b"] {
         let mut intact = removing(&[STANDBY]).with_volume(THIRD, VOLUME, "third");
         intact.listing(OWNER).is_complete = true;
-        intact.shop().desired = desired.into();
-        intact.shop().revisions =
+        intact.shop().intent.desired = desired.into();
+        intact.shop().intent.revisions =
             [("b".into(), json!({"name": "shop", "services": {}}).to_string().into())].into();
         assert_eq!(intact.owners_to_ask(), [node(OWNER)].into());
         assert_eq!(intact.reasons(), []);
@@ -278,7 +285,7 @@ fn forks_and_named_snapshots_must_exist_on_a_member_that_stays() {
 
     let mut departure = removing(&[STANDBY]).with_unreachable(STANDBY);
     assert_eq!(departure.reasons(), []);
-    departure.shop().snapshot_holders.insert(node(STANDBY));
+    departure.shop().ownership.snapshot_holders.insert(node(STANDBY));
     assert_eq!(departure.reasons(), [LossReason::Unreachable]);
 }
 
@@ -298,7 +305,7 @@ fn former_owner_stays_until_its_writes_are_saved() {
         is_partial: false,
         fork_holder: Some(node(THIRD)),
     };
-    let history = forked.shop().data.histories.get_mut(VOLUME).unwrap();
+    let history = forked.shop().ownership.data.histories.get_mut(VOLUME).unwrap();
     history.checks.insert(Generation::id_of(0, node(OWNER)), check);
     assert_eq!(forked.reasons(), []);
     assert_eq!(forked.with_unreachable(THIRD).reasons(), [LossReason::FormerOwner]);
@@ -312,7 +319,7 @@ fn former_owner_stays_until_its_writes_are_saved() {
 #[test]
 fn old_volume_with_the_current_data_of_another_app_counts_only_for_that_app() {
     let mut departure = removing(&[OWNER]).with_standby_as_owner(false).with_unreachable(OWNER);
-    let mut data = departure.shop().data.clone();
+    let mut data = departure.shop().ownership.data.clone();
     let history = data.histories.get_mut(VOLUME).unwrap();
     let moved_back = Generation {
         epoch: 2,
@@ -361,7 +368,7 @@ fn files_of_a_former_owner_that_were_never_copied_are_a_loss() {
     let mut forked = removing(&[OWNER]).with_standby_as_owner(false);
     let mut ended = forked.clone();
 
-    let history = ended.shop().data.histories.get_mut(VOLUME).unwrap();
+    let history = ended.shop().ownership.data.histories.get_mut(VOLUME).unwrap();
     history.generations.get_mut(&first).unwrap().origin =
         DataOrigin::Ended { parent: String::new() };
     assert_eq!(ended.reasons(), [LossReason::Unused]);
@@ -372,7 +379,7 @@ fn files_of_a_former_owner_that_were_never_copied_are_a_loss() {
         is_partial: true,
         fork_holder: None,
     };
-    forked.shop().data.histories.get_mut(VOLUME).unwrap().checks.insert(first, check);
+    forked.shop().ownership.data.histories.get_mut(VOLUME).unwrap().checks.insert(first, check);
     assert_eq!(forked.reasons(), [LossReason::FormerOwner]);
 }
 
@@ -440,7 +447,7 @@ fn minority_that_was_down_does_not_know_what_was_deployed() {
 fn unreachable_standby_and_witness_may_have_failed_over() {
     let mut departure = removing(&[]);
     let grantors = Grantors { standby: node(STANDBY), witness: node(THIRD) };
-    departure.shop().grantors.insert(node(OWNER), grantors);
+    departure.shop().ownership.grantors.insert(node(OWNER), grantors);
 
     assert_eq!(unknown(&departure.apps, &[OWNER, 4, 5, 6, 7], &[]), [STANDBY]);
     assert_eq!(unknown(&departure.apps, &[OWNER], &[]), [STANDBY, THIRD]);

@@ -38,7 +38,7 @@ impl World {
     }
 
     fn place(&mut self, name: &str) {
-        self.record.nodes.insert("db".to_owned(), [Self::id(name)].into());
+        self.record.observed.nodes.insert("db".to_owned(), [Self::id(name)].into());
     }
 
     /// Agrees to the questions, and returns them.
@@ -46,7 +46,7 @@ impl World {
         let plan =
             plan_exposure(&self.record, self.old.as_ref(), &self.spec, &self.members, can_ask);
         for ((service, node), consent) in plan.consents {
-            self.record.public_ports.entry(service).or_default().insert(node, consent);
+            self.record.intent.public_ports.entry(service).or_default().insert(node, consent);
         }
         self.old = Some(self.spec.clone());
         assert_eq!(plan.open["db"], self.open(), "the plan is what the members do");

@@ -1,3 +1,4 @@
+use raptor_model::AppIntent;
 use raptor_model::identity::testing::key;
 use raptor_model::snapshot::SnapshotVolume;
 use raptor_model::volume_history::ForkCheck;
@@ -57,7 +58,7 @@ impl Story {
     }
 
     fn history(&mut self) -> &mut VolumeHistory {
-        self.record.data.histories.entry(VOLUME.to_owned()).or_default()
+        self.record.ownership.data.histories.entry(VOLUME.to_owned()).or_default()
     }
 
     fn then(mut self, owner: u64, origin: DataOrigin) -> Self {
@@ -193,7 +194,7 @@ fn old_volume_is_reported_if_its_fork_was_removed_with_the_holder() {
     story.history().checks.get_mut(&first_generation()).unwrap().fork_holder = Some(node(3));
     assert_eq!(problems(&story, 3), [], "the fork was forgotten");
 
-    story.record.snapshot_holders.insert(node(3));
+    story.record.ownership.snapshot_holders.insert(node(3));
     assert!(problems(&story, 3)[0].remedy.contains("volume rm shop_db --node a"));
     assert_eq!(problems(&story, 4), []);
 }
@@ -209,7 +210,12 @@ fn deleting_the_current_volume_makes_no_fork_and_hides_no_leftover() {
 #[test]
 fn snapshot_stays_a_copy_while_another_of_its_volumes_awaits_recovery() {
     let mut story = Story::new().then(2, DataOrigin::Unrelated);
-    story.record.data.histories.insert("uploads".to_owned(), Story::new().history().clone());
+    story
+        .record
+        .ownership
+        .data
+        .histories
+        .insert("uploads".to_owned(), Story::new().history().clone());
     for snapshot in &mut story.snapshots {
         snapshot.volumes.insert("uploads".to_owned(), SnapshotVolume::default());
     }
@@ -221,7 +227,8 @@ fn obsolete_path_of_a_project_directory_does_not_hide_the_other_paths() {
     let mut story = Story::new().then(2, recovery_from(1));
     let histories =
         [("./data", story.history().clone()), ("./old", Story::new().history().clone())];
-    story.record.data.histories = histories.map(|(key, history)| (key.to_owned(), history)).into();
+    story.record.ownership.data.histories =
+        histories.map(|(key, history)| (key.to_owned(), history)).into();
     assert_eq!(story.members_with_leftovers(), [1]);
 }
 
@@ -233,13 +240,16 @@ fn path_that_was_added_during_a_recovery_does_not_hide_the_old_files() {
     });
     let spec = serde_json::json!({"name": "shop", "services": {"db": {"mounts": mounts}}});
     let record = AppRecord {
-        desired: "a".into(),
-        revisions: [("a".into(), spec.to_string().into())].into(),
+        intent: AppIntent {
+            desired: "a".into(),
+            revisions: [("a".into(), spec.to_string().into())].into(),
+            ..AppIntent::default()
+        },
         ..AppRecord::default()
     };
 
     let mut story = Story::new().then(2, recovery_from(5));
-    let mut data = record.data.clone();
+    let mut data = record.ownership.data.clone();
     data.histories.insert("./old".to_owned(), story.history().clone());
     data.histories.insert("./new".to_owned(), Story::new().history().clone());
     story.record = record.with_data(data);

@@ -245,7 +245,7 @@ impl Outage<'_> {
 
     /// The standby that would take over automatically. That needs both the standby and the witness.
     fn successor(&self, record: &AppRecord, owner: NodeId, status: &CopyStatus) -> Option<NodeId> {
-        let grantors = record.grantors.get(&owner)?;
+        let grantors = record.ownership.grantors.get(&owner)?;
         let both_survive = grantors.all().all(|node| !self.dead.contains(&node));
         (both_survive && status.failover.as_ref()?.is_ready).then_some(grantors.standby)
     }

@@ -24,7 +24,7 @@ pub struct DataMove {
     pub target: NodeId,
     pub target_name: Name,
     pub services: BTreeSet<String>,
-    /// Keys of [`AppRecord::volumes`].
+    /// Keys of [`raptor_model::DataOwnership::volumes`].
     pub keys: BTreeSet<String>,
     /// Their names. An exclusive service may have none.
     pub volumes: BTreeSet<String>,
@@ -33,8 +33,8 @@ pub struct DataMove {
 impl DataMove {
     /// Its volumes; none if the app is not as it was when the move was planned.
     pub fn current_volumes(&self, record: &AppRecord) -> Option<Vec<AppVolume>> {
-        let is_owned = |key: &String| record.volumes.get(key) == Some(&self.source);
-        (record.desired == self.attempt && self.keys.iter().all(is_owned))
+        let is_owned = |key: &String| record.ownership.volumes.get(key) == Some(&self.source);
+        (record.intent.desired == self.attempt && self.keys.iter().all(is_owned))
             .then(|| volumes_with(&self.app, record, &self.keys))
     }
 }
@@ -157,13 +157,13 @@ impl<'a> MovePlanner<'a> {
         let services = unit.services.keys().map(|name| owning_service(name).to_owned());
         let volumes = volumes_with(app, record, &unit.keys);
         let planned = self.check(unit, source, (record, &volumes)).and_then(|source_name| {
-            let standbys = record.standbys.get(&source).cloned().unwrap_or_default();
+            let standbys = record.ownership.standbys.get(&source).cloned().unwrap_or_default();
             Ok((source_name, self.choose(unit, (source, wanted), &standbys)?))
         });
         match planned {
             Ok((source_name, (target, target_name))) => plan.moves.push(DataMove {
                 app: app.clone(),
-                attempt: record.desired.clone(),
+                attempt: record.intent.desired.clone(),
                 source,
                 source_name,
                 target,
@@ -203,7 +203,9 @@ impl<'a> MovePlanner<'a> {
                 });
             }
         }
-        if let Some(key) = unit.keys.iter().find(|key| record.global_volumes.contains_key(*key)) {
+        if let Some(key) =
+            unit.keys.iter().find(|key| record.ownership.global_volumes.contains_key(*key))
+        {
             return Err(MoveError::SharedWithGlobalService { key: key.clone() });
         }
         let mut leaders = unit.services.values().filter_map(|it| it.beside.as_deref());
@@ -295,6 +297,7 @@ fn volumes_with(app: &str, record: &AppRecord, keys: &BTreeSet<String>) -> Vec<A
 #[cfg(test)]
 mod tests {
     use raptor_model::Role;
+    use raptor_model::{AppIntent, AppObservations, DataOwnership};
     use serde_json::{Value, json};
 
     use super::*;
@@ -324,15 +327,21 @@ mod tests {
             "name": name, "services": specs, "volumes": volumes, "copy_policies": copy_policies,
         });
         AppRecord {
-            desired: "r".into(),
-            last_good: Some("r".into()),
-            revisions: [("r".into(), spec.to_string().into())].into(),
-            volumes: services
-                .iter()
-                .flat_map(|it| it.1)
-                .map(|it| ((*it).into(), node(1)))
-                .collect(),
-            standbys: [(node(1), [node(3)].into())].into(),
+            intent: AppIntent {
+                desired: "r".into(),
+                revisions: [("r".into(), spec.to_string().into())].into(),
+                ..AppIntent::default()
+            },
+            observed: AppObservations { last_good: Some("r".into()), ..AppObservations::default() },
+            ownership: DataOwnership {
+                volumes: services
+                    .iter()
+                    .flat_map(|it| it.1)
+                    .map(|it| ((*it).into(), node(1)))
+                    .collect(),
+                standbys: [(node(1), [node(3)].into())].into(),
+                ..DataOwnership::default()
+            },
             ..AppRecord::default()
         }
     }
@@ -344,9 +353,9 @@ mod tests {
         let record = &records[0];
         let view = AppView {
             name: spec(record).name,
-            volumes: record.volumes.clone(),
-            desired: record.desired.clone(),
-            last_good: record.last_good.clone(),
+            volumes: record.ownership.volumes.clone(),
+            desired: record.intent.desired.clone(),
+            last_good: record.observed.last_good.clone(),
             revisions: [("r".into(), targets(record, &spec(record), &|_| String::new()))].into(),
             ..AppView::default()
         };
@@ -399,7 +408,7 @@ mod tests {
     #[test]
     fn move_brings_split_data_together() {
         let mut shop = app("shop", &[("db", &["a", "b"])]);
-        shop.volumes.insert("a".to_owned(), node(2));
+        shop.ownership.volumes.insert("a".to_owned(), node(2));
         assert_eq!(planned(&[shop], &members(2), Some("db")), ["db with b to m2"]);
     }
 
@@ -413,7 +422,13 @@ mod tests {
         stays(&[shop("/srv")], "/srv is a folder of the machine");
         stays(&[shop("photos")], "photos (external)");
         stays(&[shop("b"), app("blog", &[("db", &["b"])])], "the app blog uses b");
-        stays(&[AppRecord { last_good: None, ..shop("b") }], "a deploy");
+        stays(
+            &[AppRecord {
+                observed: AppObservations { last_good: None, ..shop("b").observed },
+                ..shop("b")
+            }],
+            "a deploy",
+        );
     }
 
     #[test]

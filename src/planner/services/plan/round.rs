@@ -118,7 +118,7 @@ impl AppConditions<'_> {
 
         for (node, lease) in &self.leases {
             // Only an owner has a lease, whatever another member reports.
-            if self.record.standbys.contains_key(node) {
+            if self.record.ownership.standbys.contains_key(node) {
                 keep_tasks_until_release(self.record, *node, lease, plan);
             }
         }

@@ -12,7 +12,7 @@ use crate::services::volumes::driver_change_error;
 /// Rejects a change of a volume's driver, and asks before a service starts without its data.
 pub(super) fn check(situation: &Situation<'_>, claims: &Claims<'_>, plan: &mut DataPlan) {
     let record = situation.record;
-    let good = record.last_good.as_ref().and_then(|good| record.spec(good));
+    let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good));
     check_drivers(record, good, claims, plan);
 
     let abandoned = match good {
@@ -78,7 +78,7 @@ fn replaced_data(situation: &Situation<'_>, good: &AppSpec) -> Vec<String> {
     }
 
     // An unnamed volume belongs to the name of its service, and any other mount hides it.
-    for (key, volume) in &record.unnamed_volumes {
+    for (key, volume) in &record.ownership.unnamed_volumes {
         let Some(old) = good.services.get(&volume.service) else { continue };
         let Some(new) = successor(spec, good, &volume.service, &volume.target) else { continue };
         let is_renamed = !spec.services.contains_key(&volume.service);
@@ -105,7 +105,8 @@ fn unclaimed_kept_data(situation: &Situation<'_>, claims: &Claims<'_>) -> Vec<St
         return Vec::new();
     }
 
-    let kept = record.volumes.keys().filter(|key| record.data.is_inherited(key));
+    let kept =
+        record.ownership.volumes.keys().filter(|key| record.ownership.data.is_inherited(key));
     kept.filter(|key| !claims.keys().any(|claimed| paths_overlap(claimed, key))).cloned().collect()
 }
 
@@ -166,6 +167,6 @@ fn is_found(situation: &Situation<'_>, key: &str) -> bool {
 }
 
 fn has_owner(record: &AppRecord, key: &str) -> bool {
-    record.volumes.contains_key(key)
-        || record.global_volumes.get(key).is_some_and(|owners| !owners.is_empty())
+    record.ownership.volumes.contains_key(key)
+        || record.ownership.global_volumes.get(key).is_some_and(|owners| !owners.is_empty())
 }

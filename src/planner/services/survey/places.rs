@@ -63,14 +63,19 @@ fn is_settled(record: &AppRecord, key: &str) -> bool {
         spec.services.values().flat_map(|it| written_keys(spec, it)).any(|other| other == key)
     };
     let has_failed = |revision: &Revision| {
-        record.failed.keys().any(|attempt| attempt.revision() == revision)
-            && record.last_good.iter().chain(&record.previous_good).all(|good| good != revision)
+        record.observed.failed.keys().any(|attempt| attempt.revision() == revision)
+            && record
+                .observed
+                .last_good
+                .iter()
+                .chain(&record.observed.previous_good)
+                .all(|good| good != revision)
     };
     let mut revisions =
-        record.revisions.keys().filter(|it| record.spec(it).is_some_and(writes)).peekable();
+        record.intent.revisions.keys().filter(|it| record.spec(it).is_some_and(writes)).peekable();
     let is_only_tried =
         key.starts_with('/') && revisions.peek().is_some() && revisions.all(has_failed);
-    record.volumes.contains_key(key) && !is_only_tried
+    record.ownership.volumes.contains_key(key) && !is_only_tried
 }
 
 /// The member of the data that binds the same services as `key`.
@@ -83,7 +88,7 @@ fn bound_member(situation: &Situation<'_>, key: &str, plan: &DataPlan) -> Option
             related.extend(keys);
         }
     }
-    let settled = record.volumes.iter().filter(|(other, _)| is_settled(record, other));
+    let settled = record.ownership.volumes.iter().filter(|(other, _)| is_settled(record, other));
     let mut known = settled.chain(&plan.volumes);
     known
         .find(|(other, _)| related.iter().any(|it| paths_overlap(it, other)))
@@ -101,7 +106,7 @@ impl<'a> Place<'a> {
         let is_taken = situation.in_place.contains(key)
             || (is_pinned && situation.pending_takeover().is_some());
         let taken = situation.takeover.filter(|_| is_taken).map(|takeover| takeover.node);
-        let recorded = situation.record.volumes.get(key).copied();
+        let recorded = situation.record.ownership.volumes.get(key).copied();
         let fixed = taken.or(recorded.filter(|_| is_pinned && is_settled(situation.record, key)));
         let is_open = claim.is_new && is_pinned && fixed.is_none();
         let bound = if is_open { bound_member(situation, key, plan) } else { None };
@@ -123,7 +128,7 @@ impl<'a> Place<'a> {
         let mut holders = self.possible.clone();
         holders.retain(|member| member.found(key) == best);
         let tried =
-            situation.record.volumes.iter().find(|(other, _)| {
+            situation.record.ownership.volumes.iter().find(|(other, _)| {
                 paths_overlap(other, key) && !is_settled(situation.record, other)
             });
         holders.sort_by_key(|member| tried.is_some_and(|(_, node)| *node != member.node));
@@ -133,7 +138,7 @@ impl<'a> Place<'a> {
             return;
         }
         let is_in_use = |member: &&MemberInventory| {
-            situation.apps.values().any(|app| app.volumes.get(key) == Some(&member.node))
+            situation.apps.values().any(|app| app.ownership.volumes.get(key) == Some(&member.node))
         };
         let is_volume = claim.kind.is_volume();
         if is_volume && holders.iter().any(is_in_use) {
@@ -171,8 +176,12 @@ impl<'a> Place<'a> {
     /// removal, or a volume of the same name that another app has left, as after a renaming.
     fn kept_owners(&self) -> Vec<NodeId> {
         let Self { situation, key, claim, .. } = *self;
-        if let Some(owner) = situation.record.volumes.get(key) {
-            return if situation.record.data.is_inherited(key) { vec![*owner] } else { Vec::new() };
+        if let Some(owner) = situation.record.ownership.volumes.get(key) {
+            return if situation.record.ownership.data.is_inherited(key) {
+                vec![*owner]
+            } else {
+                Vec::new()
+            };
         }
 
         let is_used = app_volumes(situation.apps)
@@ -183,7 +192,7 @@ impl<'a> Place<'a> {
         }
 
         let others = situation.apps.values().filter(|record| !is_exclusive(record, key));
-        others.filter_map(|record| record.volumes.get(key).copied()).collect()
+        others.filter_map(|record| record.ownership.volumes.get(key).copied()).collect()
     }
 
     /// Whether the services can run on a member that has the files of `owner`.
@@ -278,7 +287,7 @@ impl<'a> Place<'a> {
         }
         apps.push(situation.record);
 
-        let histories = apps.into_iter().filter_map(|app| app.data.histories.get(key));
+        let histories = apps.into_iter().filter_map(|app| app.ownership.data.histories.get(key));
         let histories =
             histories.filter(|history| history.has_been_on(chosen.node)).collect::<Vec<_>>();
         if histories.iter().any(|history| history.owner().is_some_and(is_chosen)) {
@@ -307,7 +316,7 @@ impl<'a> Place<'a> {
 
     fn record_path(&self, plan: &mut DataPlan) {
         let Self { situation, key, claim, best, .. } = *self;
-        let mut path = situation.record.host_paths.get(key).cloned().unwrap_or_default();
+        let mut path = situation.record.ownership.host_paths.get(key).cloned().unwrap_or_default();
         // Each task of a global service has its own, also on a member that joins later.
         let is_global = claim.services.iter().any(|service| service.replicas == Replicas::Global);
         let stays_new = path.is_new && (is_global || best < Some(Found::Data));
@@ -372,7 +381,7 @@ impl<'a> Place<'a> {
         // Compose may run the app there.
         let mut hidden = self.possible.clone();
         hidden.retain(|member| member.is_alive && member.engine() == EngineState::Unknown);
-        let is_first = situation.record.last_good.is_none();
+        let is_first = situation.record.observed.last_good.is_none();
         let away = self.silent_holders();
         if !away.is_empty() && !claim.pinned.is_empty() && self.fixed.is_none() {
             plan.refusals.push(format!(

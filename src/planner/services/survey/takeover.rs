@@ -67,8 +67,8 @@ pub fn find_takeover(
     record: &AppRecord,
     members: &[MemberInventory],
 ) -> Result<Option<Takeover>, TakeoverError> {
-    if record.last_good.is_some() {
-        return Ok(record.takeover.clone());
+    if record.observed.last_good.is_some() {
+        return Ok(record.intent.takeover.clone());
     }
     let is_possible =
         |member: &&MemberInventory| spec.services.values().any(|it| member.may_run(it));
@@ -81,12 +81,12 @@ pub fn find_takeover(
         found.retain(|(_, project)| project.is_same_folder);
     }
     // Of the members on one computer, the one that has stopped the containers knows how they were.
-    let earlier = record.takeover.as_ref().map(|takeover| takeover.node);
+    let earlier = record.intent.takeover.as_ref().map(|takeover| takeover.node);
     found.sort_by_key(|(member, project)| {
         let fits = spec.services.values().all(|service| member.may_run(service));
         (earlier != Some(member.node), !project.was_taken_over, !fits)
     });
-    let Some(&(member, project)) = found.first() else { return Ok(record.takeover.clone()) };
+    let Some(&(member, project)) = found.first() else { return Ok(record.intent.takeover.clone()) };
     let rival =
         found.iter().find(|(other, its)| !member.shares_computer(other) || !is_same(project, its));
     if let Some((other, its)) = rival {
@@ -171,7 +171,7 @@ pub fn use_in_place(
         }
     }
     // What was written once stays where it is.
-    let mut written: Vec<String> = record.volumes.keys().cloned().collect();
+    let mut written: Vec<String> = record.ownership.volumes.keys().cloned().collect();
     let containers = spec.services.values().filter(|service| is_container(service));
     for mount in containers.flat_map(|service| &service.mounts).filter(|mount| !mount.read_only) {
         match &mount.source {

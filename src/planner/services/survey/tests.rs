@@ -154,8 +154,8 @@ impl Case {
     /// Makes the deploy the last good one.
     fn accept(&mut self) {
         let (spec, plan) = self.deploy();
-        self.record.revisions.insert(spec.revision(), spec.to_canonical_json().into());
-        self.record.last_good = Some(spec.revision());
+        self.record.intent.revisions.insert(spec.revision(), spec.to_canonical_json().into());
+        self.record.observed.last_good = Some(spec.revision());
         plan.add_to(&mut self.record);
     }
 }
@@ -195,7 +195,7 @@ fn members_of_one_computer_have_one_volume_and_another_app_decides_whose() {
     case.on(2).computer = 1.to_string();
     assert_eq!(case.plan().volumes["shop_db"], node(1));
     Arc::make_mut(case.apps.entry("other".to_owned()).or_default())
-        .volumes
+        .ownership.volumes
         .insert("shop_db".to_owned(), node(2));
     assert_eq!(case.plan().volumes["shop_db"], node(2));
 }
@@ -252,7 +252,7 @@ fn path_that_has_had_data_is_never_new_again() {
     let path = "/opt/new";
     let mut case = Case::new(&["/opt/new:/data"]);
     case.accept();
-    case.record.volumes.insert(path.to_owned(), node(1));
+    case.record.ownership.volumes.insert(path.to_owned(), node(1));
     assert!(case.plan().host_paths[path].is_new);
     let mut case = case.has(1, path, DATA);
     case.accept();
@@ -347,7 +347,7 @@ fn written_and_missing_paths_stay_in_the_folder_of_compose() {
         assert_eq!(spec.services["db"].mounts, expected.map(mount));
         assert_eq!(plan.volumes, BTreeMap::from([("/srv/data".to_owned(), node(2))]));
         assert_eq!(plan.host_paths["/srv/shop/certs"].lacking, [node(1), node(3)].into());
-        assert_eq!(plan.question.is_some(), case.record.last_good.is_none());
+        assert_eq!(plan.question.is_some(), case.record.observed.last_good.is_none());
         assert!(plan.refusals.is_empty(), "{:?}", plan.refusals);
         case.accept();
     }
@@ -416,9 +416,9 @@ fn new_path_is_on_the_member_of_the_other_data() {
 fn path_is_not_bound_to_the_member_of_a_failed_deploy() {
     let mut case = Case::new(&["/backup:/backup"]);
     case.accept();
-    case.record.volumes.insert("/backup".to_owned(), node(2));
-    let revision = case.record.last_good.take().unwrap();
-    case.record.failed.insert(Attempt::new(&revision, 1), String::new());
+    case.record.ownership.volumes.insert("/backup".to_owned(), node(2));
+    let revision = case.record.observed.last_good.take().unwrap();
+    case.record.observed.failed.insert(Attempt::new(&revision, 1), String::new());
     assert_eq!(case.plan().volumes["/backup"], node(2));
     case.db().placement.members = ["m3".to_owned()].into();
     let plan = case.plan();
@@ -429,7 +429,7 @@ fn path_is_not_bound_to_the_member_of_a_failed_deploy() {
 fn reader_is_bound_to_the_written_paths_and_not_to_its_own() {
     let mut case = Case::new(&[".:/app", "./data:/data", "/srv:/srv:ro", "/srv/a:/a"]);
     case.db().mounts[0].read_only = true;
-    case.record.volumes.insert("./old".to_owned(), node(1));
+    case.record.ownership.volumes.insert("./old".to_owned(), node(1));
     let targets = targets(&case.record, &case.spec, &|_| String::new());
     let keys: Vec<String> = targets["db"].binds.iter().map(HostResource::key).collect();
     assert_eq!(keys, ["./data", "./old", "/srv/a"]);
@@ -459,8 +459,8 @@ fn plan_reaches_the_record_of_a_dry_run() {
     let sent: DataPlan = serde_json::from_value(serde_json::json!(case.plan())).unwrap();
     sent.add_to(&mut case.record);
     assert_eq!(case.record.pending_takeover().unwrap().node, node(2));
-    assert_eq!(case.record.volumes["shop_db"], node(2));
-    assert_eq!(case.record.host_paths["/srv/media"].lacking, [node(1), node(3)].into());
+    assert_eq!(case.record.ownership.volumes["shop_db"], node(2));
+    assert_eq!(case.record.ownership.host_paths["/srv/media"].lacking, [node(1), node(3)].into());
 }
 
 #[test]
@@ -542,7 +542,7 @@ fn renamed_app_does_not_start_on_the_volume_of_a_former_owner() {
 
 #[test]
 fn deleting_the_current_volume_does_not_revive_an_older_volume() {
-    let mut data = removed_after_recovery().data;
+    let mut data = removed_after_recovery().ownership.data;
     let history = data.histories.get_mut("shop_db").unwrap();
     let last = history.current().unwrap().clone();
     let end = Generation { epoch: 2, origin: DataOrigin::Ended { parent: last.id() }, ..last };
@@ -680,7 +680,7 @@ fn renamed_service_asks_only_about_its_unnamed_volume() {
     let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA);
     case.accept();
     let unnamed = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/x".to_owned() };
-    case.record.unnamed_volumes.insert("98b7c7".to_owned(), unnamed);
+    case.record.ownership.unnamed_volumes.insert("98b7c7".to_owned(), unnamed);
     assert_eq!(case.plan().question, None);
 
     let service = case.spec.services.remove("db").unwrap();

@@ -42,7 +42,7 @@ impl Assessment<'_> {
     pub(super) fn failover_outlook(&self, group: &VolumeGroup) -> Option<Result<String, String>> {
         let after = Duration::from_millis(failover(self.record)?).saturating_sub(DETECTION_TIME);
         let since = self.members.get(&group.owner)?.silent_since?;
-        let Some(grantors) = self.record.grantors.get(&group.owner).copied() else {
+        let Some(grantors) = self.record.ownership.grantors.get(&group.owner).copied() else {
             return Some(Err(NO_GRANTORS.to_owned()));
         };
         let silent = grantors.all().find(|node| self.is_silent(*node));
@@ -59,7 +59,7 @@ impl Assessment<'_> {
     /// is left out.
     fn obstacle(&self, group: &VolumeGroup, own: &LeaseReport) -> Option<(String, &'static str)> {
         let owner = self.name(group.owner);
-        let Some(grantors) = self.record.grantors.get(&group.owner).copied() else {
+        let Some(grantors) = self.record.ownership.grantors.get(&group.owner).copied() else {
             let remedy =
                 "add or bring back a full member, check `x-machines`, or write `failover: manual`";
             return Some((NO_GRANTORS.to_owned(), remedy));
@@ -114,7 +114,7 @@ impl Assessment<'_> {
             let message = format!("{volumes} cannot fail over: {why}");
             self.problems.push(problem(Reason::CannotFailOver, message, remedy).warning());
         }
-        let grantors = self.record.grantors.get(&group.owner).copied();
+        let grantors = self.record.ownership.grantors.get(&group.owner).copied();
         let is_armed = |(own, wanted): (&LeaseReport, Grantors)| {
             let stores = self.stores().filter(|store| store.holder == wanted.standby);
             own.grantors == Some(wanted)

@@ -1,6 +1,7 @@
 //! A project directory whose paths have been on different members.
 
 use super::*;
+use raptor_model::AppIntent;
 
 /// `./a` starts on member 1, and `./b` on member 2. If `has_moved`, member 2 now has both.
 fn project(has_moved: bool) -> AppRecords {
@@ -9,8 +10,11 @@ fn project(has_moved: bool) -> AppRecords {
     });
     let spec = json!({"name": "shop", "services": {"db": {"mounts": mounts}}});
     let record = AppRecord {
-        desired: "a".into(),
-        revisions: [("a".into(), spec.to_string().into())].into(),
+        intent: AppIntent {
+            desired: "a".into(),
+            revisions: [("a".into(), spec.to_string().into())].into(),
+            ..AppIntent::default()
+        },
         ..AppRecord::default()
     };
 
