@@ -321,7 +321,7 @@ mv "$new" "$file"
 
 /// Why `authorized_keys` was not updated.
 #[derive(Debug, thiserror::Error)]
-pub enum AuthorizeError {
+pub(crate) enum AuthorizeError {
     /// The script could not be started, or has timed out.
     #[error("{cause}")]
     NotRun { cause: program::ProgramError },
@@ -331,7 +331,11 @@ pub enum AuthorizeError {
 
 /// Allows the key in `line` to log in as `user`. It replaces an earlier key with the same last word.
 /// `revoked` has the Base64 of a key in each line.
-pub async fn keep_authorized(user: &str, line: &str, revoked: &str) -> Result<(), AuthorizeError> {
+pub(crate) async fn keep_authorized(
+    user: &str,
+    line: &str,
+    revoked: &str,
+) -> Result<(), AuthorizeError> {
     let argv = ["sh", "-c", SCRIPT, "sh", user, line, revoked].map(str::to_owned);
     let output = program::output(&argv, Stdio::null(), TIMEOUT, OUTPUT_LENGTH_MAX).await;
     let output = output.map_err(|cause| AuthorizeError::NotRun { cause })?;

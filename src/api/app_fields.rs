@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::exposure::PortConsent;
 use raptor_model::lease::Grantors;
 use raptor_model::{
-    Acceptance, AppIntent, AppObservations, AppRecord, AppRecords, Attempt, DataOwnership, Deploy,
-    HostPathRecord, JobTrigger, NodeId, RecordedRun, RecordedRuns, Revision, StoredSpec, Takeover,
-    Timestamp, UnnamedVolume,
+    Acceptance, AppIntent, AppObservations, AppRecord, AppRecords, Attempt, AttemptFailure,
+    DataOwnership, Deploy, HostPathRecord, JobTrigger, NodeId, RecordedRun, RecordedRuns, Revision,
+    StoredSpec, Takeover, Timestamp, UnnamedVolume,
 };
 use raptor_store::document::APPS;
 use serde_json::json;
@@ -76,7 +76,7 @@ impl ObservedFields<'_> {
     fields!(AppObservations {
         accepted: BTreeMap<Timestamp, Revision>,
         reaccepted: Acceptance,
-        failed: BTreeMap<Attempt, String>,
+        failed: BTreeMap<Attempt, AttemptFailure>,
         nodes: BTreeMap<String, BTreeSet<NodeId>>,
         slots: BTreeMap<String, BTreeSet<(u32, NodeId)>>,
         worker_slots: BTreeMap<NodeId, BTreeMap<String, BTreeSet<u32>>>,

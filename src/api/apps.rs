@@ -42,6 +42,9 @@ pub struct AppStatus {
     pub is_settled: bool,
     /// Why it is not.
     pub error: Option<String>,
+    /// The service because of which the desired attempt has failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_service: Option<String>,
     /// The last lines of the task because of which the last attempt failed.
     pub log: Vec<String>,
     /// The revision that runs, or that is on its way.
@@ -64,9 +67,11 @@ impl AppStatus {
 
     /// Returns the service because of which the last deploy has failed.
     pub fn blamed_service(&self) -> Option<&ServiceReport> {
-        // The app's record stores the failure as `SERVICE: REASON`.
-        let (blamed, _) = self.error.as_ref()?.split_once(": ")?;
-        self.services.iter().find(|service| service.service == blamed)
+        // The error is then about the coordinator.
+        if !self.has_known_tasks() {
+            return None;
+        }
+        self.services.iter().find(|service| self.failed_service.as_ref() == Some(&service.service))
     }
 }
 

@@ -457,6 +457,7 @@ mod merge_tests;
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::AttemptFailure;
     use raptor_model::HostPathRecord;
     use raptor_model::identity::testing::key;
     use raptor_model::{AppIntent, DataOwnership};
@@ -562,7 +563,7 @@ mod tests {
         let mut record = AppRecord::default();
         assert_eq!(attempt_name(Some(&record), &"a".into()).as_str(), "a");
         record.observed.failed =
-            [("a".into(), String::new()), ("a.2".into(), String::new())].into();
+            ["a", "a.2"].map(|attempt| (attempt.into(), AttemptFailure::default())).into();
         assert_eq!(attempt_name(Some(&record), &"a".into()).as_str(), "a.3");
         assert_eq!(attempt_name(None, &"a".into()).as_str(), "a");
     }

@@ -48,6 +48,9 @@ pub struct AgentStatus {
     /// The network interface, or why there is none.
     #[serde(default)]
     pub interface: String,
+    /// Why the interface could not be created. `None` if it is up, or if the settings ask for none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interface_error: Option<String>,
     /// How members' names are resolved, or why not.
     #[serde(default)]
     pub names: String,

@@ -44,9 +44,9 @@ pub(crate) fn check_readable(
 ) -> Result<(), CommandError> {
     let mut apps =
         raptor_api::deploy::records(document).into_iter().filter(|(name, _)| is_meant(name));
-    match apps
-        .find(|(_, app)| app.unreadable.is_some() || app.all_specs().count() < app.revisions.len())
-    {
+    match apps.find(|(_, app)| {
+        app.unreadable.is_some() || app.all_specs().count() < app.intent.revisions.len()
+    }) {
         Some((name, _)) => Err(CommandError::user(format!(
             "raptor {BUILD} cannot read all of the app {name}, so nothing was changed"
         ))

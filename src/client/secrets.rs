@@ -176,9 +176,10 @@ pub(crate) async fn read(
 ) -> Result<zeroize::Zeroizing<String>, CommandError> {
     let value = open(session, document, connection.status.cluster_id)?(name);
     if !session.dry_run {
-        record_read(session, connection, name, value.as_ref().err().map(String::as_str)).await;
+        let reason = value.as_ref().err().map(ToString::to_string);
+        record_read(session, connection, name, reason.as_deref()).await;
     }
-    value.map_err(|why| unreadable(&why))
+    value.map_err(|error| unreadable(&error.to_string()))
 }
 
 pub(crate) async fn record_read(

@@ -226,7 +226,7 @@ fn forget_absent(
 ) -> Vec<DocumentChange> {
     let apps = records_with_removed(document);
     let machines = machines(document);
-    let owners = apps.values().flat_map(|app| app.volumes.values().copied());
+    let owners = apps.values().flat_map(|app| app.ownership.volumes.values().copied());
     let nodes: BTreeSet<NodeId> = owners.chain(members.iter().map(|member| member.id)).collect();
 
     let mut changes = Vec::new();

@@ -3,9 +3,9 @@
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
+use derive_more::{Deref, Display};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -36,15 +36,14 @@ pub struct AppRecord {
 }
 
 /// What users want of an app. Each revision is one string, so that two concurrent deploys never mix.
+#[serde_with::apply(Option => #[serde(skip_serializing_if = "Option::is_none")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppIntent {
     pub desired: Attempt,
     /// The member that runs the app.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
     /// When it was first deployed. After `service rm`, the same name is another app.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub created_at: Option<Timestamp>,
     pub revisions: BTreeMap<Revision, StoredSpec>,
     /// Who wanted each attempt.
@@ -68,11 +67,11 @@ pub struct AppIntent {
     /// By service.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub job_triggers: BTreeMap<String, JobTrigger>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub takeover: Option<Takeover>,
 }
 
 /// What the coordinator has observed of the deploys and tasks of an app.
+#[serde_with::apply(Option => #[serde(skip_serializing_if = "Option::is_none")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppObservations {
@@ -81,16 +80,13 @@ pub struct AppObservations {
     pub accepted: BTreeMap<Timestamp, Revision>,
     /// The last command that has asked for the last good revision again. [`AppRecord::read`] adds it to
     /// [`Self::accepted`]. It is a single value, so that repeated deploys do not make the document grow.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub reaccepted: Option<Acceptance>,
     /// The last accepted revision. [`AppRecord::read`] derives this field and the next from [`Self::accepted`].
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub last_good: Option<Revision>,
     /// The one before it, for a rollback.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub previous_good: Option<Revision>,
     /// The attempts that did not become ready, and why.
-    pub failed: BTreeMap<Attempt, String>,
+    pub failed: BTreeMap<Attempt, AttemptFailure>,
     /// The members on which each service has tasks. Requests for a service go there from all members.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: BTreeMap<String, BTreeSet<NodeId>>,
@@ -119,37 +115,31 @@ pub struct AppObservations {
 }
 
 /// Which members have or protect the data of an app.
+#[serde_with::apply(BTreeMap => #[serde(skip_serializing_if = "BTreeMap::is_empty")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DataOwnership {
     /// The member that has each piece of data. The key is the name of a volume on that member, an absolute
     /// path, a path of the project folder (`./data`), or the name of an exclusive service.
     /// The document does not store this field: [`AppRecord::with_data`] derives it from the histories.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<String, NodeId>,
     /// The histories of the app's data, which the document stores at `volumes.<app>`.
     #[serde(skip_serializing_if = "is_default")]
     pub data: DataRecord,
     /// By owner, the members that keep the snapshots of its volumes.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub standbys: BTreeMap<NodeId, BTreeSet<NodeId>>,
     /// By owner, the members that should grant its lease. Only for an app that fails over.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub grantors: BTreeMap<NodeId, Grantors>,
     /// The former grantors of each owner. They stay recorded until they have released the lease (decision 63).
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub outgoing_grantors: BTreeMap<NodeId, Grantors>,
     /// The members with snapshots of it that only a person may delete.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub snapshot_holders: BTreeSet<NodeId>,
     /// Like [`Self::volumes`] for global services, which have data on each member where they have run.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub global_volumes: BTreeMap<String, BTreeSet<NodeId>>,
     /// The volumes that the file does not name, by their name on their member.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
     /// What the members said about the absolute paths that services mount.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub host_paths: BTreeMap<String, HostPathRecord>,
 }
 
@@ -402,6 +392,21 @@ impl Deploy {
     }
 }
 
+/// Why an attempt did not become ready.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct AttemptFailure {
+    /// The service that is to blame.
+    pub service: String,
+    /// The cause, for people.
+    pub reason: String,
+}
+
+impl fmt::Display for AttemptFailure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}: {}", self.service, self.reason)
+    }
+}
+
 /// An entry of [`AppObservations::accepted`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acceptance {
@@ -445,26 +450,12 @@ pub struct Takeover {
 /// The apps by name. Successive states of the document share the records that have not changed.
 pub type AppRecords = BTreeMap<String, Arc<AppRecord>>;
 
-/// Makes a type that is stored as text read like text.
+/// Adds the conversions of a type that is stored as text.
 macro_rules! like_text {
     ($name:ident) => {
         impl $name {
             pub fn as_str(&self) -> &str {
                 &self.0
-            }
-        }
-
-        impl Deref for $name {
-            type Target = str;
-
-            fn deref(&self) -> &str {
-                &self.0
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.pad(&self.0)
             }
         }
 
@@ -488,8 +479,11 @@ macro_rules! like_text {
     };
 }
 
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, Deref, Display,
+)]
 #[serde(transparent)]
+#[deref(forward)]
 pub struct Revision(String);
 
 like_text!(Revision);
@@ -507,9 +501,12 @@ impl Borrow<str> for Revision {
 }
 
 /// One try to make a revision ready: `REVISION`, or `REVISION.N` after it has failed.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, Deref, Display,
+)]
 #[serde(from = "String", into = "String")]
-pub struct Attempt(String, Revision);
+#[display("{_0}")]
+pub struct Attempt(#[deref(forward)] String, Revision);
 
 like_text!(Attempt);
 
@@ -533,8 +530,11 @@ impl From<String> for Attempt {
 }
 
 /// Identifies what a task runs. A task stays through all revisions in which its service has this one.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, Deref, Display,
+)]
 #[serde(transparent)]
+#[deref(forward)]
 pub struct Fingerprint(String);
 
 like_text!(Fingerprint);
@@ -546,9 +546,10 @@ impl From<String> for Fingerprint {
 }
 
 /// The canonical JSON of a revision. It is parsed when it is first read, once for all clones.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize, Deref, Display)]
 #[serde(from = "String", into = "String")]
-pub struct StoredSpec(Arc<str>, Arc<OnceLock<serde_json::Result<AppSpec>>>);
+#[display("{_0}")]
+pub struct StoredSpec(#[deref(forward)] Arc<str>, Arc<OnceLock<serde_json::Result<AppSpec>>>);
 
 like_text!(StoredSpec);
 
@@ -584,7 +585,8 @@ mod tests {
     fn revisions_and_attempts_are_text_in_the_document() {
         let value = json!({
             "desired": "b.2", "last_good": "a", "revisions": {"a": "{}", "b": "newer"}, "deploys": {},
-            "failed": {"b": "why"}, "scale": {}, "stopped": {}, "restarts": {},
+            "failed": {"b": {"service": "web", "reason": "why"}},
+            "scale": {}, "stopped": {}, "restarts": {},
         });
         let record: AppRecord = serde_json::from_value(value.clone()).unwrap();
         assert_eq!(record.intent.desired, Attempt::new(&"b".into(), 2));
@@ -594,6 +596,12 @@ mod tests {
         );
         assert!(record.spec(&"b".into()).is_none());
         assert_eq!(json!(record), value);
+    }
+
+    #[test]
+    fn revisions_and_attempts_are_padded_like_text() {
+        let attempt = Attempt::new(&"b".into(), 2);
+        assert_eq!(format!("{attempt:4}|{:>2}", attempt.revision()), "b.2 | b");
     }
 
     fn node(number: u64) -> NodeId {

@@ -49,8 +49,9 @@ pub mod volume_history;
 
 pub use action::{Plan, PlanAction};
 pub use app::{
-    Acceptance, AppIntent, AppObservations, AppRecord, AppRecords, Attempt, DataOwnership, Deploy,
-    Fingerprint, HostPathRecord, Revision, Stamp, StoredSpec, Takeover, UnnamedVolume,
+    Acceptance, AppIntent, AppObservations, AppRecord, AppRecords, Attempt, AttemptFailure,
+    DataOwnership, Deploy, Fingerprint, HostPathRecord, Revision, Stamp, StoredSpec, Takeover,
+    UnnamedVolume,
 };
 pub use certificate::{CertificateRecord, CertificateRecords};
 pub use cluster::{ClusterId, Genesis};

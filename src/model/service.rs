@@ -35,113 +35,81 @@ const READINESS_PORTS_MAX: usize = 64;
 /// The network of services that name none.
 const DEFAULT_NETWORK: &str = "default";
 
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServiceSpec {
+    #[serde_with(skip_apply)]
     pub runtime: Runtime,
     /// For a process: the runtime plug-in through which all its commands run (`docs/runtimes.md`).
-    #[serde(skip_serializing_if = "is_default")]
     pub plugin: Option<Name>,
     /// Replaces the image's command. For a process: the program and its arguments.
-    #[serde(skip_serializing_if = "is_default")]
     pub command: Option<Vec<String>>,
     /// Replaces the image's entrypoint; an empty list removes it.
-    #[serde(skip_serializing_if = "is_default")]
     pub entrypoint: Option<Vec<String>>,
     /// Environment variables. A value `secret://NAME` stands for a secret of the cluster.
-    #[serde(skip_serializing_if = "is_default")]
     pub environment: BTreeMap<String, String>,
     /// Flags of `docker run` for everything that raptor only passes on, such as `--shm-size=128m`.
     /// In a fixed order.
-    #[serde(skip_serializing_if = "is_default")]
     pub engine_options: Vec<String>,
     /// Whether a process without a [`Self::user`] runs as `nobody` where its agent is root. Older revisions
     /// lack it: they stay root, and keep the names of their [secrets' files](Self::secret_files).
-    #[serde(skip_serializing_if = "is_default")]
     pub drops_root: bool,
-    #[serde(skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
 
-    #[serde(skip_serializing_if = "is_default")]
     pub replicas: Replicas,
-    #[serde(skip_serializing_if = "is_default")]
     pub placement: Placement,
     /// Never run more than one task at once, not even while the network is cut in two.
-    #[serde(skip_serializing_if = "is_default")]
     pub exclusive: bool,
     /// Run as a job at these times instead of always.
-    #[serde(skip_serializing_if = "is_default")]
     pub schedule: Option<Schedule>,
 
     /// Ports that the gateways open.
-    #[serde(skip_serializing_if = "is_default")]
     pub ports: Vec<PublishedPort>,
     /// `balance: hash`: requests on its HTTP routes with the same key go to the same task.
-    #[serde(skip_serializing_if = "is_default")]
     pub hash_key: Option<HashKey>,
     /// TCP ports that only other services use.
-    #[serde(skip_serializing_if = "is_default")]
     pub expose: BTreeSet<u16>,
-    #[serde(skip_serializing_if = "is_default")]
     pub network_mode: NetworkMode,
     /// The service whose network its tasks use instead of their own. Both must run on one member.
-    #[serde(skip_serializing_if = "is_default")]
     pub network_of: Option<String>,
     /// The app's networks that it joins: services with one in common reach each other.
-    #[serde(skip_serializing_if = "is_default")]
     pub networks: BTreeSet<String>,
     /// Names besides the service's own that lead to it in all its networks.
-    #[serde(skip_serializing_if = "is_default")]
     pub aliases: BTreeSet<String>,
     /// By the key of a network, the names that lead to it only there.
-    #[serde(skip_serializing_if = "is_default")]
     pub network_aliases: BTreeMap<String, BTreeSet<String>>,
     /// Whether its networks reach the cloud's metadata service on the members where it runs.
-    #[serde(skip_serializing_if = "is_default")]
     pub cloud_metadata: bool,
 
-    #[serde(skip_serializing_if = "is_default")]
     pub mounts: Vec<Mount>,
     /// For each mount whose source a task of the app can replace, by its target: the outermost path above the
     /// source that a task writes. A deploy sets this, so that a new writer changes the fingerprint of the tasks
     /// that it endangers; see [`crate::nested_mounts`].
-    #[serde(skip_serializing_if = "is_default")]
     pub nested_mounts: BTreeMap<String, String>,
     /// Secrets of the cluster, as files.
-    #[serde(skip_serializing_if = "is_default")]
     pub secrets: Vec<SecretMount>,
     /// The secret with its [sealed values](crate::sealed). None once they are in their places.
-    #[serde(skip_serializing_if = "is_default")]
     pub sealed: Option<String>,
 
     /// What must run first, by the name of the service.
-    #[serde(skip_serializing_if = "is_default")]
     pub depends_on: BTreeMap<String, Dependency>,
     /// Commands that must succeed before the first task of a revision starts. One member runs them, once.
-    #[serde(skip_serializing_if = "is_default")]
     pub pre_start: Vec<LifecycleCommand>,
     /// Commands that run in each task after it started.
-    #[serde(skip_serializing_if = "is_default")]
     pub post_start: Vec<LifecycleCommand>,
     /// Commands that run in each task before it is stopped.
-    #[serde(skip_serializing_if = "is_default")]
     pub pre_stop: Vec<LifecycleCommand>,
 
-    #[serde(skip_serializing_if = "is_default")]
     pub healthcheck: Healthcheck,
-    #[serde(skip_serializing_if = "is_default")]
     pub restart: RestartPolicy,
-    #[serde(skip_serializing_if = "is_default")]
     pub update: UpdatePolicy,
     /// The signal that stops a task; none: the image's, else SIGTERM.
-    #[serde(skip_serializing_if = "is_default")]
     pub stop_signal: Option<String>,
     /// How long a task may take to stop before it is killed; none: 10 s.
-    #[serde(skip_serializing_if = "is_default")]
     pub stop_grace_ms: Option<u64>,
 
     /// Memory that its member must have free, for each task.
-    #[serde(skip_serializing_if = "is_default")]
     pub reserved_memory_bytes: u64,
 }
 
@@ -188,29 +156,23 @@ pub enum Replicas {
     Global,
 }
 
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Placement {
     /// All must hold.
-    #[serde(skip_serializing_if = "is_default")]
     pub constraints: Vec<Constraint>,
     /// Names of members, of which it uses any; empty: all.
-    #[serde(skip_serializing_if = "is_default")]
     pub members: BTreeSet<String>,
     /// Labels over whose values tasks are spread, the most important first.
-    #[serde(skip_serializing_if = "is_default")]
     pub spread: Vec<String>,
     /// Most tasks of the service on one member; 0: no limit.
-    #[serde(skip_serializing_if = "is_default")]
     pub max_per_member: u32,
     /// The architectures for which its image exists, as Docker names them; empty: any. A deploy finds them.
-    #[serde(skip_serializing_if = "is_default")]
     pub architectures: BTreeSet<String>,
     /// The workers that may run it, besides those that `members` or a constraint names.
-    #[serde(skip_serializing_if = "is_default")]
     pub workers: Option<Selector>,
     /// The workers that publish its ports without running it.
-    #[serde(skip_serializing_if = "is_default")]
     pub ingress_workers: Option<Selector>,
 }
 
@@ -518,21 +480,16 @@ const fn is_true(value: &bool) -> bool {
 
 /// How a task shows that it is ready. What is none comes from the image, else it is the engine's default:
 /// every 30 s, 30 s at most, 3 failures.
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Healthcheck {
-    #[serde(skip_serializing_if = "is_default")]
     pub test: HealthTest,
-    #[serde(skip_serializing_if = "is_default")]
     pub interval_ms: Option<u64>,
-    #[serde(skip_serializing_if = "is_default")]
     pub timeout_ms: Option<u64>,
-    #[serde(skip_serializing_if = "is_default")]
     pub retries: Option<u32>,
     /// How long after its start failures do not count.
-    #[serde(skip_serializing_if = "is_default")]
     pub start_period_ms: Option<u64>,
-    #[serde(skip_serializing_if = "is_default")]
     pub start_interval_ms: Option<u64>,
 }
 
@@ -552,19 +509,16 @@ pub enum HealthTest {
     Http(String),
 }
 
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestartPolicy {
-    #[serde(skip_serializing_if = "is_default")]
     pub condition: RestartCondition,
     /// Time before a restart; none: 0.5 s, doubling to 1 min.
-    #[serde(skip_serializing_if = "is_default")]
     pub delay_ms: Option<u64>,
     /// Most restarts; none: no limit.
-    #[serde(skip_serializing_if = "is_default")]
     pub max_attempts: Option<u32>,
     /// How long a task must run for its restarts to be forgotten.
-    #[serde(skip_serializing_if = "is_default")]
     pub window_ms: Option<u64>,
 }
 
@@ -581,21 +535,19 @@ pub enum RestartCondition {
     Always,
 }
 
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct UpdatePolicy {
     /// The order as written. `ServiceSpec::update_order` also knows the default.
-    #[serde(skip_serializing_if = "is_default")]
     pub order: Option<UpdateOrder>,
     /// How many tasks are replaced at once; 0: all.
+    #[serde_with(skip_apply)]
     pub parallelism: u32,
-    #[serde(skip_serializing_if = "is_default")]
     pub delay_ms: u64,
     /// How long a new task is watched after it became ready; none: the planner's default.
-    #[serde(skip_serializing_if = "is_default")]
     pub monitor_ms: Option<u64>,
     /// What happens when a new task does not become ready.
-    #[serde(skip_serializing_if = "is_default")]
     pub failure_action: FailureAction,
 }
 
@@ -662,22 +614,18 @@ pub enum PortProtocol {
     Udp,
 }
 
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HttpRoute {
     /// The host name of the request; empty: any.
-    #[serde(skip_serializing_if = "is_default")]
     pub host: String,
     /// The beginning of the path; empty: any.
-    #[serde(skip_serializing_if = "is_default")]
     pub path: String,
     /// Whether the gateway speaks TLS, with a certificate for the host.
-    #[serde(skip_serializing_if = "is_default")]
     pub https: bool,
     /// None: the cluster gets one for the host.
-    #[serde(skip_serializing_if = "is_default")]
     pub certificate: Option<OwnCertificate>,
-    #[serde(skip_serializing_if = "is_default")]
     pub options: RouteOptions,
 }
 
@@ -717,46 +665,40 @@ pub const SECRET_REFERENCE: &str = "secret://";
 const REVISION_DIGITS: usize = 12;
 
 /// One revision of an app.
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AppSpec {
     /// The app's name. Services, volumes and networks of other apps may have the same names as its own.
+    #[serde_with(skip_apply)]
     pub name: String,
+    #[serde_with(skip_apply)]
     pub services: BTreeMap<String, ServiceSpec>,
     /// Its volumes by the name that mounts use.
-    #[serde(skip_serializing_if = "is_default")]
     pub volumes: BTreeMap<String, VolumeSpec>,
     /// By the key of a volume. The empty key has the defaults, also for volumes without a key.
-    #[serde(skip_serializing_if = "is_default")]
     pub copy_policies: BTreeMap<String, CopyPolicy>,
     /// Its networks by the name that services use.
-    #[serde(skip_serializing_if = "is_default")]
     pub networks: BTreeMap<String, NetworkSpec>,
     /// The SHA-256 of the manifest of its project folder; none if it mounts nothing of it.
-    #[serde(skip_serializing_if = "is_default")]
     pub manifest: Option<String>,
     /// The secret with the key of that manifest and its packs; none if they are from before they were sealed.
-    #[serde(skip_serializing_if = "is_default")]
     pub files_key: Option<String>,
 }
 
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct VolumeSpec {
     /// A name of its own, the same for all apps; none: the app's name and the key.
-    #[serde(skip_serializing_if = "is_default")]
     pub name: Option<String>,
     /// Whether it must exist already, and outlives the app.
-    #[serde(skip_serializing_if = "is_default")]
     pub external: bool,
     /// The engine's driver; none: a folder on the machine.
-    #[serde(skip_serializing_if = "is_default")]
     pub driver: Option<String>,
     /// Options of the driver, such as the address of an NFS server.
-    #[serde(skip_serializing_if = "is_default")]
     pub driver_options: BTreeMap<String, String>,
     /// It gets them when it is created.
-    #[serde(skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
 }
 
@@ -769,17 +711,15 @@ impl VolumeSpec {
     }
 }
 
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NetworkSpec {
     /// A name of its own: apps that use the same one share the network.
-    #[serde(skip_serializing_if = "is_default")]
     pub name: Option<String>,
     /// Whether it has no way out.
-    #[serde(skip_serializing_if = "is_default")]
     pub internal: bool,
     /// It gets them when it is created.
-    #[serde(skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
 }
 

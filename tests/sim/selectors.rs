@@ -80,7 +80,8 @@ impl World {
             }
             "standby" => {
                 let records = self.members[host].agent.as_ref().and_then(Agent::apps)?;
-                let standby = *records.get(app.name())?.standbys.get(&self.id(host))?.first()?;
+                let standby =
+                    *records.get(app.name())?.ownership.standbys.get(&self.id(host))?.first()?;
                 self.members.iter().position(|member| member.id == Some(standby))
             }
             "bystander" => self

@@ -265,7 +265,8 @@ impl DocumentView {
 }
 
 fn parse_error(app: &AppRecord) -> Option<String> {
-    let mut specs = app.current_revisions().filter_map(|revision| app.intent.revisions.get(revision));
+    let mut specs =
+        app.current_revisions().filter_map(|revision| app.intent.revisions.get(revision));
     let spec_error = specs.find_map(|stored| stored.spec().err());
     spec_error.map(ToString::to_string).or_else(|| app.unreadable.clone())
 }

@@ -148,8 +148,8 @@ fn https_hosts(apps: &AppRecords) -> BTreeMap<String, u16> {
 fn own_certificates(apps: &AppRecords) -> BTreeMap<String, OwnCertificate> {
     let mut hosts = BTreeMap::new();
     for app in apps.values() {
-        let is_rolled_back =
-            app.observed.failed.contains_key(&app.intent.desired) && app.current_specs().count() > 1;
+        let is_rolled_back = app.observed.failed.contains_key(&app.intent.desired)
+            && app.current_specs().count() > 1;
         let specs = app.current_specs().skip(usize::from(is_rolled_back));
         for route in
             specs.flat_map(|spec| spec.services.values()).flat_map(ServiceSpec::http_routes)

@@ -235,6 +235,18 @@ impl Interface {
         }
     }
 
+    /// Returns why the interface could not be created. `None` if it is up, or if the settings ask for none.
+    pub fn error(&self) -> Option<String> {
+        match self.parts.as_ref().err()? {
+            NoInterface::Disabled | NoInterface::ExternalNetwork | NoInterface::SharedComputer => {
+                None
+            }
+            error @ (NoInterface::Device(_)
+            | NoInterface::Protection(_)
+            | NoInterface::Threads(_)) => Some(chain(error)),
+        }
+    }
+
     pub fn name(&self) -> Option<&str> {
         self.parts.as_ref().ok().map(|parts| parts.device.name())
     }

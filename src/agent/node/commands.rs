@@ -201,6 +201,7 @@ impl Core {
             endpoints: self.endpoints(),
             document_updates: u64::try_from(self.parts.document.len()).unwrap_or(u64::MAX),
             interface: self.parts.interface.summary(),
+            interface_error: self.parts.interface.error(),
             names: self.parts.names.report().summary,
             confinement: std::env::var_os(CONFINED)
                 .map(|_| CONFINED_IN_PART.to_owned())

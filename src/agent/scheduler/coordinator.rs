@@ -334,10 +334,10 @@ impl Coordinator {
                         .hooks
                         .push((HookEvent::Deployed, json!({"app": app, "revision": revision})));
                 }
-                Step::Fail { attempt, task, reason } => {
+                Step::Fail { attempt, task, failure } => {
                     let lines = task.is_none().then(Vec::new);
                     let failure =
-                        Failure { attempt: attempt.clone(), reason: reason.clone(), lines };
+                        Failure { attempt: attempt.clone(), cause: failure.clone(), lines };
                     term.failures.insert(app.clone(), failure);
                     if let Some((task, node)) = task.clone() {
                         let (link, news) = (Arc::clone(&self.link), term.news.clone());
@@ -354,11 +354,11 @@ impl Coordinator {
             }
         }
         if term.failures.get(app).is_some_and(|failure| failure.lines.is_some())
-            && let Some(Failure { attempt, reason, lines }) = term.failures.remove(app)
+            && let Some(Failure { attempt, cause, lines }) = term.failures.remove(app)
         {
             term.failure_logs.insert(app.clone(), lines.unwrap_or_default());
-            decisions.add_failure(view, &attempt, &reason);
-            let details = json!({"app": app, "revision": attempt, "reason": reason});
+            decisions.add_failure(view, &attempt, &cause);
+            let details = json!({"app": app, "revision": attempt, "reason": cause.to_string()});
             decisions.hooks.push((HookEvent::DeployFailed, details));
         }
     }

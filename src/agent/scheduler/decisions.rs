@@ -8,7 +8,9 @@ use raptor_api::app_fields::{IntentFields, ObservedFields};
 use raptor_api::deploy::accept;
 use raptor_api::volume_history::HistoryWriter;
 use raptor_model::service::FailureAction;
-use raptor_model::{AppRecord, Attempt, EventKind, HookEvent, Moment, NodeId, Revision};
+use raptor_model::{
+    AppRecord, Attempt, AttemptFailure, EventKind, HookEvent, Moment, NodeId, Revision,
+};
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::plan::{MoveOutcome, ProgramState};
 use raptor_planner::services::{AppView, TaskState, TaskView, Traffic};
@@ -88,20 +90,25 @@ impl Decisions {
         self.add(format!("end the move of {app}/{service}"), changes);
     }
 
-    pub(crate) fn add_failure(&mut self, view: &AppView, attempt: &Attempt, reason: &str) {
+    pub(crate) fn add_failure(
+        &mut self,
+        view: &AppView,
+        attempt: &Attempt,
+        failure: &AttemptFailure,
+    ) {
         let app = &view.name;
-        self.add(format!("{app} {attempt} is not ready"), failed(app, attempt, reason));
+        self.add(format!("{app} {attempt} is not ready"), failed(app, attempt, failure));
         let good = view.last_good.as_ref().filter(|good| view.revisions.contains_key(*good));
         let mut services = view.revisions.get(attempt.revision()).into_iter().flatten();
         let pauses = services.any(|(_, target)| target.on_failure == FailureAction::Pause);
         // A later deploy may have replaced the attempt meanwhile.
         let rolls_back = view.desired == *attempt && !pauses;
         self.events.push(if let Some(good) = good.filter(|_| rolls_back) {
-            let text = format!("rolled {app} back to {good}, because {attempt} failed: {reason}");
+            let text = format!("rolled {app} back to {good}, because {attempt} failed: {failure}");
             (EventKind::Rollback, app.clone(), text, None)
         } else {
             let text = format!("gave up revision {attempt} of {app}");
-            (EventKind::Deploy, app.clone(), text, Some(reason.to_owned()))
+            (EventKind::Deploy, app.clone(), text, Some(failure.to_string()))
         });
     }
 }
@@ -205,6 +212,6 @@ pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Ve
     changes
 }
 
-fn failed(app: &str, attempt: &Attempt, reason: &str) -> Vec<DocumentChange> {
-    vec![ObservedFields(app).failed().entry(attempt).set(reason)]
+fn failed(app: &str, attempt: &Attempt, failure: &AttemptFailure) -> Vec<DocumentChange> {
+    vec![ObservedFields(app).failed().entry(attempt).set(failure)]
 }

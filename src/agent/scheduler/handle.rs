@@ -165,8 +165,9 @@ impl SchedulerHandle {
         let (views, members) = views.as_ref();
         let record = records.get(app);
         // A deploy ends as soon as the document says so, and the round that wrote it a moment later.
-        let view =
-            views.get(app).filter(|view| record.is_some_and(|it| it.intent.desired == view.desired));
+        let view = views
+            .get(app)
+            .filter(|view| record.is_some_and(|it| it.intent.desired == view.desired));
         let (Some(view), Some(record)) = (view, record) else {
             return Err(AgentError::Unavailable(format!("no member plans the app {app}")));
         };

@@ -8,8 +8,8 @@ use futures_util::FutureExt as _;
 use raptor_api::problems::unreported_tasks;
 use raptor_api::{MemberReport, RuntimeProblem, TaskAction};
 use raptor_model::{
-    AppRecords, Attempt, Moment, NodeId, Problem, Reason, Revision, Stamp, Status, Subject,
-    Timestamp,
+    AppRecords, Attempt, AttemptFailure, Moment, NodeId, Problem, Reason, Revision, Stamp, Status,
+    Subject, Timestamp,
 };
 use raptor_planner::services::plan::round::{AppConditions, JobSlot, Order};
 use raptor_planner::services::plan::{MemberViews, with_load};
@@ -131,7 +131,7 @@ impl WatchedMember {
 
 pub(crate) struct Failure {
     pub(crate) attempt: Attempt,
-    pub(crate) reason: String,
+    pub(crate) cause: AttemptFailure,
     /// None while they are read.
     pub(crate) lines: Option<Vec<String>>,
 }

@@ -186,7 +186,8 @@ async fn order_whose_coordinator_has_given_up_is_not_carried_out() {
     member.ignores_orders.store(true, Ordering::Relaxed);
     cluster.deploy("shop", web("one"));
     pass(6).await;
-    let (apps, revision) = (member.apps(), cluster.record("shop").intent.desired.revision().clone());
+    let (apps, revision) =
+        (member.apps(), cluster.record("shop").intent.desired.revision().clone());
     let fingerprint = member.scheduler().views.borrow().0["shop"].revisions[&revision]["main"]
         .fingerprint
         .clone();
@@ -436,7 +437,8 @@ async fn only_the_time_of_the_task_itself_counts_against_it() {
     pass(85).await;
     assert_eq!(cluster.record("shop").observed.failed.len(), 0);
     pass(10).await;
-    let reasons: Vec<String> = cluster.record("shop").observed.failed.values().cloned().collect();
+    let reasons: Vec<String> =
+        cluster.record("shop").observed.failed.values().map(ToString::to_string).collect();
     assert_eq!(reasons, ["main: its health check or port 80 does not answer, after 90 s"]);
     assert_eq!(member.states(), ["shop.main.1.1 ready"]);
 }
@@ -514,7 +516,13 @@ async fn failed_update_is_rolled_back_with_its_last_lines() {
     cluster.deploy("shop", db("crash"));
     pass(2).await;
     assert_eq!(
-        cluster.record("shop").observed.failed.values().cloned().collect::<Vec<_>>(),
+        cluster
+            .record("shop")
+            .observed
+            .failed
+            .values()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>(),
         ["main: exited 3"]
     );
     assert_eq!(member.scheduler().reports.borrow().as_ref().unwrap()["shop"].log, ["last words"]);

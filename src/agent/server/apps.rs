@@ -361,9 +361,13 @@ fn status(
                     .to_owned();
             (AppState::Unreachable, Some(error))
         }
-        Some(why) if record.observed.last_good.is_none() => (AppState::Failed, Some(why.clone())),
-        Some(why) if is_current && report.is_settled => (AppState::RolledBack, Some(why.clone())),
-        Some(why) => (AppState::RollingBack, Some(why.clone())),
+        Some(why) if record.observed.last_good.is_none() => {
+            (AppState::Failed, Some(why.to_string()))
+        }
+        Some(why) if is_current && report.is_settled => {
+            (AppState::RolledBack, Some(why.to_string()))
+        }
+        Some(why) => (AppState::RollingBack, Some(why.to_string())),
         None if is_good && is_current && report.is_complete => (AppState::Ready, None),
         None if is_good && is_current => (AppState::Degraded, None),
         None => (AppState::Deploying, None),
@@ -376,6 +380,7 @@ fn status(
         state,
         is_settled: report.is_settled,
         error,
+        failed_service: failure.map(|failure| failure.service.clone()),
         log: if failure.is_some() { report.log.clone() } else { Vec::new() },
         revision: report.revision.clone(),
         services: if known.is_none() { unknown(record) } else { report.services.clone() },
@@ -432,6 +437,7 @@ fn removing(app: &str, report: &AppReport) -> AppStatus {
         state: AppState::Removing,
         is_settled: false,
         error: None,
+        failed_service: None,
         log: Vec::new(),
         revision: report.revision.clone(),
         services: report.services.clone(),

@@ -318,7 +318,9 @@ impl Takeovers {
             None if !self.has_left(app) => Ok(Requeue::After(ENDING_INTERVAL)),
             None => match self.bring_back(app, note).await {
                 Ok(()) => Ok(Requeue::OnChange),
-                Err(error) => Err(Fault::ComposeNotRestored { app: app.to_owned(), cause: error.to_string() }),
+                Err(error) => {
+                    Err(Fault::ComposeNotRestored { app: app.to_owned(), cause: error.to_string() })
+                }
             },
         }
     }

@@ -300,7 +300,8 @@ async fn check(
         }
 
         let record = own.apps.get(&request.app);
-        let is_own = |key: &String| record.is_some_and(|it| it.ownership.volumes.get(key) == Some(&own.me));
+        let is_own =
+            |key: &String| record.is_some_and(|it| it.ownership.volumes.get(key) == Some(&own.me));
         let uses = own.uses(driver(volume), name);
         let owners: Vec<_> = uses.iter().filter_map(|it| it.node).collect();
         let conflict = match request.mode {

@@ -804,7 +804,11 @@ impl Controller for StoreUpkeep {
     type Input = BTreeMap<String, DataRecord>;
 
     fn input(view: &ClusterView) -> Self::Input {
-        view.document.apps.iter().map(|(name, app)| (name.clone(), app.ownership.data.clone())).collect()
+        view.document
+            .apps
+            .iter()
+            .map(|(name, app)| (name.clone(), app.ownership.data.clone()))
+            .collect()
     }
 
     async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {

@@ -3,7 +3,7 @@
 use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
 use raptor_model::DataOwnership;
 use raptor_model::volume_history::DataOrigin;
-use raptor_model::{FieldChange, SecretKey};
+use raptor_model::{AttemptFailure, FieldChange, SecretKey};
 use raptor_planner::services::forks::leftovers;
 use raptor_store::document::testing::{self, at, key};
 use raptor_store::document::{Document, Records};
@@ -119,7 +119,12 @@ fn writes(
             changes.extend(history.set_owner(VOLUME, *owner.unwrap_or(&me)));
             changes
         }
-        Fail => vec![ObservedFields(APP).failed().entry(&record.intent.desired).set("it exits")],
+        Fail => vec![
+            ObservedFields(APP)
+                .failed()
+                .entry(&record.intent.desired)
+                .set(&AttemptFailure::default()),
+        ],
     };
     vec![changes]
 }

@@ -33,7 +33,7 @@ fn app(state: &str, changes: &Value) -> AppStatus {
     service.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
     let app = json!({
         "app": "shop", "revision": "0123456789ab", "desired": "0123456789ab", "state": state,
-        "error": "db: exited 1", "nodes": [], "log": [], "services": [service],
+        "error": "db: exited 1", "failed_service": "db", "nodes": [], "log": [], "services": [service],
     });
     serde_json::from_value(app).unwrap()
 }

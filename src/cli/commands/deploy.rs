@@ -152,7 +152,7 @@ fn describe(step: &Step) -> String {
         Step::Stop { task, .. } => format!("stop {task}"),
         Step::Cancel { task, .. } => format!("cancel {task} unless it has begun"),
         Step::Accept { revision } => format!("accept {revision}"),
-        Step::Fail { attempt, reason, .. } => format!("{attempt} fails: {reason}"),
+        Step::Fail { attempt, failure, .. } => format!("{attempt} fails: {failure}"),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use raptor_client::connect::agent;
 use raptor_client::machines::pool::Pool;
 use raptor_client::machines::pool::add::{self, NewHosts};
@@ -49,6 +49,17 @@ pub enum PoolCommand {
     Key,
 }
 
+/// Add spare hosts
+///
+/// raptor logs in with your SSH settings, adds the pool's key to authorized_keys, and records the host key. It
+/// installs nothing. The key gives every full member root on the host, so the login must be root, or have
+/// sudo without a password.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor pool add root@10.0.0.8 admin@old-desktop
+  raptor pool add root@10.0.0.9 --wake 00:11:22:aa:bb:cc
+  raptor pool add --inventory spares.toml
+  raptor pool add root@10.0.0.10 --host-key ssh_host_ed25519_key.pub")]
 pub struct AddArguments {
     /// Hosts to add: [USER@]HOST[:PORT]
     #[arg(value_name = "HOST", required_unless_present = "inventory")]

@@ -355,7 +355,8 @@ mod tests {
         for (ready, expected) in [(1, ""), (0, "web: exited 1, 3 times")] {
             let app = json!({
                 "app": "shop", "revision": "0123456789ab", "desired": "0123456789ab",
-                "state": "rolled_back", "error": "web: exited 1, 3 times", "nodes": [], "log": [],
+                "state": "rolled_back", "error": "web: exited 1, 3 times", "failed_service": "web",
+                "nodes": [], "log": [],
                 "services": [service(ready, &json!(null))],
             });
             let app: AppStatus = serde_json::from_value(app).unwrap();

@@ -413,6 +413,7 @@ fn revision_before(record: &AppRecord) -> Option<&Revision> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use raptor_model::AttemptFailure;
     use raptor_model::{AppIntent, AppObservations};
 
     #[test]
@@ -425,7 +426,7 @@ mod tests {
         assert_eq!(revision_before(&record), None, "the first deploy");
         record.observed.last_good = good("a");
         assert_eq!(revision_before(&record), good("a").as_ref());
-        record.observed.failed = [("b".into(), String::new())].into();
+        record.observed.failed = [("b".into(), AttemptFailure::default())].into();
         assert_eq!(revision_before(&record), None, "it was rolled back already");
         record = AppRecord {
             intent: AppIntent { desired: "b.2".into(), ..AppIntent::default() },

@@ -60,7 +60,8 @@ pub(crate) async fn save_data(
     (record, spec): (Option<&AppRecord>, &AppSpec),
     progress: &dyn Progress,
 ) -> Option<PreDeploySnapshot> {
-    let (record, old) = record.and_then(|it| Some((it, it.spec(it.last_good.as_ref()?)?)))?;
+    let (record, old) =
+        record.and_then(|it| Some((it, it.spec(it.observed.last_good.as_ref()?)?)))?;
     let is_known =
         |image| old.services.values().flat_map(ServiceSpec::images).any(|old| old == image);
     if spec.services.values().flat_map(ServiceSpec::images).all(is_known) {
@@ -136,7 +137,7 @@ pub async fn announce(
     }
     let is_new = |time: &u64| {
         before.is_none_or(|old| {
-            failover(old) != Some(*time) || old.grantors != record.ownership.grantors
+            failover(old) != Some(*time) || old.ownership.grantors != record.ownership.grantors
         })
     };
     let Some(after_ms) = failover(&record).filter(is_new) else {

@@ -203,7 +203,7 @@ impl Deployment {
             warnings.extend(Unconfirmed::new(&members).warning());
         }
         let node = home_member(record.as_ref(), &members).unwrap_or(connection.status.node);
-        let replaces = surveyed.last_good.clone();
+        let replaces = surveyed.observed.last_good.clone();
         let by = Deploy::new(operator(), wall_clock(), replaces);
         let (attempt, own) = deploy::deploy_changes(record.as_ref(), &spec, node, &by);
         let selection = Selection { only, behind_profile: &reading.behind_profile };
@@ -214,7 +214,7 @@ impl Deployment {
         warnings.extend(unknown_outcomes(record.as_ref(), &jobs));
         let is_same = writes.is_empty()
             && files.upload.is_empty()
-            && !surveyed.scale.keys().any(|service| deploy::resets_scale(&spec, service));
+            && !surveyed.intent.scale.keys().any(|service| deploy::resets_scale(&spec, service));
         writes.extend(own);
 
         let mut pruning = deploy::prune_revisions(&spec.name, &surveyed, attempt.revision());
@@ -416,12 +416,15 @@ impl Deployment {
                 DeployOutcome { result: DeployResult::Started, status: None, error: None };
             return Ok(Deployed { snapshot, ..self.result(started, false) });
         }
-        let has_earlier = self.record.as_ref().is_some_and(|it| it.last_good.is_some());
+        let has_earlier = self.record.as_ref().is_some_and(|it| it.observed.last_good.is_some());
         let (mut outcome, effects) =
             follow(client, app, &self.attempt, has_earlier, progress, interrupt).await?;
         // Jobs that were named in an unchanged app are part of no attempt.
         if outcome.result == DeployResult::Deployed
-            && self.record.as_ref().is_some_and(|it| it.last_good.as_ref() == Some(revision))
+            && self
+                .record
+                .as_ref()
+                .is_some_and(|it| it.observed.last_good.as_ref() == Some(revision))
         {
             outcome = wait_for_jobs(client, app, &self.jobs, outcome, interrupt).await?;
         }
@@ -494,7 +497,7 @@ impl Deployment {
 
 /// Folders of the machine are on the member that the first deploy talked to.
 fn home_member(record: Option<&AppRecord>, members: &[Member]) -> Option<NodeId> {
-    record?.node.filter(|node| members.iter().any(|member| member.id == *node))
+    record?.intent.node.filter(|node| members.iter().any(|member| member.id == *node))
 }
 
 /// Waits until `attempt` is ready, has failed or is superseded. `has_earlier` says whether another revision

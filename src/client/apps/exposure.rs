@@ -25,7 +25,7 @@ pub fn plan(
     let mut placed = record.cloned().unwrap_or_default();
     for step in steps {
         if let Step::Start { service, node, .. } = step {
-            placed.nodes.entry(service.clone()).or_default().insert(*node);
+            placed.observed.nodes.entry(service.clone()).or_default().insert(*node);
         }
     }
     let old = record.and_then(|record| record.spec(record.observed.last_good.as_ref()?));

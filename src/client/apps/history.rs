@@ -36,7 +36,8 @@ fn rows(record: &AppRecord) -> Vec<HistoryRow> {
     deploys.sort_by_key(|(_, deploy)| deploy.at);
     let (mut rows, mut before) = (Vec::new(), None);
     for &(attempt, deploy) in &deploys {
-        let (revision, error) = (attempt.revision(), record.observed.failed.get(attempt).cloned());
+        let (revision, error) =
+            (attempt.revision(), record.observed.failed.get(attempt).map(ToString::to_string));
         // A revision that has become ready forgets why its earlier attempts failed.
         let is_repeated = deploys.iter().any(|(other, later)| {
             other.revision() == revision
@@ -108,7 +109,7 @@ mod tests {
             observed: AppObservations {
                 last_good: Some("d".into()),
                 previous_good: Some("b".into()),
-                failed: [("c".into(), "web: exited 3".to_owned())].into(),
+                failed: [("c".into(), raptor_model::AttemptFailure::default())].into(),
                 ..AppObservations::default()
             },
             ..AppRecord::default()

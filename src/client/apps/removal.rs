@@ -165,8 +165,8 @@ async fn check_owners_unchanged(
     let current =
         records_with_removed(&client.app_sections().await?).remove(app).unwrap_or_default();
 
-    for (key, owner) in &current.volumes {
-        if planned.volumes.get(key).is_some_and(|former| former != owner) {
+    for (key, owner) in &current.ownership.volumes {
+        if planned.ownership.volumes.get(key).is_some_and(|former| former != owner) {
             let message =
                 format!("{app} was not removed, because {key} has just moved to another member");
             return Err(CommandError::remote(message).with_hint("run the command again"));

@@ -261,8 +261,9 @@ async fn ask_for_ticket(
         CommandError::remote(format!("{destination}: {why}"))
             .with_hint("check that it is a member: `raptor --connect HOST members`")
     };
-    let (host, sudo) =
-        ssh_login::open_host(session, &destination.clone().into()).await.map_err(failed)?;
+    let (host, sudo) = ssh_login::open_host(session, &destination.clone().into())
+        .await
+        .map_err(|cause| failed(cause.why))?;
     let layout = InstallPaths::default();
     let (program, home) = (layout.program(), layout.home());
     let words = ["-o", "json", "ticket", "create", "--uses", "1", "--ttl", "10m"];

@@ -593,7 +593,7 @@ fn ssh_endpoints(context: &Context) -> Option<(Genesis, Vec<SshEndpoint>)> {
 async fn check_host(session: &Session, endpoint: &SshEndpoint, genesis: &Genesis) -> HostState {
     let (host, sudo) = match ssh_login::open_host(session, endpoint).await {
         Ok(host) => host,
-        Err(why) => return HostState::Unknown(why),
+        Err(cause) => return HostState::Unknown(cause.why),
     };
     let path = Home::new(InstallPaths::default().home()).machine_file().display().to_string();
     let mut command = Command::new(["cat", path.as_str()]);
@@ -651,7 +651,7 @@ async fn uninstall_host(
                 Err(UninstallError::Raptor(why)) => Some(why),
                 Err(other @ UninstallError::OtherMachine) => Some(other.summary()),
             },
-            Err(why) => Some(why),
+            Err(cause) => Some(cause.why),
         },
     };
     let done = if details.is_empty() { "nothing is left" } else { "raptor uninstalled" };

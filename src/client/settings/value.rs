@@ -3,7 +3,7 @@
 use raptor_machines::config::durations::{convert_durations, is_duration};
 use raptor_machines::config::jsonc::inexact;
 use raptor_model::{FieldChange, FieldPath, Json};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::configuration;
 use crate::error::CommandError;

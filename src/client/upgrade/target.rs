@@ -319,8 +319,14 @@ mod tests {
     async fn architecture_of_a_member_that_is_away_must_not_be_missing() {
         let (client, config) = (ApiClient::new(Path::new("/nowhere")).unwrap(), Config::default());
         let view = view("0.0.1", "armv7", 1);
-        let search =
-            Search { client: &client, config: &config, view: &view, progress: &NoProgress };
+        let session = Session::new("/nowhere");
+        let search = Search {
+            session: &session,
+            client: &client,
+            config: &config,
+            view: &view,
+            progress: &NoProgress,
+        };
         let error = search.find(&Source::Files(Vec::new())).await.err().unwrap();
         assert!(error.message().contains("for armv7 (pi) is missing, so nothing was changed"));
     }
@@ -332,8 +338,14 @@ mod tests {
         let mut view = view("0.0.1", "../invented", 0);
         view.members[0].role = Role::Worker;
 
-        let search =
-            Search { client: &client, config: &config, view: &view, progress: &NoProgress };
+        let session = Session::new("/nowhere");
+        let search = Search {
+            session: &session,
+            client: &client,
+            config: &config,
+            view: &view,
+            progress: &NoProgress,
+        };
         assert!(search.find(&Source::Files(Vec::new())).await.is_ok());
         assert!(check_protocols(&program("2-3"), &view).is_ok());
     }

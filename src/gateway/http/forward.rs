@@ -459,7 +459,9 @@ impl Body for RequestBody {
         match &mut *self {
             Self::Buffered(bytes) if bytes.is_empty() => Poll::Ready(None),
             Self::Buffered(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
-            Self::Stream(body) => body.poll_frame(context).map_err(|refused| refused.message().into()),
+            Self::Stream(body) => {
+                body.poll_frame(context).map_err(|refused| refused.message().into())
+            }
         }
     }
 

@@ -396,13 +396,11 @@ impl<'a> ProvisionRun<'a> {
 /// A warning if the agent with this `status` has no network interface, unless a setting says so.
 fn missing_interface(status: &str) -> Option<String> {
     let status: Value = serde_json::from_str(status).ok()?;
-    let why = status.get("interface")?.as_str()?.strip_prefix("off: ")?;
-    (!why.contains("(mesh.")).then(|| {
-        format!(
-            "it has no network interface, so its programs cannot use the members' addresses and names, \
-             though raptor's commands work: {why}"
-        )
-    })
+    let error = status.get("interface_error")?.as_str()?;
+    Some(format!(
+        "it has no network interface, so its programs cannot use the members' addresses and names, \
+         though raptor's commands work: {error}"
+    ))
 }
 
 fn judge(report: &ScriptReport, output: &CommandOutput) -> Option<ProvisionCause> {
@@ -541,11 +539,12 @@ mod tests {
 
     #[test]
     fn missing_interface_is_reported_unless_it_was_switched_off() {
-        let note =
-            |text: &str| missing_interface(&serde_json::json!({"interface": text}).to_string());
-        assert!(note("off: this system has no /dev/net/tun").unwrap().ends_with("no /dev/net/tun"));
-        assert_eq!(note("off: switched off (mesh.interface.enabled)"), None);
-        assert_eq!(note("raptor0"), None);
+        let failed =
+            r#"{"interface": "off: no /dev/net/tun", "interface_error": "no /dev/net/tun"}"#;
+        assert!(missing_interface(failed).unwrap().ends_with("no /dev/net/tun"));
+
+        let disabled = r#"{"interface": "off: the setting mesh.interface.enabled says so"}"#;
+        assert_eq!(missing_interface(disabled), None);
     }
 
     #[test]

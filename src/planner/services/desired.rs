@@ -203,7 +203,9 @@ fn unnamed_volumes(
     let mut slots: BTreeMap<u32, BTreeSet<HostResource>> = BTreeMap::new();
     // A `pre_start` command prepares the volumes of its service's first replica.
     let owner = owning_service(name);
-    for (key, volume) in app.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == owner) {
+    for (key, volume) in
+        app.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == owner)
+    {
         let mount = service.mounts.iter().find(|mount| mount.target == volume.target);
         if mount.is_none_or(is_unnamed) {
             slots.entry(volume.slot).or_default().insert(HostResource::Volume(key.clone()));
@@ -327,7 +329,8 @@ fn binds(
             Some(HostResource::Folder(path)) => {
                 let now = spec.services.values().flat_map(|other| written_keys(spec, other));
                 // Who has an absolute path that nobody writes, each deploy asks anew.
-                let earlier = app.ownership.volumes.keys().filter(|key| key.starts_with('.')).cloned();
+                let earlier =
+                    app.ownership.volumes.keys().filter(|key| key.starts_with('.')).cloned();
                 let written = now.chain(earlier).filter(|key| paths_overlap(key, &path));
                 binds.extend(written.map(HostResource::Folder));
             }

@@ -24,7 +24,7 @@ mod view;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::{Attempt, NodeId, Revision};
+use raptor_model::{Attempt, AttemptFailure, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::services::plan::fetches::FetchGate;
@@ -79,8 +79,8 @@ pub enum Step {
         /// The task that shows why, and its member. None if no member can run one.
         #[serde(skip_serializing_if = "Option::is_none")]
         task: Option<(String, NodeId)>,
-        /// The reason, as `SERVICE: WHAT`.
-        reason: String,
+        #[serde(flatten)]
+        failure: AttemptFailure,
     },
 }
 

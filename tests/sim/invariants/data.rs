@@ -290,7 +290,7 @@ fn parse(text: &str) -> Writes {
 fn is_created_twice(world: &World, app: App, servers: &[Server]) -> bool {
     let created_at = |server: &Server| {
         let records = world.members[server.machine].agent.as_ref()?.apps()?;
-        records.get(app.name())?.created_at
+        records.get(app.name())?.intent.created_at
     };
     servers.iter().filter_map(created_at).collect::<BTreeSet<_>>().len() > 1
 }

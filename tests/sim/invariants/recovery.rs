@@ -200,7 +200,8 @@ fn retire_unadmitted(world: &mut World, members: &[usize], documents: &[Option<V
 fn has_dead_standby(world: &World, document: &Value) -> bool {
     let members: Vec<_> = world.survivors().into_iter().map(|index| world.id(index)).collect();
     let records = records(document);
-    let mut standbys = records.values().flat_map(|record| record.standbys.values().flatten());
+    let mut standbys =
+        records.values().flat_map(|record| record.ownership.standbys.values().flatten());
     standbys.any(|standby| !members.contains(standby))
 }
 
@@ -221,10 +222,12 @@ fn discrepancy(world: &World, document: &Value) -> Option<Discrepancy> {
         let servers = world.servers(app);
 
         // Only an operator can help in these cases. `status` must say so.
-        let is_stranded = record
-            .is_some_and(|record| record.volumes.values().any(|owner| !members.contains(owner)));
-        let has_never_worked =
-            record.is_some_and(|record| record.last_good.is_none() && !record.failed.is_empty());
+        let is_stranded = record.is_some_and(|record| {
+            record.ownership.volumes.values().any(|owner| !members.contains(owner))
+        });
+        let has_never_worked = record.is_some_and(|record| {
+            record.observed.last_good.is_none() && !record.observed.failed.is_empty()
+        });
         let may_lack_lease = app == App::Queue && members.len() == 1;
         let lacks_member =
             undrained.is_empty() || (app == App::Tool && !undrained.contains(&&world.id(0)));

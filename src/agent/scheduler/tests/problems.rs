@@ -127,7 +127,9 @@ async fn age_of_a_deploy_counts_from_its_arrival() {
     cluster.deploy("shop", web("two"));
     pass(3).await;
 
-    let age =
-        cluster.members[0].scheduler().deploy_arrivals.age("shop", &cluster.record("shop").intent.desired);
+    let age = cluster.members[0]
+        .scheduler()
+        .deploy_arrivals
+        .age("shop", &cluster.record("shop").intent.desired);
     assert_eq!(age.as_secs(), 3);
 }

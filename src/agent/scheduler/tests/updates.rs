@@ -60,7 +60,8 @@ async fn update_without_its_image_fails_and_leaves_the_old_task_running() {
     cluster.deploy("shop", db("missing"));
     pass(5).await;
 
-    let reasons: Vec<String> = cluster.record("shop").observed.failed.values().cloned().collect();
+    let reasons: Vec<String> =
+        cluster.record("shop").observed.failed.values().map(ToString::to_string).collect();
     assert!(reasons[0].contains("m0") && reasons[0].contains("no such image"), "{reasons:?}");
     assert_eq!(cluster.members[0].states(), OLD_TASK);
 }
@@ -80,7 +81,8 @@ async fn update_without_its_files_fails_and_leaves_the_old_task_running() {
     cluster.deploy_spec(&spec);
     pass(70).await;
 
-    let reasons: Vec<String> = cluster.record("shop").observed.failed.values().cloned().collect();
+    let reasons: Vec<String> =
+        cluster.record("shop").observed.failed.values().map(ToString::to_string).collect();
     assert!(reasons[0].contains("its files do not arrive"), "{reasons:?}");
     assert_eq!(cluster.members[0].states(), OLD_TASK);
 }

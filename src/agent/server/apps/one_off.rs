@@ -45,8 +45,9 @@ pub(super) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunP
             && let Some(record) = apps.get(app)
         {
             // A volume that has found an owner meanwhile must keep it.
-            let is_free =
-                |key: &&String| !record.ownership.volumes.contains_key(*key) || is_exclusive(record, key);
+            let is_free = |key: &&String| {
+                !record.ownership.volumes.contains_key(*key) || is_exclusive(record, key)
+            };
             let history = HistoryWriter { app, record };
             let free = place.volumes.iter().filter(is_free);
             let changes = free.filter_map(|key| history.set_owner(key, place.node)).collect();

@@ -81,7 +81,8 @@ pub(super) async fn all(
     };
     let mut stores: Vec<&StoreReport> = list.stores.iter().filter(is_wanted).collect();
     for group in apps.iter().flat_map(|(app, record)| volume_groups(app, record)) {
-        let standbys = apps[&group.app].ownership.standbys.get(&group.owner).cloned().unwrap_or_default();
+        let standbys =
+            apps[&group.app].ownership.standbys.get(&group.owner).cloned().unwrap_or_default();
         let mut lacks_volume = false;
         for volume in &group.volumes {
             let chosen = upload.catalog.choose((&group, &standbys), &volume.name, &list.stores);

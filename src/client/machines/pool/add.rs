@@ -195,8 +195,8 @@ async fn add(
     key: &str,
 ) -> Result<(), CommandError> {
     let Candidate { login, mut host, may_be_absent } = candidate;
-    let session = match SpareSession::open(login).await {
-        Ok(session) => Some(session),
+    let login = match SpareSession::open(login).await {
+        Ok(login) => Some(login),
         Err(error)
             if may_be_absent
                 && (error.is_login_refused() || error.state() == SpareState::Unreachable) =>
@@ -206,14 +206,14 @@ async fn add(
         Err(error) => return Err(explain(&error)),
     };
 
-    if let Some(session) = &session {
-        host.host_keys = session.host_keys().await;
+    if let Some(login) = &login {
+        host.host_keys = login.host_keys().await;
         if host.host_keys.is_empty() {
             let error = CommandError::user("ssh has not recorded the host's key");
             return Err(error.with_hint("name the key with --host-key"));
         }
 
-        let inspection = session.inspect().await.map_err(|error| {
+        let inspection = login.inspect().await.map_err(|error| {
             explain(&error).with_hint("the login must be root, or have sudo without a password")
         })?;
         if inspection.is_installed {
@@ -224,12 +224,12 @@ async fn add(
         }
         let volumes = inspection.leftover_volumes;
         if !volumes.is_empty() && accepts_volumes(session, name, &volumes).await? {
-            session.accept_volumes(&volumes).await.map_err(|error| explain(&error))?;
+            login.accept_volumes(&volumes).await.map_err(|error| explain(&error))?;
         }
 
         // A thief may know the pool's earlier keys.
         let earlier_keys = Vec::from_iter(comment_of(key).map(str::to_owned));
-        session.update_keys(Some(key), &earlier_keys).await.map_err(|error| explain(&error))?;
+        login.update_keys(Some(key), &earlier_keys).await.map_err(|error| explain(&error))?;
         host.quarantined = false;
     }
 

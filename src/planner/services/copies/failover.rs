@@ -6,7 +6,9 @@ use std::time::Duration;
 use raptor_model::lease::{Lease, LeaseReport, LeaseTerms, Tenure};
 use raptor_model::service::Replicas;
 use raptor_model::snapshot::StoreReport;
-use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, ServiceSpec, TaskId, Timestamp};
+use raptor_model::{
+    AppRecord, AppRecords, AppSpec, AttemptFailure, NodeId, ServiceSpec, TaskId, Timestamp,
+};
 
 use crate::services::copies::{VolumeGroup, latest_copy, split_by_path, volume_group};
 use crate::services::plan::{ServicePlan, Step, Waiting};
@@ -84,8 +86,8 @@ pub fn keep_tasks_until_release(
     if let Some(service) = kept.first()
         && grantors.all().all(|node| lease.silent.contains(&node))
     {
-        let reason = format!("{service}: {reason}");
-        plan.steps.push(Step::Fail { attempt: record.intent.desired.clone(), task: None, reason });
+        let failure = AttemptFailure { service: (*service).clone(), reason: reason.to_owned() };
+        plan.steps.push(Step::Fail { attempt: record.intent.desired.clone(), task: None, failure });
     }
     for service in kept {
         let reason = "the standby or the witness must release its lease first".to_owned();

@@ -553,7 +553,10 @@ fn shop_that_fails_over() -> AppRecord {
 #[test]
 fn app_fails_over_only_while_all_its_tasks_have_a_fence() {
     let of = |good: Option<&str>, desired: &str, has_failed: bool| {
-        let failed = has_failed.then(|| (desired.into(), String::new())).into_iter().collect();
+        let failed = has_failed
+            .then(|| (desired.into(), raptor_model::AttemptFailure::default()))
+            .into_iter()
+            .collect();
         let (last_good, desired) = (good.map(Into::into), desired.into());
         failover(&AppRecord {
             intent: AppIntent { desired, ..shop_that_fails_over().intent },

@@ -1,5 +1,6 @@
 //! Decides whether an attempt has failed.
 
+use raptor_model::AttemptFailure;
 use std::time::Duration;
 
 use raptor_model::service::FailureAction;
@@ -31,13 +32,13 @@ const UNCHECKED_START_TIME: Duration = Duration::from_secs(30);
 pub(super) fn find(
     view: &AppView,
     members: &MemberViews,
-    obstacle: Option<String>,
+    obstacle: Option<AttemptFailure>,
 ) -> Option<Step> {
     let services = view.revisions.get(view.target())?;
     let fail = |name: &str, why: String, task: Option<&TaskView>| Step::Fail {
         attempt: view.desired.clone(),
         task: task.map(|task| (task.id.clone(), task.node)),
-        reason: format!("{name}: {why}"),
+        failure: AttemptFailure { service: name.to_owned(), reason: why },
     };
     // A rollback would stop it. The first revision stays, unless it replaces a Compose app.
     let spared: Vec<&TaskView> = view.tasks.iter().filter(|task| is_spared(view, task)).collect();
@@ -75,7 +76,7 @@ pub(super) fn find(
             (!runs(name)).then(|| fail(name, why, None))
         })
         .or_else(|| {
-            Some(Step::Fail { attempt: view.desired.clone(), task: None, reason: obstacle? })
+            Some(Step::Fail { attempt: view.desired.clone(), task: None, failure: obstacle? })
         })
 }
 

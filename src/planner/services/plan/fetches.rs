@@ -3,6 +3,7 @@
 //! A successor that starts first fetches them by itself. Every part of a plan that stops something *before* its
 //! successor starts must pass the [`FetchGate`]. So must a start on a stand-in; see [`super::stand_ins`].
 
+use raptor_model::AttemptFailure;
 use std::collections::BTreeSet;
 
 use raptor_model::NodeId;
@@ -90,8 +91,8 @@ impl<'a> FetchGate<'a> {
             && !self.fails_deploy(service)
     }
 
-    /// Adds the steps and the reasons for waiting to `plan`. Returns why the deploy fails, as `SERVICE: WHY`.
-    pub(super) fn finish(self, plan: &mut ServicePlan) -> Option<String> {
+    /// Adds the steps and the reasons for waiting to `plan`. Returns why the deploy fails.
+    pub(super) fn finish(self, plan: &mut ServicePlan) -> Option<AttemptFailure> {
         let mut failure = None;
         for awaited in &self.awaited {
             let Successor { service, slot, node } = awaited.successor;
@@ -103,7 +104,10 @@ impl<'a> FetchGate<'a> {
                     let reason =
                         format!("{member} cannot prepare the new task of {service}: {reason}");
                     if failure.is_none() && self.fails_deploy(awaited.blocked) {
-                        failure = Some(format!("{}: {reason}", awaited.blocked));
+                        failure = Some(AttemptFailure {
+                            service: awaited.blocked.to_owned(),
+                            reason: reason.clone(),
+                        });
                     }
                     reason
                 }

@@ -5,7 +5,7 @@ mod error;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::{Labels, MemberAttributes, Name, NodeId, Role};
+use raptor_model::{AttemptFailure, Labels, MemberAttributes, Name, NodeId, Role};
 
 use crate::services::desired::owning_service;
 use crate::services::plan::view::{
@@ -243,8 +243,8 @@ pub(super) struct Placer<'a> {
     task_counts: BTreeMap<NodeId, usize>,
     /// The members that keep room for replicas which are about to move, by service and slot.
     pub(super) reservations: BTreeMap<(&'a str, u32), NodeId>,
-    /// The first service for which no member had room, as `SERVICE: WHY`.
-    pub(super) shortage: Option<String>,
+    /// The first service for which no member had room.
+    pub(super) shortage: Option<AttemptFailure>,
     /// Where this plan creates data.
     pub(super) volumes: BTreeMap<String, NodeId>,
 }
@@ -291,7 +291,10 @@ impl<'a> Placer<'a> {
             (None, None) => {
                 self.best_for_slot(service, Some(slot), target, replaced).inspect_err(|why| {
                     if !self.view.is_unchanged(service) {
-                        self.shortage.get_or_insert_with(|| format!("{service}: {why}"));
+                        self.shortage.get_or_insert_with(|| AttemptFailure {
+                            service: service.to_owned(),
+                            reason: why.to_string(),
+                        });
                     }
                 })?
             }

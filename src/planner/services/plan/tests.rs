@@ -150,7 +150,8 @@ fn failed_update_is_recorded_and_then_rolled_back() {
     broken.restarts = 3;
     broken.problem = "exited 1".to_owned();
     let mut view = update(target(1, "1"), target(1, "2"), vec![ready(1, "1"), broken]);
-    let Step::Fail { attempt, reason, .. } = &plan(&view).steps[0] else { panic!("no failure") };
+    let Step::Fail { attempt, failure, .. } = &plan(&view).steps[0] else { panic!("no failure") };
+    let reason = &failure.to_string();
     assert_eq!((attempt.as_str(), reason.as_str()), ("b", "web: exited 1, 3 times"));
     view.failed.insert("b".into());
     let next = plan(&view);
@@ -199,7 +200,8 @@ fn program_that_ends_while_its_port_is_needed_fails_the_update() {
     let new = ServiceTarget { has_ports: true, ..target(1, "2") };
     let ended = task(1, "2", TaskState::Ended { exit_code: 0 });
     let mut view = update(target(1, "1"), new.clone(), vec![ready(1, "1"), ended]);
-    let Step::Fail { reason, .. } = &plan(&view).steps[0] else { panic!("no failure") };
+    let Step::Fail { failure, .. } = &plan(&view).steps[0] else { panic!("no failure") };
+    let reason = &failure.to_string();
     assert!(reason.contains("ended with status 0"), "{reason}");
     let job = ServiceTarget { has_ports: false, ..new };
     view.revisions.get_mut("b").unwrap().insert("web".to_owned(), job);
@@ -231,7 +233,8 @@ fn update_that_no_member_can_run_fails_at_once() {
     new.placement.members.insert("another".to_owned());
     let mut view = update(target(1, "1"), new, vec![ready(1, "1")]);
     let failure = &plan(&view).steps[0];
-    let Step::Fail { task: None, reason, .. } = failure else { panic!("{failure:?}") };
+    let Step::Fail { task: None, failure, .. } = failure else { panic!("{failure:?}") };
+    let reason = &failure.to_string();
     assert!(reason.starts_with("web: no member"), "{reason}");
     view.is_member_missing = true;
     assert_eq!(plan(&view).steps, [], "the member may return");

@@ -195,7 +195,8 @@ fn members_of_one_computer_have_one_volume_and_another_app_decides_whose() {
     case.on(2).computer = 1.to_string();
     assert_eq!(case.plan().volumes["shop_db"], node(1));
     Arc::make_mut(case.apps.entry("other".to_owned()).or_default())
-        .ownership.volumes
+        .ownership
+        .volumes
         .insert("shop_db".to_owned(), node(2));
     assert_eq!(case.plan().volumes["shop_db"], node(2));
 }
@@ -418,7 +419,10 @@ fn path_is_not_bound_to_the_member_of_a_failed_deploy() {
     case.accept();
     case.record.ownership.volumes.insert("/backup".to_owned(), node(2));
     let revision = case.record.observed.last_good.take().unwrap();
-    case.record.observed.failed.insert(Attempt::new(&revision, 1), String::new());
+    case.record
+        .observed
+        .failed
+        .insert(Attempt::new(&revision, 1), raptor_model::AttemptFailure::default());
     assert_eq!(case.plan().volumes["/backup"], node(2));
     case.db().placement.members = ["m3".to_owned()].into();
     let plan = case.plan();

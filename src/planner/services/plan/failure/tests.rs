@@ -84,6 +84,7 @@ fn file_that_excludes_the_member_with_the_data_fails_and_stops_nothing() {
     let mut view = update(old, new, vec![ready(1, "1")]);
     view.volumes.insert("db".to_owned(), node(1));
     let steps = crate::services::plan(&view, &members(2)).steps;
-    let [Step::Fail { reason, .. }] = &steps[..] else { panic!("{steps:?}") };
+    let [Step::Fail { failure, .. }] = &steps[..] else { panic!("{steps:?}") };
+    let reason = &failure.to_string();
     assert!(reason.starts_with("web: its data (db) is on m1"), "{reason}");
 }

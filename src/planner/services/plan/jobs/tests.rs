@@ -110,7 +110,8 @@ impl World {
                     self.tasks.retain(|other| other.id != task);
                 }
                 Step::Accept { revision } => self.view.last_good = Some(revision),
-                Step::Fail { attempt, reason, .. } => {
+                Step::Fail { attempt, failure, .. } => {
+                    let reason = failure.to_string();
                     self.view.failed.insert(attempt);
                     self.failures.push(reason);
                 }

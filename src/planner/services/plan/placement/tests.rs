@@ -236,10 +236,11 @@ fn deploy_without_room_for_all_replicas_fails() {
         let mut view = view(&[("web", large(1))]);
         view.tasks = vec![task("web", 1, node(1))];
         deploy(&mut view, ServiceTarget { fingerprint: fingerprint.into(), ..large(3) });
-        let reason = "web: no member has the 5000 MB free that it reserves".to_owned();
+        let reason = "no member has the 5000 MB free that it reserves".to_owned();
+        let failure = raptor_model::AttemptFailure { service: "web".to_owned(), reason };
         let steps = dry_run(view, &members(2));
         assert!(
-            steps.contains(&Step::Fail { attempt: "b".into(), task: None, reason }),
+            steps.contains(&Step::Fail { attempt: "b".into(), task: None, failure }),
             "{steps:?}"
         );
     }
@@ -392,7 +393,8 @@ fn deploy_with_split_data_fails_and_names_the_member_of_the_added_volume() {
     for added in ["cache", "logs"] {
         let view = AppView { last_good: Some("old".into()), ..view_with_split_data(added) };
         let steps = plan(&view, &members(2)).steps;
-        let [Step::Fail { reason, .. }] = &steps[..] else { panic!("{steps:?}") };
+        let [Step::Fail { failure, .. }] = &steps[..] else { panic!("{steps:?}") };
+        let reason = &failure.to_string();
         assert!(reason.contains("`raptor service move shop/db m1`"), "{reason}");
     }
 }
