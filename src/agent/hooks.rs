@@ -101,8 +101,35 @@ impl HookQueue {
 
     fn push(&self, queued: QueuedEvent) {
         let event = queued.event.name();
-        if self.0.try_send(queued).is_err() {
+        // Hundreds of tasks may fail at once. They must leave room for the events of the fleet.
+        let is_of_app = matches!(
+            queued.event,
+            HookEvent::Deployed
+                | HookEvent::DeployFailed
+                | HookEvent::TaskFailing
+                | HookEvent::CopyLate
+        );
+        let is_half_full = self.0.capacity() <= WAITING_MAX / 2;
+
+        if (is_of_app && is_half_full) || self.0.try_send(queued).is_err() {
             tracing::warn!(event, "event dropped: earlier hooks take too long");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failing_tasks_leave_room_for_events_of_the_fleet() {
+        let (queue, mut events) = HookQueue::new();
+        for _ in 0..WAITING_MAX {
+            queue.notify(HookEvent::TaskFailing, json!({}));
+        }
+        queue.notify_with_members(HookEvent::AfterSlave, json!({}));
+
+        let last = std::iter::from_fn(|| events.try_recv().ok()).last().unwrap();
+        assert_eq!(last.event, HookEvent::AfterSlave);
     }
 }

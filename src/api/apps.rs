@@ -343,6 +343,9 @@ pub struct UnpublishedPort {
     pub message: String,
     /// What their gateways have reported.
     pub cause: ListenerError,
+    /// The members whose gateways have reported it.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub members: BTreeSet<Name>,
     /// True while a task of an earlier revision that may have the port is ending.
     #[serde(default)]
     pub awaits_old_task: bool,

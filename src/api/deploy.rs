@@ -457,10 +457,8 @@ mod merge_tests;
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::AttemptFailure;
-    use raptor_model::HostPathRecord;
     use raptor_model::identity::testing::key;
-    use raptor_model::{AppIntent, DataOwnership};
+    use raptor_model::{AppIntent, AttemptFailure, DataOwnership, HostPathRecord};
     use serde_json::json;
 
     use super::*;

@@ -66,8 +66,7 @@ pub fn trigger(app: &str, job: &str, revision: &Revision, at: Timestamp) -> [Doc
 #[cfg(test)]
 mod tests {
     use raptor_model::service::{Dependency, DependencyCondition, LifecycleCommand};
-    use raptor_model::{AppIntent, AppObservations};
-    use raptor_model::{JobRun, JobState, ServiceSpec};
+    use raptor_model::{AppIntent, AppObservations, JobRun, JobState, ServiceSpec};
 
     use super::*;
 

@@ -198,7 +198,8 @@ fn service_problems(app: &AppStatus, service: &ServiceReport) -> Vec<Problem> {
 
 fn port_problem(service: &Subject, port: &UnpublishedPort) -> Problem {
     let problem = |reason, place: &dyn Display, remedy: &str| {
-        let subjects = [service.clone(), Subject::new(SubjectKind::Port, place)];
+        let members = port.members.iter().map(Subject::member);
+        let subjects = members.chain([service.clone(), Subject::new(SubjectKind::Port, place)]);
         Problem::new(reason, subjects, format!("{}: {}", service.name, port.message), remedy)
     };
 
@@ -265,8 +266,8 @@ fn readiness_problem(
     } else {
         (format!("logs {name}"), "usually says why")
     };
-    let problem =
-        Problem::with_command(Reason::TooFewReady, [subject.clone()], message, &command, effect);
+    let subjects = service.unreachable_nodes.iter().map(Subject::member).chain([subject.clone()]);
+    let problem = Problem::with_command(Reason::TooFewReady, subjects, message, &command, effect);
     Some(problem.warning_if(is_harmless))
 }
 

@@ -146,6 +146,10 @@ pub enum Fault {
     TakeoverFailed {
         cause: String,
     },
+    TakeoverNotesDamaged {
+        path: String,
+        cause: String,
+    },
     ComposeNotRestored {
         app: String,
         cause: String,

@@ -497,11 +497,8 @@ pub(crate) fn place(
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::AppObservations;
-    use raptor_model::Moment;
-    use raptor_model::TaskPhase;
     use raptor_model::identity::testing::key;
-    use raptor_model::{Health, TaskStatus};
+    use raptor_model::{AppObservations, Health, Moment, TaskPhase, TaskStatus};
     use raptor_runtime::RuntimeKind;
 
     use super::*;

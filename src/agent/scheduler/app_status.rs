@@ -370,7 +370,7 @@ fn places(
     members: &KnownReports,
 ) -> (Vec<String>, Vec<OpenPorts>, Vec<UnpublishedPort>) {
     let (mut places, mut open) = (Vec::new(), Vec::new());
-    let mut problems = BTreeMap::<&ListenerError, BTreeSet<&str>>::new();
+    let mut problems = BTreeMap::<&ListenerError, BTreeSet<Name>>::new();
     for port in &spec.ports {
         let listener = ListenerKey::Published { app, service, port }.to_string();
         let reports = members.iter().filter_map(|(node, member)| {
@@ -392,7 +392,7 @@ fn places(
             match &report.error {
                 Some(ListenerError::Failed { .. }) if is_elsewhere => {}
                 Some(why) => {
-                    problems.entry(why).or_default().insert(member.name.as_str());
+                    problems.entry(why).or_default().insert(member.name.clone());
                 }
                 None => {}
             }
@@ -405,13 +405,13 @@ fn places(
             }
         }
     }
-    let unpublished = |(cause, names): (&ListenerError, BTreeSet<&str>)| {
+    let unpublished = |(cause, names): (&ListenerError, BTreeSet<Name>)| {
         let message = if names.len() == members.len() {
             cause.to_string()
         } else {
-            format!("{cause} on {}", Vec::from_iter(names).join(", "))
+            format!("{cause} on {}", names.iter().map(Name::as_str).collect::<Vec<_>>().join(", "))
         };
-        UnpublishedPort { message, cause: cause.clone(), awaits_old_task: false }
+        UnpublishedPort { message, cause: cause.clone(), members: names, awaits_old_task: false }
     };
     (places, exposure::open_ports(open), problems.into_iter().map(unpublished).collect())
 }

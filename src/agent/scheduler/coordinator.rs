@@ -492,9 +492,7 @@ impl Coordinator {
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::AppObservations;
-    use raptor_model::AppRecord;
-    use raptor_model::Moment;
+    use raptor_model::{AppObservations, AppRecord, Moment};
 
     use super::*;
     use crate::scheduler::decisions::RECOVERIES_MAX;

@@ -236,10 +236,9 @@ pub(super) fn assess(
 #[cfg(test)]
 mod tests {
     use raptor_api::MemberReport;
-    use raptor_model::DataOwnership;
     use raptor_model::identity::testing::key;
     use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
-    use raptor_model::{Name, Role};
+    use raptor_model::{DataOwnership, Name, Role};
 
     use super::*;
     use crate::scheduler::app_status::KnownReport;

@@ -31,7 +31,7 @@ pub(crate) struct SpareImages {
 
 /// The image of a service that runs on only one member.
 struct LoneImage {
-    subjects: [Subject; 2],
+    subjects: [Subject; 3],
     /// The beginning of the warning, which the failure completes.
     start: String,
     /// Why there is no spare copy.
@@ -77,7 +77,8 @@ impl SpareImages {
                 let (app, holder, other) = (&view.name, &holder.name, &other.name);
                 let start =
                     format!("only {holder} has the image of {app}/{name}; the copy to {other}");
-                let subjects = [Subject::service(app, name), Subject::member(holder)];
+                let subjects =
+                    [Subject::service(app, name), Subject::member(holder), Subject::member(other)];
                 lone.push(LoneImage { subjects, start, failure: failures });
             }
         }

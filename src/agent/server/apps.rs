@@ -534,9 +534,8 @@ mod tests {
     use raptor_machines::config::Home;
     use raptor_mesh::StreamEndpoint;
     use raptor_mesh::stream::packet_channel::packet_channel;
-    use raptor_model::AppIntent;
-    use raptor_model::Genesis;
     use raptor_model::identity::testing::key;
+    use raptor_model::{AppIntent, Genesis};
 
     use super::*;
     use crate::cluster::Cluster;

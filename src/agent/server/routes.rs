@@ -45,6 +45,7 @@ use tokio::time::Instant;
 use crate::cluster::handle::{Command, ReplySender};
 use crate::net::tcp_forward::carry;
 use crate::net::udp_over_stream;
+use crate::peers::caller::Caller;
 use crate::peers::client::within;
 use crate::ring::{self, RingContext};
 use crate::server::context::AgentContext;
@@ -55,9 +56,11 @@ use crate::server::{
 /// How long open answers may take when the agent stops.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
 
-/// How long another member may take to send the head of a request, and its JSON body.
+/// How long another member may take to send the head of a request.
 const PEER_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-const PEER_BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a worker may take to send a JSON body. Full members may need longer, for example for the input of `exec`.
+const WORKER_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 const LOG_LIMIT: u32 = 100;
 
@@ -421,8 +424,8 @@ impl<C: Send + 'static> Routes<C> {
                 access::check(&agent, &method, path)?;
                 let fields = if uses_query {
                     fields_as_query(&in_path, &http).into_bytes()
-                } else if agent.peer().is_some() {
-                    within(PEER_BODY_TIMEOUT, fields_as_json(&in_path, &mut http)).await?
+                } else if matches!(agent.caller(), Caller::Worker(_)) {
+                    within(WORKER_BODY_TIMEOUT, fields_as_json(&in_path, &mut http)).await?
                 } else {
                     fields_as_json(&in_path, &mut http).await?
                 };

@@ -420,8 +420,7 @@ impl FileJob for CreatePath {
 #[cfg(test)]
 mod tests {
     use raptor_api::error::chain;
-    use raptor_model::AppIntent;
-    use raptor_model::{ClusterId, HostPathRecord, ServiceSpec};
+    use raptor_model::{AppIntent, ClusterId, HostPathRecord, ServiceSpec};
     use serde_json::json;
 
     use super::*;

@@ -146,8 +146,14 @@ impl Controller for TakeoverController {
     }
 }
 
-fn takeover_failed(error: &impl ToString) -> Fault {
-    Fault::TakeoverFailed { cause: error.to_string() }
+fn takeover_failed(error: &TakeoverError) -> Fault {
+    match error {
+        TakeoverError::DamagedNotes { path, error } => Fault::TakeoverNotesDamaged {
+            path: path.display().to_string(),
+            cause: error.to_string(),
+        },
+        other => Fault::TakeoverFailed { cause: other.to_string() },
+    }
 }
 
 impl Takeovers {

@@ -1,9 +1,8 @@
 //! Runs commands on two copies of a real document, as on both sides of a network partition, and merges.
 
 use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
-use raptor_model::DataOwnership;
 use raptor_model::volume_history::DataOrigin;
-use raptor_model::{AttemptFailure, FieldChange, SecretKey};
+use raptor_model::{AttemptFailure, DataOwnership, FieldChange, SecretKey};
 use raptor_planner::services::forks::leftovers;
 use raptor_store::document::testing::{self, at, key};
 use raptor_store::document::{Document, Records};

@@ -74,6 +74,20 @@ fn identity_of_a_problem_does_not_depend_on_its_message() {
     }
 }
 
+/// `raptor doctor MEMBER` selects problems by their subjects.
+#[test]
+fn problems_of_a_service_are_also_about_the_members_that_cause_them() {
+    let cause = ListenerError::Denied { address: "0.0.0.0:80".to_owned() };
+    let closed_port =
+        json!({"unpublished": [{"message": "denied", "cause": cause, "members": ["c"]}]});
+    let lost_task = json!({"ready": 0, "unreachable_nodes": ["c"]});
+
+    for changes in [closed_port, lost_task] {
+        let problems = of_apps(&[app("degraded", &changes)]);
+        assert!(problems[0].is_about_member("c"), "{problems:?}");
+    }
+}
+
 #[test]
 fn silent_engine_is_named_once_and_before_its_services() {
     let changes = json!({

@@ -413,8 +413,7 @@ fn revision_before(record: &AppRecord) -> Option<&Revision> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raptor_model::AttemptFailure;
-    use raptor_model::{AppIntent, AppObservations};
+    use raptor_model::{AppIntent, AppObservations, AttemptFailure};
 
     #[test]
     fn rollback_during_a_deploy_returns_to_the_revision_that_still_runs() {

@@ -175,9 +175,8 @@ fn why_stop_first(service: &ServiceSpec) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::AppIntent;
-    use raptor_model::UnnamedVolume;
     use raptor_model::service::PullPolicy;
+    use raptor_model::{AppIntent, UnnamedVolume};
 
     use super::*;
 

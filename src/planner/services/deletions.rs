@@ -71,8 +71,7 @@ pub fn deletion_remedy(app: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::AppRecord;
-    use raptor_model::DataOwnership;
+    use raptor_model::{AppRecord, DataOwnership};
     use std::sync::Arc;
 
     use raptor_model::AppRecords;

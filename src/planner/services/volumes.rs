@@ -386,9 +386,8 @@ fn new_name(app: &str, volume: &UnnamedVolume, origin: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::Timestamp;
     use raptor_model::identity::testing::key;
-    use raptor_model::{AppIntent, AppObservations, DataOwnership};
+    use raptor_model::{AppIntent, AppObservations, DataOwnership, Timestamp};
 
     use super::*;
 

@@ -33,6 +33,7 @@ fn faults_with_text(text: &str) -> Vec<Fault> {
         {"https_not_served": ListenerError::Denied { address: text.to_owned() }},
         {"fleet_step_fails": {"action": text, "compute_type": text, "cause": text}},
         {"takeover_failed": {"cause": text}},
+        {"takeover_notes_damaged": {"path": text, "cause": text}},
         {"compose_not_restored": {"app": text, "cause": text}},
         {"compose_still_runs": {"app": text, "containers": [text]}},
         {"fork_of_removed_app": {"fork": text, "volumes": [text]}},

@@ -248,6 +248,10 @@ impl Fault {
             Self::TakeoverFailed { cause } => {
                 Wording::on_members(Reason::TakeoverFailed, cause.clone())
             }
+            Self::TakeoverNotesDamaged { path, cause } => {
+                Wording::on_members(Reason::TakeoverFailed, format!("{path} is damaged: {cause}"))
+                    .remedy("remove it")
+            }
             Self::ComposeNotRestored { app, cause } => {
                 let text = format!(
                     "Compose's containers are not back after the takeover by {app} ({cause})"

@@ -1,3 +1,4 @@
+use raptor_machines::ssh::{HostError, SshCause};
 use raptor_model::identity::testing::key;
 use raptor_model::{Genesis, Role};
 use raptor_planner::workers::WORKER_MARK;
@@ -272,11 +273,15 @@ fn faults_of_one_machine_have_their_commands() {
     }
     let older = found(|it| it.machines[1].agent.as_mut().unwrap().build = "0.0.1".to_owned());
     assert_eq!(older, ["Warning Version two: raptor upgrade"]);
-    let cause = raptor_machines::ssh::SshCause::HostKeyNotRecorded.to_string();
-    let changed = found(|it| it.machines[1].login = Some(Err(cause.into())));
+
+    let after_failed_login = |cause| {
+        let error = HostError { machine: "two".to_owned(), step: "connecting".to_owned(), cause };
+        found(|cluster| cluster.machines[1].login = Some(Err(error.into())))
+    };
+    let changed = after_failed_login(SshCause::HostKeyNotRecorded);
     assert_eq!(changed, ["Warning Ssh two: raptor doctor two --record-host-keys"]);
-    let cause = raptor_machines::ssh::SshCause::Refused { detail: String::new() }.to_string();
-    assert!(found(|it| it.machines[1].login = Some(Err(cause.into())))[0].contains("ssh start"));
+    let refused = after_failed_login(SshCause::Refused { detail: String::new() });
+    assert!(refused[0].contains("ssh start"));
 }
 
 #[test]

@@ -1,13 +1,11 @@
 use raptor_model::{AppIntent, DataOwnership};
 use std::sync::Arc;
 
-use raptor_model::RequestId;
-use raptor_model::Role;
-use raptor_model::Timestamp;
 use raptor_model::identity::testing::key;
 use raptor_model::lease::Grantors;
 use raptor_model::snapshot::{SnapshotKind, SnapshotVolume, StoreId};
 use raptor_model::volume_history::{DataOrigin, ForkCheck, Generation};
+use raptor_model::{RequestId, Role, Timestamp};
 use serde_json::{Value, json};
 
 use raptor_model::Status;

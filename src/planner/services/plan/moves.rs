@@ -296,8 +296,7 @@ fn volumes_with(app: &str, record: &AppRecord, keys: &BTreeSet<String>) -> Vec<A
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::Role;
-    use raptor_model::{AppIntent, AppObservations, DataOwnership};
+    use raptor_model::{AppIntent, AppObservations, DataOwnership, Role};
     use serde_json::{Value, json};
 
     use super::*;

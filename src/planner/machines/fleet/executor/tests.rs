@@ -1,10 +1,9 @@
 use std::sync::Arc;
 
-use raptor_model::AppRecords;
 use raptor_model::data_note::DataNote;
 use raptor_model::snapshot::StoreId;
 use raptor_model::volume_history::{DataOrigin, Generation};
-use raptor_model::{MachineRecord, RemovalMark, Status};
+use raptor_model::{AppRecords, MachineRecord, RemovalMark, Status};
 
 use super::*;
 use crate::machines::fleet::reconcile;
