@@ -117,12 +117,12 @@ fn deploy_web(system: System, world: &World, app: App) -> f64 {
 }
 
 /// Deploys three replicas that nobody can ask. Returns the seconds until the last of them has started.
-fn deploy_unpublished(system: System, world: &World, word: &'static str) -> f64 {
+fn deploy_unpublished(system: System, world: &World, answer: &'static str) -> f64 {
     let began = SystemTime::now();
-    world.sh(0, &system.deploy(App { is_published: false, ..App::web(word, 3) }));
+    world.sh(0, &system.deploy(App { is_published: false, ..App::web(answer, 3) }));
 
-    until(LIMIT, "three new containers", || world.start_times(word).len() == 3);
-    let last_start = world.start_times(word).into_iter().max().unwrap();
+    until(LIMIT, "three new containers", || world.start_times(answer).len() == 3);
+    let last_start = world.start_times(answer).into_iter().max().unwrap();
     last_start.duration_since(began).unwrap().as_secs_f64()
 }
 

@@ -243,7 +243,8 @@ impl RoutingRule {
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
     use crate::attributes::Attributes;

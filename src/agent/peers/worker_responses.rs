@@ -247,7 +247,7 @@ fn sanitize(value: &mut Value) {
                 match field {
                     // The reader shows it apart from its cause, where raptor's own advice would be.
                     Value::String(advice) if key == "remedy" => {
-                        *advice = mark_worker_advice(advice)
+                        *advice = mark_worker_advice(advice);
                     }
                     _ => sanitize(field),
                 }

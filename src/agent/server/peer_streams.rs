@@ -100,8 +100,8 @@ impl PeerServer {
             let server = self.clone();
             let connection = connection.clone();
             spawn(async move {
-                let served = server.serve_request(node, &connection, send, receive, permits).await;
-                if let Err(error) = served {
+                let result = server.serve_request(node, &connection, send, receive, permits).await;
+                if let Err(error) = result {
                     tracing::debug!(node = %node.short(), %error, "a request failed");
                 }
             });

@@ -186,8 +186,8 @@ fn failed(error: &PauseError) -> SnapshotError {
 }
 
 /// Sends a result to the copier. The copier may be dead, and the writers must resume all the same.
-fn report<T: Serialize>(result: Result<T, &PauseError>) {
-    let _ = write_message(&mut io::stdout().lock(), &result, &[]);
+fn report<T: Serialize>(result: &Result<T, &PauseError>) {
+    let _ = write_message(&mut io::stdout().lock(), result, &[]);
 }
 
 /// Carries out the [`PauseRequest`] on standard input. Sends one message when the writers have paused, and
@@ -211,7 +211,7 @@ pub fn serve_guard() -> io::Result<()> {
     let halt = match groups.collect() {
         Ok(containers) => Halt { containers, process_groups: writers.process_groups },
         Err(error) => {
-            report::<()>(Err(&error));
+            report::<()>(&Err(&error));
             return Ok(());
         }
     };
@@ -219,13 +219,13 @@ pub fn serve_guard() -> io::Result<()> {
     let started = Instant::now();
     let left = || limit.saturating_sub(started.elapsed());
     let paused = halt.pause(left);
-    report(paused.as_ref().map(|()| halt.all_processes()));
+    report(&paused.as_ref().map(|()| halt.all_processes()));
     let is_in_time = paused.is_ok() && input_end.recv_timeout(left()).is_ok();
     let has_held = halt.containers.iter().all(Freezer::is_frozen);
     halt.resume()?;
     let lasted = started.elapsed();
     fs::remove_file(&note)?;
-    report(match (is_in_time, has_held) {
+    report(&match (is_in_time, has_held) {
         (false, _) => Ok(Pause::Expired),
         (true, true) => Ok(Pause::Lasted(lasted)),
         (true, false) => Err(&PauseError::Interrupted),

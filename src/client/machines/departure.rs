@@ -68,6 +68,7 @@ pub async fn evict(
     }))
 }
 
+#[expect(clippy::large_enum_variant, reason = "a command has only one, and consumes it at once")]
 pub enum Destruction<'a> {
     /// There is no cluster.
     Nothing,

@@ -331,7 +331,7 @@ impl<'a> Placer<'a> {
                     data: DataPlace { key: data.key(), member: self.name_of(owner) },
                     leader: leader.to_owned(),
                     leader_member: self.name_of(node),
-                    remedy: self.reunion(leader, owner),
+                    remedy: Box::new(self.reunion(leader, owner)),
                 });
             }
         }
@@ -342,9 +342,9 @@ impl<'a> Placer<'a> {
         self.members.get(&node).map_or(FORMER_MEMBER, |member| member.name.as_str()).to_owned()
     }
 
-    fn reunion(&self, service: &str, destination: NodeId) -> Box<Reunion> {
+    fn reunion(&self, service: &str, destination: NodeId) -> Reunion {
         let service = format!("{}/{}", self.view.name, owning_service(service));
-        Box::new(Reunion { service, destination: self.name_of(destination) })
+        Reunion { service, destination: self.name_of(destination) }
     }
 
     /// The member that [`Self::place`] would choose for the next task in a slot. Returns `None` for a global
@@ -443,9 +443,9 @@ impl<'a> Placer<'a> {
     ) -> Result<Option<NodeId>, PlacementError> {
         let mut place: Option<(NodeId, String)> = None;
         let data = target.binds_of(slot);
-        let owned =
+        let locations =
             data.flat_map(|data| self.owners(data).into_iter().map(move |node| (data, node)));
-        for (resource, node) in owned {
+        for (resource, node) in locations {
             let key = resource.key();
             let member = self.members.get(&node);
             if !member.is_some_and(|member| member.is_alive) {
@@ -473,7 +473,7 @@ impl<'a> Placer<'a> {
                 return Err(PlacementError::DataApart {
                     first: DataPlace { key: other_key.clone(), member: self.name_of(*other) },
                     second: DataPlace { key, member: self.name_of(node) },
-                    remedy: self.reunion(service, destination),
+                    remedy: Box::new(self.reunion(service, destination)),
                 });
             }
             place = Some((node, key));

@@ -20,7 +20,7 @@ pub enum PlacementError {
     NoDocker { only_member: Option<Name> },
     #[error(
         "its image is for {}, and no member has such a processor; use or build an image for theirs",
-        Vec::from_iter(image_architectures.iter().cloned()).join(", ")
+        image_architectures.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
     )]
     WrongArchitecture { image_architectures: BTreeSet<String> },
     #[error("no member is one that its `placement` allows{0}")]
