@@ -11,3 +11,4 @@ use idna_adapter as _;
 use num_traits as _;
 use regex_automata as _;
 use regex_syntax as _;
+use zerocopy as _;
