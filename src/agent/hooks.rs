@@ -58,8 +58,8 @@ impl HookRunner {
 
     /// Runs the hooks of the queued events, until all clones of their [`HookQueue`] are dropped.
     pub(crate) async fn serve(self, mut events: mpsc::Receiver<QueuedEvent>) {
-        while let Some(QueuedEvent { event, mut details, lists_members }) = events.recv().await {
-            if lists_members {
+        while let Some(QueuedEvent { event, mut details }) = events.recv().await {
+            if event.is_of_fleet() {
                 // These are the members when the hook runs, not when its event was queued.
                 details["members"] = json!(self.cluster.members().await.ok());
             }
@@ -76,10 +76,10 @@ impl HookRunner {
 pub(crate) struct QueuedEvent {
     event: HookEvent,
     details: Value,
-    lists_members: bool,
 }
 
-/// Passes events to [`HookRunner::serve`] without waiting. An event is dropped if the queue is full.
+/// Passes events to [`HookRunner::serve`] without waiting. An event of the fleet is dropped if the queue is full, and
+/// an event of an app if the queue is half full.
 #[derive(Clone)]
 pub(crate) struct HookQueue(mpsc::Sender<QueuedEvent>);
 
@@ -91,28 +91,11 @@ impl HookQueue {
 
     /// Queues an event. [`HookRunner::run`] describes `details`.
     pub(crate) fn notify(&self, event: HookEvent, details: Value) {
-        self.push(QueuedEvent { event, details, lists_members: false });
-    }
-
-    /// Like [`Self::notify`], but the hooks also get the field `members`.
-    pub(crate) fn notify_with_members(&self, event: HookEvent, details: Value) {
-        self.push(QueuedEvent { event, details, lists_members: true });
-    }
-
-    fn push(&self, queued: QueuedEvent) {
-        let event = queued.event.name();
         // Hundreds of tasks may fail at once. They must leave room for the events of the fleet.
-        let is_of_app = matches!(
-            queued.event,
-            HookEvent::Deployed
-                | HookEvent::DeployFailed
-                | HookEvent::TaskFailing
-                | HookEvent::CopyLate
-        );
-        let is_half_full = self.0.capacity() <= WAITING_MAX / 2;
+        let has_room = event.is_of_fleet() || self.0.capacity() > WAITING_MAX / 2;
 
-        if (is_of_app && is_half_full) || self.0.try_send(queued).is_err() {
-            tracing::warn!(event, "event dropped: earlier hooks take too long");
+        if !has_room || self.0.try_send(QueuedEvent { event, details }).is_err() {
+            tracing::warn!(event = event.name(), "event dropped: earlier hooks take too long");
         }
     }
 }
@@ -127,7 +110,7 @@ mod tests {
         for _ in 0..WAITING_MAX {
             queue.notify(HookEvent::TaskFailing, json!({}));
         }
-        queue.notify_with_members(HookEvent::AfterSlave, json!({}));
+        queue.notify(HookEvent::AfterSlave, json!({}));
 
         let last = std::iter::from_fn(|| events.try_recv().ok()).last().unwrap();
         assert_eq!(last.event, HookEvent::AfterSlave);

@@ -51,6 +51,23 @@ impl HookEvent {
         Self::Tick,
     ];
 
+    /// Returns whether the event concerns the machines of the cluster. Its hooks then get the list of members.
+    pub fn is_of_fleet(self) -> bool {
+        match self {
+            Self::AfterStartInstance
+            | Self::AfterSlave
+            | Self::AfterMesh
+            | Self::AfterAssimilate
+            | Self::ClusterChange => true,
+            Self::Deployed
+            | Self::DeployFailed
+            | Self::TaskFailing
+            | Self::CopyLate
+            | Self::UserEvent
+            | Self::Tick => false,
+        }
+    }
+
     /// Its name in the configuration.
     pub fn name(self) -> &'static str {
         match self {

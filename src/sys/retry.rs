@@ -72,15 +72,14 @@ pub async fn retry_forever<T, E, F: Future<Output = Result<T, E>>>(
     mut attempt: impl FnMut() -> F,
     mut notify: impl FnMut(E, Duration),
 ) -> T {
-    let mut failures = 0_u32;
+    let mut delays = backoff.delays();
     loop {
-        let delay = backoff.delay(failures);
+        let delay = delays.next().unwrap_or(backoff.max);
         match attempt().await {
             Ok(result) => return result,
             Err(error) => notify(error, delay),
         }
         sleep(delay).await;
-        failures = failures.saturating_add(1);
     }
 }
 

@@ -77,7 +77,7 @@ impl StepRunner {
         }
 
         let machine = machine.map(|(request_id, record)| hooks::machine(request_id, record));
-        self.hooks.notify_with_members(event, json!({"machine": machine}));
+        self.hooks.notify(event, json!({"machine": machine}));
     }
 }
 

@@ -124,7 +124,7 @@ impl TaskRunner {
     pub(crate) async fn run_premature(self) {
         self.update(|task| "waits for its runtime to answer".clone_into(&mut task.stage));
         if let Ok(Err(reason)) = self.unless_stopped(self.watch.answers()).await {
-            drop(self.show_failure(reason).await);
+            drop(self.show_failure(reason.to_string()).await);
         }
     }
 

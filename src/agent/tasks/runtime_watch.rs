@@ -111,10 +111,10 @@ impl RuntimeWatch {
     }
 
     /// Whether the runtime answers now. The error says why not.
-    pub(crate) async fn answers(&self) -> Result<(), String> {
+    pub(crate) async fn answers(&self) -> Result<(), Failure> {
         self.wait_for(|listing| match listing {
             Listing::Listed { .. } => Some(Ok(())),
-            Listing::Failed { reason, .. } => Some(Err(reason.to_string())),
+            Listing::Failed { reason, .. } => Some(Err(reason.clone())),
             Listing::Pending | Listing::Remembered(_) => None,
         })
         .await

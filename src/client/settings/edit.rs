@@ -16,19 +16,19 @@ use crate::settings::source::ConfigSource;
 use crate::settings::write::{self, ConfigEdit, ConfigWrite};
 
 /// The layer that changes are written to, as a text that the user edits.
-pub struct Draft {
+pub struct EditableConfig {
     before: Value,
     /// The text at the start. Only a file has comments.
     pub text: String,
 }
 
-/// A valid result of editing a [`Draft`].
+/// A valid result of editing a [`EditableConfig`].
 pub struct Edited {
     text: String,
     changes: Vec<FieldChange>,
 }
 
-impl Draft {
+impl EditableConfig {
     /// Reads the current values.
     ///
     /// # Errors

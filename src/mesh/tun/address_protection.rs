@@ -18,7 +18,7 @@ use raptor_netlink::nftables::{Family, Nftables};
 use raptor_netlink::route::{self, Network};
 use rustix::io::Errno;
 
-use crate::tun::address_protection::filter::{Filter, TABLE_PREFIX};
+use crate::tun::address_protection::filter::{FilterBuilder, TABLE_PREFIX};
 use crate::tun::address_protection::routes::{MESH_NETWORK, RULE_PRIORITY};
 use crate::tun::device::DeviceFile;
 use crate::tun::packet::{UDP, UDP_CHECKSUM_OFFSET, UDP_HEADER, build};
@@ -168,7 +168,7 @@ impl AddressProtection {
 
     fn is_filter_intact(&self) -> bool {
         let Ok(mut nftables) = Nftables::open() else { return false };
-        Filter::both(self.own).iter().all(|filter| {
+        FilterBuilder::both(self.own).iter().all(|filter| {
             let table = filter.table(&self.interface, &self.settings, &[]);
             nftables.is_intact(&table).unwrap_or(false)
         })
@@ -176,7 +176,7 @@ impl AddressProtection {
 
     /// Adds `members` to the packet filter. Returns whether that worked.
     fn add_to_filter(&self, members: &[IpAddr]) -> bool {
-        Filter::both(self.own).iter().all(|filter| {
+        FilterBuilder::both(self.own).iter().all(|filter| {
             let new: Vec<_> =
                 members.iter().copied().filter(|member| filter.is_for(*member)).collect();
             let total = self.members.iter().filter(|member| filter.is_for(**member)).count();
@@ -192,7 +192,7 @@ impl AddressProtection {
     fn set_filter(&mut self) {
         let set = Nftables::open().and_then(|mut nftables| {
             // Install the second table even if the kernel rejects the first.
-            let [ipv6, ipv4] = Filter::both(self.own).map(|filter| {
+            let [ipv6, ipv4] = FilterBuilder::both(self.own).map(|filter| {
                 let members = self.members.iter().copied().filter(|member| filter.is_for(*member));
                 let members: Vec<_> = members.take(FILTERED_MAX).collect();
                 nftables.replace(&filter.table(&self.interface, &self.settings, &members))
@@ -217,7 +217,7 @@ pub fn release(own: Ipv6Addr, members: &BTreeSet<IpAddr>) -> io::Result<()> {
     let mut has_others = false;
     // A kernel without nftables has no table to remove.
     if let Ok(mut nftables) = Nftables::open() {
-        for filter in Filter::both(own) {
+        for filter in FilterBuilder::both(own) {
             let _ = nftables.delete(&filter.table_id());
         }
         let tables = nftables.table_names(Family::Ipv6);
@@ -240,7 +240,7 @@ pub fn release(own: Ipv6Addr, members: &BTreeSet<IpAddr>) -> io::Result<()> {
 /// Whether the packet filter protects the member at `own`.
 pub fn is_filtered(own: Ipv6Addr) -> bool {
     let Ok(mut nftables) = Nftables::open() else { return false };
-    Filter::both(own).iter().any(|filter| nftables.exists(&filter.table_id()).unwrap_or(false))
+    FilterBuilder::both(own).iter().any(|filter| nftables.exists(&filter.table_id()).unwrap_or(false))
 }
 
 /// The addresses that are unreachable without the interface.

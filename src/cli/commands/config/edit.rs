@@ -8,7 +8,7 @@ use raptor_client::confirm::confirm;
 use raptor_client::error::CommandError;
 use raptor_client::input_file;
 use raptor_client::session::Session;
-use raptor_client::settings::edit::Draft;
+use raptor_client::settings::edit::EditableConfig;
 use raptor_client::settings::source::ConfigSource;
 
 use crate::cli::global_options::GlobalOptions;
@@ -17,7 +17,7 @@ use crate::cli::output::print_message;
 
 /// Opens the layer that changes are written to in an editor, again until the result is valid.
 pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult<'_> {
-    let draft = Draft::open(globals).await?;
+    let draft = EditableConfig::open(globals).await?;
     let parent = std::env::temp_dir();
     let folder = input_file::private_folder(&parent)
         .map_err(|error| CommandError::file("create a folder in", &parent, &error))?;

@@ -27,12 +27,12 @@ const PUBLISHED_MARK: u32 = 0x7a;
 
 /// Builds the table of one member for one IP version.
 #[derive(Debug)]
-pub(super) struct Filter {
+pub(super) struct FilterBuilder {
     member: Ipv6Addr,
     is_ipv4: bool,
 }
 
-impl Filter {
+impl FilterBuilder {
     /// Returns the filters for IPv6 and IPv4 of the member with this address.
     pub(super) fn both(member: Ipv6Addr) -> [Self; 2] {
         [false, true].map(|is_ipv4| Self { member, is_ipv4 })
@@ -184,8 +184,8 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn filters() -> [Filter; 2] {
-        Filter::both("fc12:3456:789a::1".parse().unwrap())
+    fn filters() -> [FilterBuilder; 2] {
+        FilterBuilder::both("fc12:3456:789a::1".parse().unwrap())
     }
 
     #[test]

@@ -14,6 +14,7 @@ use raptor_model::{
     AppRecord, Failure, Name, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp,
 };
 
+use self::failover::FailoverOutlook;
 use crate::services::copies::{VolumeGroup, is_of_present_data, latest_copy, volume_groups};
 use crate::services::forks::{has_leftover, is_adopted, unpacking_remedy};
 use crate::services::volumes::{AppVolume, project_volume};
@@ -154,8 +155,11 @@ impl<'a> Assessment<'a> {
             };
             let copy = copy.unwrap_or_else(|| "No member that answers has a copy".to_owned());
             let outlook = match self.failover_outlook(group) {
-                Some(Ok(when)) => format!(". It fails over to {when}"),
-                Some(Err(why)) => format!(". It does not fail over: {why}"),
+                Some(FailoverOutlook::Expected { standby, at }) => {
+                    let time = at.time_of_day(self.now);
+                    format!(". It fails over to {} at about {time}", self.name(standby))
+                }
+                Some(FailoverOutlook::Blocked { cause }) => format!(". It does not fail over: {cause}"),
                 None => String::new(),
             };
             let message = format!("{names}: {state}. {copy}{outlook}");

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::services::copies::unmanaged;
 use crate::services::desired::owning_service;
 use crate::services::plan::drain::DrainForecast;
-use crate::services::plan::placement::{MemberView, MemberViews, Placer};
+use crate::services::plan::placement::{MemberView, MemberViews, PlacementError, Placer};
 use crate::services::plan::view::{AppView, ServiceTarget};
 use crate::services::volumes::{AppVolume, app_volumes, data_name, occupying_app, volumes_of};
 
@@ -72,12 +72,35 @@ enum MoveError {
     DeployInProgress,
     /// The member that the user has named cannot take the data.
     #[error("{member} {reason}")]
-    UnfitDestination { member: Name, reason: String },
+    UnfitDestination { member: Name, reason: Unfitness },
     /// No member can take the data. `member` is the best candidate.
     #[error("no other member can take it: {member} {reason}")]
-    NoFitDestination { member: Name, reason: String },
+    NoFitDestination { member: Name, reason: Unfitness },
     #[error("no other full member is available")]
     NoDestination,
+}
+
+/// Why a member cannot be the destination of a move. The message follows the member's name.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Unfitness {
+    #[error("does not answer")]
+    Unreachable,
+    #[error("is drained")]
+    Drained,
+    #[error("has a full disk")]
+    DiskFull,
+    #[error("refuses tasks")]
+    RejectsTasks,
+    #[error("has no Docker that answers")]
+    NoDocker,
+    #[error("lacks the runtime plug-in")]
+    NoPlugin,
+    #[error("has a processor for which the image is not built")]
+    WrongArchitecture,
+    #[error("is not where the file places it")]
+    NotSelected,
+    #[error("cannot run {service} ({cause})")]
+    CannotPlace { service: String, cause: Box<PlacementError> },
 }
 
 /// Services, and the keys of their data on one member.
@@ -267,24 +290,25 @@ impl<'a> MovePlanner<'a> {
         &self,
         (node, member): (NodeId, &MemberView),
         (service, target): (&&str, &&ServiceTarget),
-    ) -> Option<String> {
-        let obstacles = [
-            (!member.is_alive, "does not answer"),
-            (member.is_drained, "is drained"),
-            (member.is_full, "has a full disk"),
-            (member.refuses_tasks, "refuses tasks"),
-            (target.needs_docker && !member.has_docker, "has no Docker that answers"),
-            (!member.has_plugin_for(target), "lacks the runtime plug-in"),
-            (!member.can_execute(target), "has a processor for which the image is not built"),
-            (!member.is_allowed(node, target), "is not where the file places it"),
+    ) -> Option<Unfitness> {
+        let checks = [
+            (!member.is_alive, Unfitness::Unreachable),
+            (member.is_drained, Unfitness::Drained),
+            (member.is_full, Unfitness::DiskFull),
+            (member.refuses_tasks, Unfitness::RejectsTasks),
+            (target.needs_docker && !member.has_docker, Unfitness::NoDocker),
+            (!member.has_plugin_for(target), Unfitness::NoPlugin),
+            (!member.can_execute(target), Unfitness::WrongArchitecture),
+            (!member.is_allowed(node, target), Unfitness::NotSelected),
         ];
-        let plain = obstacles.into_iter().find(|it| it.0).map(|it| it.1.to_owned());
-        plain.or_else(|| {
-            // A stand-in gets here only if the operator has named it.
-            let alone = [(node, MemberView { is_stand_in: false, ..member.clone() })].into();
-            let why = Placer::new(self.view, &alone).best(service, target, &[]).err()?;
-            Some(format!("cannot run {service} ({why})"))
-        })
+        if let Some((_, reason)) = checks.into_iter().find(|(applies, _)| *applies) {
+            return Some(reason);
+        }
+
+        // A stand-in gets here only if the operator has named it.
+        let alone = [(node, MemberView { is_stand_in: false, ..member.clone() })].into();
+        let cause = Box::new(Placer::new(self.view, &alone).best(service, target, &[]).err()?);
+        Some(Unfitness::CannotPlace { service: (*service).to_owned(), cause })
     }
 }
 

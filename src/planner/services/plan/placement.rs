@@ -13,7 +13,7 @@ use crate::services::plan::view::{
 };
 
 pub use error::PlacementError;
-use error::{DataPlace, Excluded, FORMER_MEMBER, Reunion};
+use error::{DataPlace, ExcludedMembers, FORMER_MEMBER, SuggestedMove};
 
 /// A member as a place for tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,11 +131,11 @@ pub(super) fn able_members<'a>(
     keep(&mut able, |_, member| member.is_alive, PlacementError::NoReachableMember)?;
 
     let excluded = if let Some((_, member)) = able.iter().find(|(_, member)| member.refuses_tasks) {
-        Excluded::RefusingMember(member.name.clone())
+        ExcludedMembers::RefusingMember(member.name.clone())
     } else if able.iter().any(|(_, member)| member.role.is_worker()) {
-        Excluded::Workers
+        ExcludedMembers::Workers
     } else {
-        Excluded::Nobody
+        ExcludedMembers::Nobody
     };
     keep(&mut able, |_, member| !member.refuses_tasks, PlacementError::AllRefuseTasks)?;
 
@@ -331,7 +331,7 @@ impl<'a> Placer<'a> {
                     data: DataPlace { key: data.key(), member: self.name_of(owner) },
                     leader: leader.to_owned(),
                     leader_member: self.name_of(node),
-                    remedy: Box::new(self.reunion(leader, owner)),
+                    remedy: Box::new(self.suggested_move(leader, owner)),
                 });
             }
         }
@@ -342,9 +342,9 @@ impl<'a> Placer<'a> {
         self.members.get(&node).map_or(FORMER_MEMBER, |member| member.name.as_str()).to_owned()
     }
 
-    fn reunion(&self, service: &str, destination: NodeId) -> Reunion {
+    fn suggested_move(&self, service: &str, destination: NodeId) -> SuggestedMove {
         let service = format!("{}/{}", self.view.name, owning_service(service));
-        Reunion { service, destination: self.name_of(destination) }
+        SuggestedMove { service, destination: self.name_of(destination) }
     }
 
     /// The member that [`Self::place`] would choose for the next task in a slot. Returns `None` for a global
@@ -473,7 +473,7 @@ impl<'a> Placer<'a> {
                 return Err(PlacementError::DataApart {
                     first: DataPlace { key: other_key.clone(), member: self.name_of(*other) },
                     second: DataPlace { key, member: self.name_of(node) },
-                    remedy: Box::new(self.reunion(service, destination)),
+                    remedy: Box::new(self.suggested_move(service, destination)),
                 });
             }
             place = Some((node, key));

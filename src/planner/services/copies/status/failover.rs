@@ -5,7 +5,7 @@ use std::time::Duration;
 use raptor_model::display::printable_prefix;
 use raptor_model::lease::{FailoverStatus, Grantors, LeaseReport};
 use raptor_model::snapshot::StoreId;
-use raptor_model::{NodeId, Problem, Reason};
+use raptor_model::{NodeId, Problem, Reason, Timestamp};
 
 use super::{Assessment, REASON_LENGTH_MAX, names};
 use crate::services::copies::{VolumeGroup, failover, is_fresh};
@@ -15,6 +15,12 @@ const DETECTION_TIME: Duration = Duration::from_secs(5);
 
 const NO_GRANTORS: &str =
     "it needs a standby that can run its services, and a third full member as witness";
+
+/// What will happen to the volumes of an unreachable owner.
+pub(super) enum FailoverOutlook {
+    Expected { standby: NodeId, at: Timestamp },
+    Blocked { cause: String },
+}
 
 impl Assessment<'_> {
     fn is_silent(&self, node: NodeId) -> bool {
@@ -37,22 +43,22 @@ impl Assessment<'_> {
         grantors.all().find_map(error).map(|it| printable_prefix(it, REASON_LENGTH_MAX))
     }
 
-    /// Where and when the volumes of a silent owner go, or why they stay. None if only a person recovers
-    /// them.
-    pub(super) fn failover_outlook(&self, group: &VolumeGroup) -> Option<Result<String, String>> {
+    /// Returns `None` if the owner is reachable, or if only an operator recovers its volumes.
+    pub(super) fn failover_outlook(&self, group: &VolumeGroup) -> Option<FailoverOutlook> {
         let after = Duration::from_millis(failover(self.record)?).saturating_sub(DETECTION_TIME);
         let since = self.members.get(&group.owner)?.silent_since?;
         let Some(grantors) = self.record.ownership.grantors.get(&group.owner).copied() else {
-            return Some(Err(NO_GRANTORS.to_owned()));
+            return Some(FailoverOutlook::Blocked { cause: NO_GRANTORS.to_owned() });
         };
-        let silent = grantors.all().find(|node| self.is_silent(*node));
-        let silent = silent.map(|node| format!("{} does not answer", self.name(node)));
-        if let Some(why) = silent.or_else(|| self.grantor_error(group.owner, grantors)) {
-            return Some(Err(why));
+
+        if let Some(grantor) = grantors.all().find(|node| self.is_silent(*node)) {
+            let cause = format!("{} does not answer", self.name(grantor));
+            return Some(FailoverOutlook::Blocked { cause });
         }
-        let (standby, time) =
-            (self.name(grantors.standby), since.after(after).time_of_day(self.now));
-        Some(Ok(format!("{standby} at about {time}")))
+        if let Some(cause) = self.grantor_error(group.owner, grantors) {
+            return Some(FailoverOutlook::Blocked { cause });
+        }
+        Some(FailoverOutlook::Expected { standby: grantors.standby, at: since.after(after) })
     }
 
     /// Why a group whose owner answers could not fail over, and the remedy. What ends by itself in a moment
@@ -128,7 +134,7 @@ impl Assessment<'_> {
                 .map(|it| it.name.clone()),
             is_ready: self.failover_outlook(group).map_or_else(
                 || self.problems.len() == known && own.zip(grantors).is_some_and(is_armed),
-                |outlook| outlook.is_ok(),
+                |outlook| matches!(outlook, FailoverOutlook::Expected { .. }),
             ),
         })
     }

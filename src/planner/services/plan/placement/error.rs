@@ -24,14 +24,14 @@ pub enum PlacementError {
     )]
     WrongArchitecture { image_architectures: BTreeSet<String> },
     #[error("no member is one that its `placement` allows{0}")]
-    NotAllowed(Excluded),
+    NotAllowed(ExcludedMembers),
     #[error("Docker is missing or does not answer on the members that may run it{0}")]
-    NoDockerWhereAllowed(Excluded),
+    NoDockerWhereAllowed(ExcludedMembers),
     #[error(
         "no member that may run it has the provider {plugin}; install an executable \
          runtimes/raptor-runtime-{plugin} in a member's home, or write `type: process`{excluded}"
     )]
-    NoPlugin { plugin: Name, excluded: Excluded },
+    NoPlugin { plugin: Name, excluded: ExcludedMembers },
     #[error("no member that could run it has all the paths that it mounts")]
     MissingPaths,
     #[error("no member has the {megabytes} MB that it reserves")]
@@ -56,10 +56,10 @@ pub enum PlacementError {
         data: DataPlace,
         leader: String,
         leader_member: String,
-        remedy: Box<Reunion>,
+        remedy: Box<SuggestedMove>,
     },
     #[error("{first}, and {second}; {remedy}")]
-    DataApart { first: DataPlace, second: DataPlace, remedy: Box<Reunion> },
+    DataApart { first: DataPlace, second: DataPlace, remedy: Box<SuggestedMove> },
 
     #[error("{owner} does not answer and may still run it; it must not run twice")]
     MayStillRun { owner: Name },
@@ -92,13 +92,13 @@ fn absent_owner(owner: Option<&Name>) -> String {
 
 /// The reachable members that a user may have expected to run the service. It is displayed at the end of a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Excluded {
+pub enum ExcludedMembers {
     Nobody,
     Workers,
     RefusingMember(Name),
 }
 
-impl fmt::Display for Excluded {
+impl fmt::Display for ExcludedMembers {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Nobody => Ok(()),
@@ -125,13 +125,13 @@ impl fmt::Display for DataPlace {
 
 /// The move that brings a service and its data to one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reunion {
+pub struct SuggestedMove {
     /// `APP/SERVICE`.
     pub service: String,
     pub destination: String,
 }
 
-impl fmt::Display for Reunion {
+impl fmt::Display for SuggestedMove {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let service = hint_argument(&self.service);
         write!(
