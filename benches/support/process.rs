@@ -33,10 +33,9 @@ pub fn processes_of(folder: &Path) -> Vec<u32> {
 
 /// Kills processes without a graceful shutdown.
 pub fn kill(pids: &[u32]) {
-    for pid in pids {
-        // A process may already be gone.
-        let _ = Command::new("kill").args(["-9", &pid.to_string()]).stderr(Stdio::null()).status();
-    }
+    // A process may already be gone.
+    let pids = pids.iter().map(u32::to_string);
+    let _ = Command::new("kill").arg("-9").args(pids).stderr(Stdio::null()).status();
 }
 
 /// Processor time in user and system mode. Reads the nanoseconds in `schedstat` of every thread, because

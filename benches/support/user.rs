@@ -125,7 +125,11 @@ impl LocalMachine {
 
     /// All that a power cut would end: also its tasks and their supervisors.
     pub fn all_processes(&self) -> Vec<u32> {
-        let named = processes_with(&[self.home.to_str().unwrap()]);
+        // Without the character after it, the home of `local-1` would also match that of `local-10`.
+        let home = self.home.display();
+        let mut named = processes_with(&[&format!("{home} ")]);
+        named.extend(processes_with(&[&format!("{home}/")]));
+
         let works_here = |pid: &u32| {
             fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|it| it.starts_with(&self.home))
         };

@@ -38,6 +38,9 @@ pub enum PeerRequest {
     PullEvents { digest: u64 },
     /// New updates of the document. The answer comes when they are on disk.
     Push,
+    /// The client has updates that are too large for a push. The server pulls them, and responds when they are on
+    /// disk. This works like NOTIFY in DNS (RFC 1996).
+    Notify,
     /// Opens a connection to the gateway of the server's machine, for that of the client's. Its bytes follow
     /// in both directions.
     Gateway,

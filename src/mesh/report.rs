@@ -127,6 +127,11 @@ pub struct AlternativeReport {
 }
 
 impl Mesh {
+    /// Returns the members with a working link to this member. This is much cheaper than [`Self::report`].
+    pub fn neighbours(&self) -> impl Iterator<Item = NodeId> {
+        self.links.live().iter().filter_map(|peer| Some(self.links.get(peer)?.id))
+    }
+
     pub fn report(&self) -> MeshReport {
         let metrics = self.link_metrics();
         let links = metrics.iter().filter_map(|(peer, metric)| {

@@ -14,8 +14,8 @@ pub const GUESTS: &str = "guests";
 
 /// Reads [`GUESTS`].
 pub fn recorded_guests(machine: &MachineRecord) -> BTreeSet<NodeId> {
-    let guests = machine.rest.get(GUESTS).cloned().unwrap_or_default();
-    serde_json::from_value(guests).unwrap_or_default()
+    let Some(guests) = machine.rest.get(GUESTS) else { return BTreeSet::new() };
+    BTreeSet::deserialize(guests).unwrap_or_default()
 }
 
 /// A place on one computer where a driver creates machines. Each variant holds the driver's scope.

@@ -22,9 +22,9 @@ use crate::node::storage::{StorageError, StorageResult};
 use crate::node::view::affects_secret_readers;
 use crate::node::{Core, CoreEvent};
 
-/// Limits for updates that wait for a slow neighbour. Beyond them the documents are compared instead.
-const OUTBOX_COUNT_MAX: usize = 1_000;
-const OUTBOX_SIZE_MAX: usize = 1024 * 1024;
+/// The largest push, in bytes. A member gets each push from all of its neighbours, so it pulls larger updates from
+/// just one of them (decision 68). This also bounds the updates that wait for a slow neighbour.
+const PUSH_SIZE_MAX: usize = 32 * 1024;
 
 /// Limits for updates that wait for the disk. Beyond them new changes are refused.
 const PENDING_COUNT_MAX: usize = 256;
@@ -53,22 +53,21 @@ pub struct PendingWrite {
     done: WriteCallback,
 }
 
-#[derive(Debug, Default)]
-pub struct UnsentUpdates {
-    batches: Vec<Batch>,
-    bytes: usize,
-    /// True if there are too many to send: comparing documents will find them.
-    is_behind: bool,
+/// The updates that wait to be sent to one neighbour.
+#[derive(Debug)]
+pub enum UnsentUpdates {
+    Batches(Vec<Batch>),
+    /// The neighbour is notified, and pulls what it lacks.
+    TooLarge,
 }
 
 impl UnsentUpdates {
-    fn add(&mut self, batches: &[Batch]) {
-        self.bytes += size(batches);
-        let count = self.batches.len() + batches.len();
-        if self.is_behind || self.bytes > OUTBOX_SIZE_MAX || count > OUTBOX_COUNT_MAX {
-            *self = Self { is_behind: true, ..Self::default() };
+    fn add(&mut self, new: &[Batch]) {
+        let Self::Batches(batches) = self else { return };
+        if size(batches) + size(new) > PUSH_SIZE_MAX {
+            *self = Self::TooLarge;
         } else {
-            self.batches.extend_from_slice(batches);
+            batches.extend_from_slice(new);
         }
     }
 }
@@ -264,7 +263,7 @@ impl Core {
             return;
         }
         for node in self.neighbours().into_iter().filter(|node| Some(*node) != source) {
-            self.outbox.entry(node).or_default().add(batches);
+            self.outbox.entry(node).or_insert(UnsentUpdates::Batches(Vec::new())).add(batches);
             self.push_to(node);
         }
     }
@@ -275,14 +274,13 @@ impl Core {
             return;
         }
         let Some(outgoing) = self.outbox.remove(&node) else { return };
-        if outgoing.is_behind {
-            return self.sync_with(node);
-        }
-        let batches = outgoing.batches;
         self.pushing.insert(node);
         let (client, inbox) = (self.client.clone(), self.inbox.clone());
         spawn(async move {
-            let pushed = client.push(node, &batches).await;
+            let pushed = match outgoing {
+                UnsentUpdates::Batches(batches) => client.push(node, &batches).await,
+                UnsentUpdates::TooLarge => client.notify(node).await.map(|()| 0),
+            };
             if let Err(error) = &pushed {
                 tracing::debug!(node = %node.short(), %error, "a push failed");
             }

@@ -686,7 +686,7 @@ impl Core {
 
     /// Members with a link to this one.
     pub(crate) fn neighbours(&self) -> BTreeSet<NodeId> {
-        self.parts.mesh.report().links.iter().map(|link| link.peer).collect()
+        self.parts.mesh.neighbours().collect()
     }
 }
 

@@ -196,6 +196,15 @@ impl PeerClient {
         .await
     }
 
+    /// Asks `node` to pull this member's updates, and waits until it has done so. After a timeout, the pull continues.
+    pub async fn notify(&self, node: NodeId) -> Result<(), AgentError> {
+        within(EXCHANGE_TIMEOUT, async {
+            let (_send, mut receive) = self.open(node, &PeerRequest::Notify).await?;
+            read(&mut receive).await.map(drop)
+        })
+        .await
+    }
+
     /// Opens a stream to the gateway of `node`. It ends at once if there is none.
     pub async fn gateway(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
         Ok(self.open_duplex(node, &PeerRequest::Gateway).await?)

@@ -153,6 +153,7 @@ pub(super) fn may_open(caller: Caller, request: &PeerRequest) -> bool {
         PeerRequest::Exchange
         | PeerRequest::Sync { .. }
         | PeerRequest::Push
+        | PeerRequest::Notify
         | PeerRequest::PullEvents { .. }
         | PeerRequest::Gateway
         | PeerRequest::Api => true,

@@ -16,7 +16,8 @@ use raptor_store::document::Batch;
 use raptor_store::journal::EventError;
 use raptor_sys::task::spawn;
 use tokio::io::join;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
 
 use crate::cluster::handle::{AgentHandle, Command};
 use crate::journal::JournalHandle;
@@ -46,6 +47,9 @@ const PULLS_OF_ONE_MAX: usize = 2;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a pull of the document waits for earlier pulls, whose sources may be slow or dead.
+const PULL_TURN_TIMEOUT: Duration = Duration::from_secs(3);
+
 #[derive(Clone)]
 pub struct PeerServer {
     me: NodeId,
@@ -57,6 +61,8 @@ pub struct PeerServer {
     gateway: GatewayClient,
     journal: JournalHandle,
     pulls_by_peer: PeerLimit,
+    /// Held during a pull of the document. See [`Self::pull_document`].
+    pull_turn: Arc<Mutex<()>>,
 }
 
 /// Counts one request against [`REQUESTS_OF_ONE_MAX`] and [`REQUESTS_MAX`] until it is dropped.
@@ -78,6 +84,7 @@ impl PeerServer {
             requests_by_peer: PeerLimit::new(REQUESTS_OF_ONE_MAX),
             gateway: GatewayClient::new(&home.gateway_folder()),
             pulls_by_peer: PeerLimit::new(PULLS_OF_ONE_MAX),
+            pull_turn: Arc::default(),
         }
     }
 
@@ -142,6 +149,10 @@ impl PeerServer {
             PeerRequest::Push => {
                 within(SHORT_TIMEOUT, self.push(node, &mut send, &mut receive)).await
             }
+            PeerRequest::Notify => {
+                self.pull_document(node, caller).await?;
+                write(&mut send, &[]).await
+            }
             PeerRequest::Api => {
                 // A terminal or a forwarded port outlives its HTTP request, and must still be counted.
                 let stream = GuardedStream::new(join(receive, send), permits);
@@ -158,13 +169,13 @@ impl PeerServer {
 
     /// A member that has just joined gives its peers the least rights, until it has read the document.
     async fn wait_for_role(&self, node: NodeId, request: &PeerRequest) {
-        use PeerRequest::{Exchange, PullEvents, Push, Sync};
+        use PeerRequest::{Exchange, Notify, PullEvents, Push, Sync};
         let is_provisional = || {
             self.directory.role(node) == Some(Role::Worker)
                 && !self.agent.cluster().document().grants.contains_key(&node)
         };
         let deadline = tokio::time::Instant::now() + ROLE_TIMEOUT;
-        while !matches!(request, Exchange | Sync { .. } | Push | PullEvents { .. })
+        while !matches!(request, Exchange | Sync { .. } | Push | Notify | PullEvents { .. })
             && is_provisional()
             && tokio::time::Instant::now() < deadline
         {
@@ -268,6 +279,20 @@ impl PeerServer {
         let ahead = self.handle.ask(|reply| Command::Push { source, batches, reply }).await?;
         let answer = (ahead as u64).to_le_bytes();
         write(send, if ahead > 0 { &answer } else { &[] }).await
+    }
+
+    /// Pulls from one neighbour at a time. All neighbours announce the same updates, so later pulls find nothing new.
+    async fn pull_document(&self, node: NodeId, caller: Caller) -> Result<(), AgentError> {
+        let mut turn = timeout(PULL_TURN_TIMEOUT, self.pull_turn.lock()).await.ok();
+
+        // A worker could respond slowly on purpose, so no other pull waits for it.
+        if matches!(caller, Caller::Worker(_)) {
+            turn = None;
+        }
+
+        let result = self.agent.peers().pull(node).await;
+        drop(turn);
+        result
     }
 
     /// Returns the number of updates that are too far ahead of this machine's clock.

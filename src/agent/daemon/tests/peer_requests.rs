@@ -125,3 +125,18 @@ async fn failed_download_of_a_project_file_is_reported_with_its_cause() {
     std::fs::write(&path, manifest).unwrap();
     until("the manifest has arrived", async || store_of(1).find(&digest).is_some()).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_write_is_not_sent_over_every_link() {
+    const SIZE: u64 = 300_000;
+    let machines = cluster(6).await;
+    until_they_agree(&machines).await;
+
+    let before = received_bytes(&machines).await;
+    machines[0].set("config.long", "x".repeat(SIZE.try_into().unwrap())).await.unwrap();
+    until_they_agree(&machines).await;
+
+    // Five transfers are needed. The periodic comparisons may add one for each member.
+    let transfers = (received_bytes(&machines).await - before) / SIZE;
+    assert!((5..=11).contains(&transfers), "{transfers}");
+}
