@@ -43,6 +43,7 @@ impl KnownApp {
             is_quiet: false,
             awaits_engine: false,
             outdated_reports: BTreeSet::new(),
+            unconfirmed_reports: BTreeSet::new(),
             takeover: self.record.pending_takeover().map(|takeover| takeover.node),
             stopped: self
                 .record

@@ -132,7 +132,7 @@ impl Controller for Coordinator {
         }
 
         let mut term = self.term.take().unwrap_or_else(Term::new);
-        term.stamps.clone_from(&input.stamps);
+        term.set_stamps(self.clock.now(), &input.stamps);
         let result = self.round(&mut term, &seen, &input.apps).await;
         self.term = Some(term);
         result.map(Requeue::After).context("cannot record the state of the apps")

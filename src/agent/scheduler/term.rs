@@ -64,6 +64,8 @@ pub(crate) struct Term {
     pub(crate) members: BTreeMap<NodeId, WatchedMember>,
     /// The stamps of the document on which the present round is based.
     pub(crate) stamps: StampHistory,
+    /// When a round last found a write that this coordinator had not made itself.
+    stamp_changed_at: Moment,
     /// How often the agent had been paused when it last restarted its watches of the members.
     pub(crate) pause_count: u64,
     /// How long the last round computed before it wrote or ordered anything.
@@ -160,6 +162,7 @@ impl Term {
         Self {
             members: BTreeMap::new(),
             stamps: StampHistory::default(),
+            stamp_changed_at: Moment::START,
             pause_count: 0,
             planning_time: Duration::ZERO,
             known: KnownApps::new(),
@@ -175,6 +178,15 @@ impl Term {
             news,
             news_queue,
         }
+    }
+
+    /// Bases the next round on the document with `stamps`.
+    pub(crate) fn set_stamps(&mut self, now: Moment, stamps: &StampHistory) {
+        // The coordinator's own writes do not count, because it has added their stamps already.
+        if stamps.current() != self.stamps.current() {
+            self.stamp_changed_at = now;
+        }
+        self.stamps.clone_from(stamps);
     }
 
     /// The members that have answered the others for less than `limit`, and have not reported yet.
@@ -226,11 +238,13 @@ impl Term {
         let awaits_engine = self.unreported(now, SLOW_REPORT_TIMEOUT).next().is_some()
             || reports.values().any(hangs);
         let outdated_reports = self.outdated_reports(now, seen);
+        let unconfirmed_reports = self.unconfirmed_reports();
 
         let mut views = BTreeMap::new();
         for (name, app) in &self.known {
             let mut view = app.view(name, reports, is_member_missing(app, seen));
             view.outdated_reports.clone_from(&outdated_reports);
+            view.unconfirmed_reports.clone_from(&unconfirmed_reports);
             view.ignore_suspects(&members);
             view.ignore_earlier_start_errors(arrivals.age(name, &view.desired));
             let is_quiet = self.is_quiet(now, name, seen);
@@ -252,6 +266,20 @@ impl Term {
             }
         }
         outdated
+    }
+
+    /// See [`AppView::unconfirmed_reports`]. A member that cannot store the change confirms with its next report.
+    fn unconfirmed_reports(&self) -> BTreeSet<NodeId> {
+        let mut unconfirmed = BTreeSet::new();
+        for (node, member) in &self.members {
+            if let Some((report, received_at)) = &member.report
+                && report.stamp != self.stamps.current()
+                && *received_at < self.stamp_changed_at
+            {
+                unconfirmed.insert(*node);
+            }
+        }
+        unconfirmed
     }
 
     fn is_quiet(&self, now: Moment, app: &str, seen: &Membership) -> bool {

@@ -77,6 +77,11 @@ fn next_state(
             || target.is_none_or(|target| target.fingerprint == task.fingerprint)
     });
 
+    // Another coordinator may have removed this task, and then recorded a new run of the same job.
+    if view.unconfirmed_reports.contains(&run.node) && task.is_some_and(|task| !task.is_alive()) {
+        return run.state;
+    }
+
     if view.stopped.contains(service) && run.state != JobState::Succeeded {
         let is_done = task.is_some_and(|task| task.state == TaskState::Ended { exit_code: 0 });
         return if is_done && run.state.is_active() {

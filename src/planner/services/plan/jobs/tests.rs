@@ -374,3 +374,18 @@ fn outdated_report_of_the_previous_run_does_not_finish_the_next_run() {
 
     assert_eq!(observe(&world.view, &members(3)), JobRuns::new());
 }
+
+#[test]
+fn ended_task_finishes_a_run_only_once_its_member_has_confirmed_it() {
+    let mut world = World::starting_without_docker(ProgramState::NotBegun);
+    let task = world.job().unwrap();
+    task.state = TaskState::Ended { exit_code: 0 };
+    let node = task.node;
+
+    world.view.unconfirmed_reports.insert(node);
+    assert_eq!(observe(&world.view, &members(3)), JobRuns::new());
+
+    world.view.unconfirmed_reports.clear();
+    let runs = observe(&world.view, &members(3));
+    assert_eq!(runs.values().map(|run| run.state).collect::<Vec<_>>(), [JobState::Succeeded]);
+}
