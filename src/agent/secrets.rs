@@ -22,13 +22,12 @@ use raptor_model::{
     Timestamp,
 };
 use raptor_planner::machines::Rewrap;
-use raptor_store::document::SECRETS;
 pub use raptor_store::secrets::VaultError;
 use raptor_store::secrets::{
     AgeRecipient, AppKey, Decryptor, PROOF_SECRET, SealError, seal, seal_key,
 };
 use raptor_sys::clock;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
@@ -74,7 +73,8 @@ impl Vault {
         self.open_in(&self.records(), name)
     }
 
-    fn records(&self) -> Arc<SecretRecords> {
+    /// Returns the current records, for [`Self::open_in`].
+    pub fn records(&self) -> Arc<SecretRecords> {
         Arc::clone(&self.records.borrow())
     }
 
@@ -221,17 +221,16 @@ pub(crate) fn rewrap_changes(
     rewrapped: RewrappedKeys,
     now: Timestamp,
 ) -> Vec<FieldChange> {
-    let values = FieldPath::root().join(SECRETS).join(rewrap.secret.as_str()).join("values");
-    let value = values.join(&rewrap.value);
-    let (keys, recovery) = (value.join("keys"), value.join("recovery"));
-    let set = |path: FieldPath, value| FieldChange::Set { path, value };
-    let unset = |path: FieldPath| FieldChange::Unset { path };
+    let values = fields::secret(rewrap.secret.as_str()).values();
+    let value = values.entry(&rewrap.value);
+    let unset = |path: &FieldPath| FieldChange::Unset { path: path.clone() };
+
     let mut changes = Vec::new();
     for (node, sealed) in rewrapped.members {
-        changes.push(set(keys.join(node.to_string()), json!(sealed)));
+        changes.push(value.member_keys().entry(&node).set_directly(&sealed));
     }
     for (public, sealed) in rewrapped.recovery {
-        changes.push(set(recovery.join(public), json!(sealed)));
+        changes.push(value.recovery().entry(&public).set_directly(&sealed));
     }
     for (node, (name, reason)) in &rewrap.remove {
         let exposure = SecretExposure {
@@ -240,11 +239,15 @@ pub(crate) fn rewrap_changes(
             reason: (*reason).to_owned(),
             at: now,
         };
-        changes.push(unset(keys.join(node.to_string())));
-        changes.push(set(value.join("exposed").join(node.to_string()), json!(exposure)));
+        changes.push(unset(value.member_keys().entry(node).path()));
+        changes.push(value.exposed().entry(node).set_directly(&exposure));
     }
-    changes.extend(rewrap.remove_recovery.iter().map(|public| unset(recovery.join(public))));
-    changes.extend(rewrap.forget.iter().map(|id| unset(values.join(id))));
+    for public in &rewrap.remove_recovery {
+        changes.push(unset(value.recovery().entry(public).path()));
+    }
+    for id in &rewrap.forget {
+        changes.push(unset(values.entry(id).path()));
+    }
     changes
 }
 
@@ -278,10 +281,8 @@ pub fn for_recovery_key(
         let key = openers.iter().find_map(|opener| opener.value_key(value).ok());
         let Some(key) = key else { continue };
         let seed = Zeroizing::new(clock::random::<32>()?);
-        let value = json!(seal_key(&key, to, &seed)?);
-        let values = FieldPath::root().join(SECRETS).join(name.as_str()).join("values");
-        let path = values.join(id).join("recovery").join(to.to_string()).to_string();
-        changes.push(DocumentChange::Set { path, value });
+        let recovery = fields::secret(name.as_str()).values().entry(id).recovery();
+        changes.push(recovery.entry(&to.to_string()).set(&seal_key(&key, to, &seed)?));
     }
     Ok(changes)
 }
@@ -353,6 +354,7 @@ mod tests {
     use raptor_store::document::Document;
     use raptor_store::document::testing::{admission, genesis, set, sync, write};
     use raptor_store::secrets::{AgeIdentity, Decryptor, seal};
+    use serde_json::json;
 
     use super::*;
 

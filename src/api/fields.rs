@@ -6,6 +6,7 @@
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
+use std::net::SocketAddr;
 use std::str::FromStr;
 
 use raptor_model::{
@@ -45,6 +46,14 @@ impl<T> Field<T> {
         T: Borrow<V>,
     {
         self.set_json(json!(value))
+    }
+
+    /// Like [`Self::set`], for the agent's event loop, which writes to the document without the API.
+    pub fn set_directly(&self, value: &T) -> FieldChange
+    where
+        T: Serialize,
+    {
+        FieldChange::Set { path: self.path.clone(), value: json!(value) }
     }
 
     /// Returns the change that deletes this field.
@@ -166,6 +175,7 @@ impl Field<MemberRecord> {
     keys! {
         name: Name,
         role: Role,
+        endpoints: Vec<SocketAddr>,
         request_id: RequestId,
         reviewed: BTreeSet<String>,
         evicted: bool,
@@ -189,6 +199,13 @@ pub fn ticket(id: &str) -> Field<TicketRecord> {
     section::<Value>(TICKETS).child(id)
 }
 
+impl Field<TicketRecord> {
+    keys! {
+        uses_left: u32,
+        revoked_at: Timestamp,
+    }
+}
+
 pub fn machines() -> Field<MachineRecords> {
     section(MACHINES)
 }
@@ -209,6 +226,9 @@ impl Field<MachineRecord> {
         renewed_at: Timestamp,
         removal: RemovalMark,
         left_data: BTreeMap<String, String>,
+        may_have_unknown_data: bool,
+        guests: BTreeSet<NodeId>,
+        module_data: String,
     }
 
     pub fn host_keys(&self) -> Field<Vec<String>> {
@@ -248,7 +268,13 @@ impl Field<SecretRecord> {
 
 impl Field<EncryptedValue> {
     keys! {
+        recovery: BTreeMap<String, String>,
         exposed: BTreeMap<NodeId, SecretExposure>,
+    }
+
+    /// The value's key, encrypted for each member that may read it.
+    pub fn member_keys(&self) -> Field<BTreeMap<NodeId, String>> {
+        self.child("keys")
     }
 }
 

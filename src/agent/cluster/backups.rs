@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_api::DocumentChange;
+use raptor_api::{DocumentChange, fields};
 use raptor_machines::config::BackupConfig;
 use raptor_machines::config::artefact_store::digest_of;
-use raptor_model::{FieldPath, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp};
-use raptor_store::document::BACKUPS;
+use raptor_model::{NodeId, Problem, Reason, Subject, SubjectKind, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -52,7 +51,7 @@ impl LastBackup {
     /// The changes that make it the record `name` in place of `before`. Objects are merged, so what has ended
     /// must be removed.
     pub(crate) fn changes(&self, name: &str, before: &Self) -> Vec<DocumentChange> {
-        let path = FieldPath::root().join(BACKUPS).join(name);
+        let path = fields::backup(name).path().clone();
         let now = json!(self);
         let earlier = json!(before);
         let ended = ["at", "error", "left"].into_iter();
@@ -265,7 +264,7 @@ mod tests {
     fn success_removes_the_error_from_the_document() {
         let failed = LastBackup { error: Some("x".to_owned()), ..LastBackup::default() };
         let changes = LastBackup::default().changes("a", &failed);
-        let path = FieldPath::root().join(BACKUPS).join("a").join("error").to_string();
+        let path = fields::backup("a").path().join("error").to_string();
         assert_eq!(changes[0], DocumentChange::Unset { path });
     }
 }

@@ -177,9 +177,11 @@ fn open_own(
     host: &str,
     own: &OwnCertificate,
 ) -> Result<TlsCertificate, OwnCertificateError> {
+    // The chain and the key must come from the same state of the document.
+    let secrets = vault.records();
     let open = |name: &str| {
         vault
-            .open(name)
+            .open_in(&secrets, name)
             .map_err(|error| OwnCertificateError::Secret { name: name.to_owned(), error })
     };
     let (chain, key) = (open(&own.chain)?.to_string(), open(&own.key)?.to_string());

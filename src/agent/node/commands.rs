@@ -8,14 +8,14 @@ use std::time::Duration;
 use raptor_api::error::chain;
 use raptor_api::{
     AgentError, AgentStatus, DocumentChange, DocumentLogLine, IssuedTicket, LinkStatus, SshInfo,
-    TICKET_USES_MAX, TicketRequest, TicketRow, WriteRequest, member_overview,
+    TICKET_USES_MAX, TicketRequest, TicketRow, WriteRequest, fields, member_overview,
 };
 use raptor_model::{
     BUILD, FieldChange, FieldPath, Json, MachineAccess, Member, Moment, Name, NodeId, PROTOCOL,
     Problem, Reason, SecretKey, Stamp, Status, Timestamp,
 };
 use raptor_store::document::store::{find_entry, read_history};
-use raptor_store::document::{HistoryEntry, SyncError, TICKETS, TicketRecord};
+use raptor_store::document::{HistoryEntry, SyncError, TicketRecord};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::process::process_id;
 use raptor_sys::task::{spawn, spawn_blocking};
@@ -386,7 +386,7 @@ impl Core {
             ticket: ticket.to_text(&self.parts.key),
             expires_at: ticket.expires_at,
         };
-        let path = ticket_path(&id);
+        let path = fields::ticket(&id).path().clone();
         let done = move |_: &mut Self, outcome: Result<(), AgentError>| {
             answer(reply, outcome.map(|()| made));
         };
@@ -398,7 +398,7 @@ impl Core {
     fn ended_tickets(&self, now: Timestamp) -> Vec<FieldChange> {
         let is_over = |ticket: &TicketRecord| ticket.expires_at.after(TICKET_KEPT) < now;
         let over = self.staged.tickets.iter().filter(|(_, ticket)| is_over(ticket));
-        over.map(|(id, _)| FieldChange::Unset { path: ticket_path(id) }).collect()
+        over.map(|(id, _)| FieldChange::Unset { path: fields::ticket(id).path().clone() }).collect()
     }
 
     fn revoke_ticket(&mut self, id: &str, reply: ReplySender<()>) {
@@ -410,8 +410,7 @@ impl Core {
         if let Some(reason) = fault {
             return answer(reply, Err(AgentError::NotFound(reason)));
         }
-        let path = ticket_path(id).join(member_overview::REVOKED_AT);
-        let change = FieldChange::Set { path, value: json!(now) };
+        let change = fields::ticket(id).revoked_at().set_directly(&now);
         let done = move |_: &mut Self, outcome| answer(reply, outcome);
         self.write(&format!("revoke ticket {id}"), &[change], Box::new(done));
     }
@@ -454,10 +453,6 @@ impl Core {
 fn is_login(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=32).contains(&name.len()) && !name.starts_with('-') && name.bytes().all(is_allowed)
-}
-
-pub(super) fn ticket_path(id: &str) -> FieldPath {
-    FieldPath::root().join(TICKETS).join(id)
 }
 
 /// Sends an answer. The caller may have stopped waiting.

@@ -7,25 +7,23 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raptor_api::member_overview::{self, AdmittedMember, ObservedMember};
-use raptor_api::{AdmitRequest, AgentError, BootstrapInfo, MemberCount};
+use raptor_api::{AdmitRequest, AgentError, BootstrapInfo, MemberCount, fields};
 use raptor_mesh::{JoinRequestId, Peer};
 use raptor_model::label::ID_PREFIX_LENGTH_MIN;
 use raptor_model::{
-    Facts, FieldChange, FieldPath, FleetLimits, Member, Moment, Name, NodeId, PROTOCOL, Role,
-    SignedFacts, Status, Timestamp,
+    Facts, FieldChange, FleetLimits, Member, Moment, Name, NodeId, PROTOCOL, Role, SignedFacts,
+    Status, Timestamp,
 };
-use raptor_planner::computers::GUESTS;
 use raptor_planner::services::evacuation::{UnreachableMember, may_run_unseen};
-use raptor_store::document::{MACHINES, MEMBERS, MemberRecord, TicketRecord};
+use raptor_store::document::{MemberRecord, TicketRecord};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::cluster::document::{Description, DocumentMembers};
 use crate::cluster::faults::Subsystem;
 use crate::cluster::handle::ReplySender;
-use crate::node::commands::ticket_path;
 use crate::node::endpoints::JOIN_PEERS_MAX;
 use crate::node::eviction_notice::{self, EVICTION_PROOF};
 use crate::node::fleet::is_restarting;
@@ -352,10 +350,9 @@ impl Core {
             }),
         };
         let mut changes = ticket_use;
-        let mut set =
-            |path: FieldPath, value: Value| changes.push(FieldChange::Set { path, value });
+        let record = fields::member(request.node);
         if admissions.contains_key(&request.node) {
-            set(member_path(request.node).join("endpoints"), json!(request.endpoints));
+            changes.push(record.endpoints().set_directly(&request.endpoints));
         } else {
             // Eviction notices tell the admissions of a key apart by this time, so it must increase.
             let mut added_at = wall_clock();
@@ -375,11 +372,10 @@ impl Core {
             if let Some(request_id) = request.request_id {
                 admission["request_id"] = json!(request_id);
             }
-            set(member_path(request.node), admission);
+            changes.push(FieldChange::Set { path: record.path().clone(), value: admission });
         }
         if let Some(request_id) = request.request_id {
-            let machine = FieldPath::root().join(MACHINES).join(request_id.to_string());
-            set(machine.join("node"), json!(request.node));
+            changes.push(fields::machine(request_id).node().set_directly(&Some(request.node)));
         }
         let bootstrap = self.bootstrap(name.clone(), peers_max);
         let note = format!("admit {name}");
@@ -432,11 +428,8 @@ impl Core {
                 evicted.status == Status::Alive && machine.node == Some(evicted.id)
             };
             if is_affected && machine.lifecycle.may_have_unknown_data != is_unreachable {
-                let path = FieldPath::root()
-                    .join(MACHINES)
-                    .join(id.to_string())
-                    .join("may_have_unknown_data");
-                changes.push(FieldChange::Set { path, value: json!(is_unreachable) });
+                let mark = fields::machine(*id).may_have_unknown_data();
+                changes.push(mark.set_directly(&is_unreachable));
             }
         }
         changes
@@ -455,19 +448,17 @@ impl Core {
         if member.id != self.me() {
             self.recently_evicted.insert(member.id, self.now() + EVICTION_GRACE);
         }
-        let record = member_path(member.id);
-        let mut changes =
-            vec![FieldChange::Set { path: record.join("evicted"), value: json!(true) }];
+        let record = fields::member(member.id);
+        let mut changes = vec![record.evicted().set_directly(&true)];
         if let Some(admission) = self.admission_of(member.id) {
             let value = admission.sign_eviction(&self.parts.key);
-            changes.push(FieldChange::Set { path: record.join(EVICTION_PROOF), value });
+            changes.push(FieldChange::Set { path: record.path().join(EVICTION_PROOF), value });
         }
         // Its facts go with it, but a later `destroy` must know who runs inside its machine.
         if let Some((machine, guests)) =
             self.computers().unrecorded_guests(member.id, &self.committed.machines)
         {
-            let path = FieldPath::root().join(MACHINES).join(machine.to_string()).join(GUESTS);
-            changes.push(FieldChange::Set { path, value: json!(guests) });
+            changes.push(fields::machine(machine).guests().set_directly(&guests));
         }
         changes.extend(self.unknown_data_marks(&member));
         let note = format!("evict {}", member.name);
@@ -513,8 +504,8 @@ impl Core {
         if let Some(why) = member_overview::ticket_fault(&ticket, wall_clock()).filter(|_| !known) {
             return self.refuse_join_request(join_request, JoinRefusal::Other(why));
         }
-        let path = ticket_path(&id).join("uses_left");
-        let used = FieldChange::Set { path, value: json!(ticket.uses_left.saturating_sub(1)) };
+        let uses_left = ticket.uses_left.saturating_sub(1);
+        let used = fields::ticket(&id).uses_left().set_directly(&uses_left);
         let ticket_use = if known { Vec::new() } else { vec![used] };
         let admit = AdmitRequest {
             node: asked.node,
@@ -549,10 +540,6 @@ impl Core {
         self.parts.mesh.answer_join(now, join_request, answer.write());
         self.flush_mesh();
     }
-}
-
-fn member_path(node: NodeId) -> FieldPath {
-    FieldPath::root().join(MEMBERS).join(node.to_string())
 }
 
 #[derive(Debug)]

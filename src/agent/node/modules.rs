@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use raptor_api::ModuleHealth;
+use raptor_api::{ModuleHealth, fields};
 use raptor_model::{FieldChange, FieldPath, Name, NodeId, Problem, Role};
 use raptor_planner::services::volumes::MODULE_DATA;
-use raptor_store::document::MACHINES;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
@@ -84,7 +83,7 @@ impl Core {
             if Some(me) != if is_full { Some(*node) } else { first } {
                 continue;
             }
-            let path = FieldPath::root().join(MACHINES).join(id.to_string()).join(MODULE_DATA);
+            let path = fields::machine(*id).module_data().path().clone();
             let recorded = machine.rest.get(MODULE_DATA).and_then(Value::as_str);
             changes.extend(data_change(path, recorded, reports, is_full));
         }

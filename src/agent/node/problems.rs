@@ -3,12 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use raptor_api::member_overview;
+use raptor_api::{fields, member_overview};
 use raptor_model::root_cause::innermost;
-use raptor_model::{FieldPath, Name, NodeId, Problem, Reason, Role, Subject};
+use raptor_model::{Name, NodeId, Problem, Reason, Role, Subject};
 use raptor_planner::services::deletions::deletion_problems;
 use raptor_planner::services::forks::{FormerOwner, leftover_problems, lost_fork_problems};
-use raptor_store::document::RESTORING;
 use raptor_store::document::store::RepairNote;
 use raptor_sys::clock::wall_clock;
 
@@ -105,7 +104,7 @@ impl Core {
     }
 
     fn restore_problem(&self) -> Option<Problem> {
-        let backup = self.parts.document.get(&FieldPath::root().join(RESTORING).join("backup"))?;
+        let backup = self.parts.document.get(&fields::restoring().path().join("backup"))?;
         Some(Problem::new(
             Reason::RestoreUnfinished,
             [],

@@ -1,9 +1,10 @@
 //! What remains to do after a member was stolen.
 
 use raptor_api::deploy::running_spec;
+use raptor_api::fields;
 use raptor_model::secret::{CLUSTER_KEY, POOL_KEY, PROOF_SECRET};
-use raptor_model::{FieldPath, Name, NodeId, Problem, Reason, SecretRecord, Subject, SubjectKind};
-use raptor_store::document::{Authorship, MEMBERS};
+use raptor_model::{Name, NodeId, Problem, Reason, SecretRecord, Subject, SubjectKind};
+use raptor_store::document::Authorship;
 
 use crate::cluster::document::DocumentMembers;
 use crate::node::Core;
@@ -33,12 +34,8 @@ impl Core {
         // It is no member, and hidden from all lists, but what it wrote still counts.
         let DocumentMembers { members, evicted, .. } = self.document_members();
         let is_hidden = |node: &NodeId| !members.contains_key(node) && !evicted.contains_key(node);
-        let is_recorded = |node: &NodeId| {
-            self.parts
-                .document
-                .get(&FieldPath::root().join(MEMBERS).join(node.to_string()))
-                .is_some()
-        };
+        let is_recorded =
+            |node: &NodeId| self.parts.document.get(fields::member(*node).path()).is_some();
         if let Some(change) =
             self.parts.document.authored(|it| is_hidden(it) && is_recorded(it)).first()
         {

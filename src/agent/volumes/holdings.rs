@@ -5,15 +5,12 @@ use std::collections::BTreeSet;
 use std::io;
 
 use raptor_api::volume_history::HistoryWriter;
-use raptor_api::{AgentError, DocumentChange, WriteRequest};
+use raptor_api::{AgentError, DocumentChange, WriteRequest, fields};
 use raptor_machines::data_notes;
 use raptor_model::data_note::DataNote;
 use raptor_model::snapshot::{StoreId, StoreReport};
 use raptor_model::volume_history::KeptSnapshots;
-use raptor_model::{AppRecords, FieldPath, NodeId};
-use raptor_planner::computers::GUESTS;
-use raptor_store::document::MACHINES;
-use serde_json::json;
+use raptor_model::{AppRecords, NodeId};
 
 use crate::volumes::{VolumeContext, blocking};
 
@@ -48,8 +45,7 @@ async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
     let apps = agent.cluster.apps_with_removed();
     let mut changes = changed_snapshots(me, &apps, &agent.tasks.copies.borrow().stores);
     if let Some((machine, guests)) = fleet.computers.unrecorded_guests(me, &fleet.machines) {
-        let path = FieldPath::root().join(MACHINES).join(machine.to_string()).join(GUESTS);
-        changes.push(DocumentChange::Set { path: path.to_string(), value: json!(guests) });
+        changes.push(fields::machine(machine).guests().set(&guests));
     }
     if changes.is_empty() {
         return Ok(());

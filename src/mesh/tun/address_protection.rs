@@ -240,7 +240,9 @@ pub fn release(own: Ipv6Addr, members: &BTreeSet<IpAddr>) -> io::Result<()> {
 /// Whether the packet filter protects the member at `own`.
 pub fn is_filtered(own: Ipv6Addr) -> bool {
     let Ok(mut nftables) = Nftables::open() else { return false };
-    FilterBuilder::both(own).iter().any(|filter| nftables.exists(&filter.table_id()).unwrap_or(false))
+    FilterBuilder::both(own)
+        .iter()
+        .any(|filter| nftables.exists(&filter.table_id()).unwrap_or(false))
 }
 
 /// The addresses that are unreachable without the interface.

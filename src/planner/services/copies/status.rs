@@ -159,7 +159,9 @@ impl<'a> Assessment<'a> {
                     let time = at.time_of_day(self.now);
                     format!(". It fails over to {} at about {time}", self.name(standby))
                 }
-                Some(FailoverOutlook::Blocked { cause }) => format!(". It does not fail over: {cause}"),
+                Some(FailoverOutlook::Blocked { cause }) => {
+                    format!(". It does not fail over: {cause}")
+                }
                 None => String::new(),
             };
             let message = format!("{names}: {state}. {copy}{outlook}");
