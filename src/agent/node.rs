@@ -222,6 +222,8 @@ pub struct Core {
 pub enum CoreEvent {
     /// A neighbour has received its updates, or sending failed. So many are too far ahead of its clock.
     Pushed(NodeId, usize),
+    /// A neighbour has pulled the updates that were too large for a push, or has failed to.
+    Notified(NodeId, Result<(), raptor_api::AgentError>),
     /// The comparison with a member's document has ended; `None` if it failed.
     Synced(NodeId, Option<SyncResult>),
     Exchanged(NodeId),
@@ -460,6 +462,7 @@ impl Core {
     pub fn handle_inbox(&mut self, message: CoreEvent) {
         match message {
             CoreEvent::Pushed(node, ahead) => self.pushed(node, ahead),
+            CoreEvent::Notified(node, result) => self.notified(node, result),
             CoreEvent::Synced(node, synced) => self.synced(node, synced),
             CoreEvent::Exchanged(node) => self.exchanged(node),
             CoreEvent::NotAuthorized => self.authorized = None,

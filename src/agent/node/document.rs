@@ -277,15 +277,28 @@ impl Core {
         self.pushing.insert(node);
         let (client, inbox) = (self.client.clone(), self.inbox.clone());
         spawn(async move {
-            let pushed = match outgoing {
-                UnsentUpdates::Batches(batches) => client.push(node, &batches).await,
-                UnsentUpdates::TooLarge => client.notify(node).await.map(|()| 0),
+            let event = match outgoing {
+                UnsentUpdates::Batches(batches) => {
+                    let pushed = client.push(node, &batches).await;
+                    if let Err(error) = &pushed {
+                        tracing::debug!(node = %node.short(), %error, "a push failed");
+                    }
+                    CoreEvent::Pushed(node, pushed.unwrap_or(0))
+                }
+                UnsentUpdates::TooLarge => CoreEvent::Notified(node, client.notify(node).await),
             };
-            if let Err(error) = &pushed {
-                tracing::debug!(node = %node.short(), %error, "a push failed");
-            }
-            let _ = inbox.send(CoreEvent::Pushed(node, pushed.unwrap_or(0))).await;
+            let _ = inbox.send(event).await;
         });
+    }
+
+    /// Handles the end of a pull that this member has asked `node` for.
+    pub fn notified(&mut self, node: NodeId, result: Result<(), AgentError>) {
+        if let Err(error) = result {
+            tracing::debug!(node = %node.short(), %error, "a neighbour did not pull");
+            self.sync_with(node);
+        }
+        self.pushing.remove(&node);
+        self.push_to(node);
     }
 
     /// Updates were sent, or sending failed. `ahead` of them are too far ahead of `node`'s clock.

@@ -196,13 +196,11 @@ impl PeerClient {
         .await
     }
 
-    /// Asks `node` to pull this member's updates, and waits until it has done so. After a timeout, the pull continues.
+    /// Asks `node` to pull this member's updates, and waits until it has done so. A pull over a slow link may take
+    /// minutes, so only its steps have timeouts.
     pub async fn notify(&self, node: NodeId) -> Result<(), AgentError> {
-        within(EXCHANGE_TIMEOUT, async {
-            let (_send, mut receive) = self.open(node, &PeerRequest::Notify).await?;
-            read(&mut receive).await.map(drop)
-        })
-        .await
+        let mut stream = self.open_duplex(node, &PeerRequest::Notify).await?;
+        read(&mut stream).await.map(drop)
     }
 
     /// Opens a stream to the gateway of `node`. It ends at once if there is none.

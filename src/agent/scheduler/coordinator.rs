@@ -29,7 +29,7 @@ use raptor_planner::workers::Grant;
 use raptor_sys::clock::{Clock, wall_clock};
 use serde_json::json;
 use tokio::task::AbortHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::view::{ClusterView, StampHistory, ViewReader, send_if_changed};
@@ -132,7 +132,7 @@ impl Controller for Coordinator {
         }
 
         let mut term = self.term.take().unwrap_or_else(Term::new);
-        term.set_stamps(self.clock.now(), &input.stamps);
+        term.set_stamps(&input.stamps);
         let result = self.round(&mut term, &seen, &input.apps).await;
         self.term = Some(term);
         result.map(Requeue::After).context("cannot record the state of the apps")
@@ -472,6 +472,7 @@ impl Coordinator {
             by_member.entry(node).or_default().push(action);
         }
 
+        let requested_at = Instant::now();
         let mut answers = Vec::new();
         for (node, actions) in by_member {
             let Some(member) = term.members.get(&node) else { continue };
@@ -482,7 +483,7 @@ impl Coordinator {
         }
         for (node, answer) in join_all(answers).await {
             match answer {
-                Ok(Ok(report)) => term.note_report(self.clock.now(), node, report),
+                Ok(Ok(report)) => term.note_report(self.clock.now(), node, report, requested_at),
                 Ok(Err(error)) => tracing::warn!(%error, "a member does not take orders"),
                 Err(_) => {}
             }

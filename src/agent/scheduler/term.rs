@@ -17,7 +17,7 @@ use raptor_planner::services::{AppView, Step};
 use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::view::StampHistory;
 use crate::scheduler::app_status::{KnownReport, KnownReports};
@@ -65,7 +65,7 @@ pub(crate) struct Term {
     /// The stamps of the document on which the present round is based.
     pub(crate) stamps: StampHistory,
     /// When a round last found a write that this coordinator had not made itself.
-    stamp_changed_at: Moment,
+    stamp_changed_at: Instant,
     /// How often the agent had been paused when it last restarted its watches of the members.
     pub(crate) pause_count: u64,
     /// How long the last round computed before it wrote or ordered anything.
@@ -101,6 +101,8 @@ struct PendingJob {
 pub(crate) struct WatchedMember {
     /// Its last report, and when that came.
     report: Option<(MemberReport, Moment)>,
+    /// When the last report was requested. The member made the report after this time.
+    report_requested_at: Instant,
     /// Since when it answers the other members.
     since: Moment,
     watch: AbortHandle,
@@ -149,7 +151,11 @@ pub(crate) struct Prefetch {
 
 /// What the futures of a term find out.
 pub(crate) enum News {
-    Report(NodeId, Box<MemberReport>),
+    Report {
+        node: NodeId,
+        report: Box<MemberReport>,
+        requested_at: Instant,
+    },
     /// The records now have all that the member had when it reported this stamp.
     Pulled(NodeId, Stamp),
     /// The last lines for the [`Failure`] of an app. None if the task's member does not answer.
@@ -162,7 +168,7 @@ impl Term {
         Self {
             members: BTreeMap::new(),
             stamps: StampHistory::default(),
-            stamp_changed_at: Moment::START,
+            stamp_changed_at: Instant::now(),
             pause_count: 0,
             planning_time: Duration::ZERO,
             known: KnownApps::new(),
@@ -181,10 +187,10 @@ impl Term {
     }
 
     /// Bases the next round on the document with `stamps`.
-    pub(crate) fn set_stamps(&mut self, now: Moment, stamps: &StampHistory) {
+    pub(crate) fn set_stamps(&mut self, stamps: &StampHistory) {
         // The coordinator's own writes do not count, because it has added their stamps already.
         if stamps.current() != self.stamps.current() {
-            self.stamp_changed_at = now;
+            self.stamp_changed_at = Instant::now();
         }
         self.stamps.clone_from(stamps);
     }
@@ -268,13 +274,14 @@ impl Term {
         outdated
     }
 
-    /// See [`AppView::unconfirmed_reports`]. A member that cannot store the change confirms with its next report.
+    /// See [`AppView::unconfirmed_reports`]. A member that cannot store the write confirms its report by
+    /// responding to a later request.
     fn unconfirmed_reports(&self) -> BTreeSet<NodeId> {
         let mut unconfirmed = BTreeSet::new();
         for (node, member) in &self.members {
-            if let Some((report, received_at)) = &member.report
+            if let Some((report, _)) = &member.report
                 && report.stamp != self.stamps.current()
-                && *received_at < self.stamp_changed_at
+                && member.report_requested_at < self.stamp_changed_at
             {
                 unconfirmed.insert(*node);
             }
@@ -328,7 +335,9 @@ impl Term {
         self.news_queue.recv_many(&mut batch, NEWS_QUEUE).await;
         for news in batch {
             match news {
-                News::Report(node, report) => self.note_report(clock.now(), node, *report),
+                News::Report { node, report, requested_at } => {
+                    self.note_report(clock.now(), node, *report, requested_at);
+                }
                 News::Pulled(node, stamp) => {
                     if let Some(member) = self.members.get_mut(&node) {
                         member.stamps.note_pulled(stamp);
@@ -345,7 +354,13 @@ impl Term {
         }
     }
 
-    pub(crate) fn note_report(&mut self, now: Moment, node: NodeId, report: MemberReport) {
+    pub(crate) fn note_report(
+        &mut self,
+        now: Moment,
+        node: NodeId,
+        report: MemberReport,
+        requested_at: Instant,
+    ) {
         // The answer to an order may overtake the watch.
         if let Some(member) = self.members.get_mut(&node)
             && member.report.as_ref().is_none_or(|(known, _)| {
@@ -353,6 +368,7 @@ impl Term {
             })
         {
             member.report = Some((report, now));
+            member.report_requested_at = member.report_requested_at.max(requested_at);
             member.stale_since = None;
         }
     }
@@ -419,6 +435,7 @@ impl Term {
                     *node,
                     WatchedMember {
                         report: None,
+                        report_requested_at: Instant::now(),
                         since: now,
                         watch,
                         report_timeout: seen.first_report_timeout(),
@@ -631,12 +648,14 @@ impl Term {
 async fn watch_member(link: Arc<dyn MemberLink>, node: NodeId, news: mpsc::Sender<News>) {
     let mut version = 0;
     loop {
+        let requested_at = Instant::now();
         match timeout(WATCH_TIMEOUT, link.next_report(node, version)).await {
             // Version 0: the member does not know its own tasks yet.
             Ok(Ok(MemberReport { version: 0, .. })) | Err(_) => {}
             Ok(Ok(report)) => {
                 version = report.version;
-                if news.send(News::Report(node, Box::new(report))).await.is_err() {
+                let report = Box::new(report);
+                if news.send(News::Report { node, report, requested_at }).await.is_err() {
                     return;
                 }
             }

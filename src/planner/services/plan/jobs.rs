@@ -70,17 +70,17 @@ fn next_state(
     (service, slot): (&str, u32),
     run: &JobRun,
 ) -> JobState {
+    // Another coordinator may have removed the reported task, and then recorded a new run of the same job.
+    if view.unconfirmed_reports.contains(&run.node) {
+        return run.state;
+    }
+
     let target = view.service(service);
     // An outdated report may still show the task of the previous run, whose success says nothing about this run.
     let task = task_of(view, service, slot, run).filter(|task| {
         !view.outdated_reports.contains(&run.node)
             || target.is_none_or(|target| target.fingerprint == task.fingerprint)
     });
-
-    // Another coordinator may have removed this task, and then recorded a new run of the same job.
-    if view.unconfirmed_reports.contains(&run.node) && task.is_some_and(|task| !task.is_alive()) {
-        return run.state;
-    }
 
     if view.stopped.contains(service) && run.state != JobState::Succeeded {
         let is_done = task.is_some_and(|task| task.state == TaskState::Ended { exit_code: 0 });

@@ -34,7 +34,7 @@ pub struct AppView {
     pub awaits_engine: bool,
     /// The reachable members whose report is on its way, or is older than the document and may lack a task.
     pub outdated_reports: BTreeSet<NodeId>,
-    /// The members that have not reported since the document last changed. They may have removed a task meanwhile.
+    /// The members whose report may predate another member's write. It may show a task that was removed before it.
     pub unconfirmed_reports: BTreeSet<NodeId>,
     /// True if neither the members nor the app's tasks have changed for a while.
     pub is_quiet: bool,
