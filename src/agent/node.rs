@@ -32,7 +32,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::EchoReport;
+use raptor_api::{AgentError, EchoReport};
 use raptor_machines::config::Home;
 use raptor_machines::machine_file::MachineFile;
 use raptor_mesh::gossip::Gossip;
@@ -223,7 +223,7 @@ pub enum CoreEvent {
     /// A neighbour has received its updates, or sending failed. So many are too far ahead of its clock.
     Pushed(NodeId, usize),
     /// A neighbour has pulled the updates that were too large for a push, or has failed to.
-    Notified(NodeId, Result<(), raptor_api::AgentError>),
+    Notified(NodeId, Result<(), AgentError>),
     /// The comparison with a member's document has ended; `None` if it failed.
     Synced(NodeId, Option<SyncResult>),
     Exchanged(NodeId),
@@ -399,7 +399,10 @@ impl Core {
             self.parts.mesh.handle_timeout(now);
         }
         if self.parts.gossip.poll_timeout().is_some_and(|due| due <= now) {
-            self.parts.gossip.handle_timeout(now);
+            // A worker could advertise a link to a dead member, and so delay its failover.
+            let is_trusted = |address| !self.parts.peer_table.is_worker_at(address);
+            let link_health = |node| self.parts.mesh.link_health(node, is_trusted);
+            self.parts.gossip.handle_timeout_with(now, link_health);
         }
         if self.refresh_at.is_some_and(|due| due <= now) {
             self.refresh_at = None;

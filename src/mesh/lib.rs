@@ -19,6 +19,7 @@ mod graph;
 mod handshake;
 mod hole_punch;
 pub mod interfaces;
+mod link_health;
 mod link_state;
 mod metric;
 mod nat;
@@ -45,6 +46,7 @@ pub mod tun;
 mod wire;
 
 pub use self::core::{Mesh, SEND_LENGTH_MAX};
+pub use self::link_health::LinkHealth;
 pub use data_plane::e2e_session::{DirectionKeys, E2eSession, SessionIds, Suite, Suites};
 pub use data_plane::forwarding_table::{DataPlane, OutboundLink, PacketAction, PacketEncryptor};
 pub use data_plane::header::PayloadType;

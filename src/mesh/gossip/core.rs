@@ -17,6 +17,7 @@ use crate::gossip::push_pull::StateDigest;
 use crate::gossip::swim::{GENERATION_MAX, MemberIdentity, Swim};
 use crate::gossip::timers::{GossipTimer, Timers};
 use crate::gossip::{GossipSettings, transmissions};
+use crate::link_health::LinkHealth;
 
 /// Members contacted at once while some are not alive.
 const GREETINGS: usize = 3;
@@ -28,6 +29,10 @@ const REACH_INTERVAL_ALONE: Duration = Duration::from_secs(1);
 const NOTICE_REPEATS: u8 = 2;
 /// A suspicion of a flapping member lasts this many times as long, because the member is probably slow again.
 const FLAPPING_SUSPICION_FACTOR: u32 = 4;
+/// How often the timeout of a direct probe starts again while the links of its target work.
+const PROBE_EXTENSIONS_MAX: u8 = 5;
+/// How long a member may stay suspected because its links work.
+const LINKED_SUSPICION_MAX: Duration = Duration::from_secs(30);
 /// Members that a leaving member notifies.
 const GOODBYES: usize = 16;
 
@@ -62,6 +67,12 @@ pub enum GossipOutput {
     BeganToFlap,
 }
 
+/// A direct probe that its target has not acknowledged yet.
+struct PendingProbe {
+    target: Ipv6Addr,
+    extension_count: u8,
+}
+
 /// One agent's view of the members.
 ///
 /// Pass it packets, exchanges and the time. After every call, drain [`Gossip::poll_output`] and set a timer
@@ -87,6 +98,7 @@ pub struct Gossip {
     flapping_members: BTreeSet<Ipv6Addr>,
     suspicion_slowdowns: BTreeMap<NodeId, u32>,
     health: LocalHealth,
+    pending_probe: Option<PendingProbe>,
     random: SmallRng,
     reach_interval: Duration,
     was_connected: bool,
@@ -119,6 +131,7 @@ impl Gossip {
             flapping_members: BTreeSet::new(),
             suspicion_slowdowns: BTreeMap::new(),
             health: LocalHealth::new(identity.generation, settings.suspicion),
+            pending_probe: None,
             random,
             reach_interval: REACH_INTERVAL_MIN,
             was_connected: false,
@@ -250,11 +263,20 @@ impl Gossip {
         self.timers.next_due(self.swim.has_news())
     }
 
+    /// Like [`Self::handle_timeout_with`], for a caller that knows nothing about links.
     pub fn handle_timeout(&mut self, now: Moment) {
+        self.handle_timeout_with(now, |_| LinkHealth::Doubtful);
+    }
+
+    /// Runs the due timers. A member whose links work gets more time to respond.
+    pub fn handle_timeout_with(&mut self, now: Moment, link_health: impl Fn(NodeId) -> LinkHealth) {
         self.timers.notice_pause(now);
         while let Some(event) = self.timers.pop_due(now) {
             match event {
-                GossipTimer::Swim(timer) => self.swim.handle_timer(timer),
+                GossipTimer::Swim(timer) => match self.extend_timeout(now, &timer, &link_health) {
+                    Some(delay) => self.timers.insert(now, delay, GossipTimer::Swim(timer)),
+                    None => self.swim.handle_timer(timer),
+                },
                 GossipTimer::Broadcasts => self.pass_on(now),
                 GossipTimer::ReachOut => self.reach_out(now),
                 GossipTimer::Exchange => self.begin_exchange(now),
@@ -266,6 +288,46 @@ impl Gossip {
                 }
             }
             self.settle(now);
+        }
+    }
+
+    /// Returns how much longer to wait if `timer` is about a member that seems slow rather than dead.
+    fn extend_timeout(
+        &mut self,
+        now: Moment,
+        timer: &Timer<MemberIdentity>,
+        link_health: impl Fn(NodeId) -> LinkHealth,
+    ) -> Option<Duration> {
+        match timer {
+            // Indirect probes and a suspicion cost many more packets than the probe, and would add to an overload. A
+            // neighbour gets no extension, because its link notices a death later than the probe does.
+            Timer::SendIndirectProbe { probed_id, .. } => {
+                let node = self.members.get(probed_id.address)?.node;
+                let probe = self.pending_probe.as_mut()?;
+                if probe.target != probed_id.address
+                    || probe.extension_count >= PROBE_EXTENSIONS_MAX
+                    || link_health(node) != LinkHealth::Routed
+                {
+                    return None;
+                }
+
+                probe.extension_count += 1;
+                self.timers.postpone_next_probe(self.settings.probe_timeout);
+                Some(self.settings.probe_timeout)
+            }
+            Timer::ChangeSuspectToDown { member_id, incarnation, .. } => {
+                let member = self.members.get(member_id.address)?;
+                if self.swim.suspicion(member_id.address) != Some((*member_id, *incarnation))
+                    || now.since(member.since) >= LINKED_SUSPICION_MAX
+                    || link_health(member.node) == LinkHealth::Doubtful
+                {
+                    return None;
+                }
+
+                self.give_notice(now, *member_id, *incarnation, 0);
+                Some(self.refutation_time())
+            }
+            _ => None,
         }
     }
 
@@ -366,6 +428,10 @@ impl Gossip {
         for (timer, mut after) in effects.timers {
             if let Timer::ChangeSuspectToDown { member_id, .. } = &timer {
                 after *= self.suspicion_factor(member_id.address);
+            }
+            if let Timer::SendIndirectProbe { probed_id, .. } = &timer {
+                let target = probed_id.address;
+                self.pending_probe = Some(PendingProbe { target, extension_count: 0 });
             }
             self.timers.insert(now, after, GossipTimer::Swim(timer));
         }
@@ -474,6 +540,9 @@ impl Gossip {
         if let Some(mut updates) = packet.updates.take() {
             updates.retain(|update| self.believes(now, source, update));
             packet.updates = Some(self.filter_updates(updates));
+        }
+        if matches!(packet.header.message, Message::Ack(_)) {
+            self.pending_probe.take_if(|probe| probe.target == source);
         }
         self.swim.receive(&packet);
     }

@@ -89,6 +89,16 @@ impl Timers {
         self.insert(now, delay, event);
     }
 
+    /// Postpones the start of the next probe, which is also when the current probe fails.
+    pub(super) fn postpone_next_probe(&mut self, delay: Duration) {
+        let probes = self.queue.extract_if(.., |_, timer| {
+            matches!(timer, GossipTimer::Swim(Timer::ProbeRandomMember(_)))
+        });
+        for ((due, sequence), timer) in probes.collect::<Vec<_>>() {
+            self.queue.insert((due + delay * self.slowdown, sequence), timer);
+        }
+    }
+
     pub(super) fn contains(&self, event: &GossipTimer) -> bool {
         let kind = std::mem::discriminant(event);
         self.queue.values().any(|queued| std::mem::discriminant(queued) == kind)
