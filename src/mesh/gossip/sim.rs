@@ -11,6 +11,7 @@ use raptor_model::{Facts, Moment, NodeId, SecretKey, SignedFacts, Status, Timest
 
 use crate::gossip::GossipSettings;
 use crate::gossip::core::{Gossip, GossipOutput};
+use crate::link_health::LinkHealth;
 
 /// The start time of the simulated agents. Any later time would work too.
 pub(super) const EPOCH_MILLIS: u64 = 1_795_246_200_000;
@@ -63,6 +64,8 @@ pub(super) struct SimulatedMember {
 pub(super) struct GossipSimulation {
     pub(super) machines: Vec<SimulatedMember>,
     pub(super) now: Moment,
+    /// What the mesh says about every member.
+    pub(super) link_health: LinkHealth,
     weather: FaultProfile,
     queue: BTreeMap<(Moment, u64), SimulationEvent>,
     sequence: u64,
@@ -120,7 +123,8 @@ impl GossipSimulation {
             .collect();
         let random = SmallRng::seed_from_u64(seed);
         let (queue, sequence) = (BTreeMap::new(), 0);
-        Self { machines, now: Moment::START, weather, queue, sequence, random, index }
+        let link_health = LinkHealth::Doubtful;
+        Self { machines, now: Moment::START, link_health, weather, queue, sequence, random, index }
     }
 
     /// `count` running machines that all know each other as alive.
@@ -295,7 +299,7 @@ impl GossipSimulation {
         if let Some(gossip) = &mut self.machines[number].gossip
             && gossip.poll_timeout().is_some_and(|due| due <= now)
         {
-            gossip.handle_timeout(now);
+            gossip.handle_timeout_with(now, |_| self.link_health);
         }
         self.flush(number);
     }

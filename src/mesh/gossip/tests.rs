@@ -10,6 +10,7 @@ use crate::gossip::GossipSettings;
 use crate::gossip::core::{Gossip, GossipOutput};
 use crate::gossip::push_pull::GossipError;
 use crate::gossip::sim::{EPOCH_MILLIS, FaultProfile, GossipSimulation, facts, key};
+use crate::link_health::LinkHealth;
 
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -375,4 +376,49 @@ fn false_suspicion_lengthens_the_timeouts_but_real_deaths_do_not() {
         world.kill(index);
     }
     assert!(!world.run_until(seconds(30), is_slow));
+}
+
+#[test]
+fn member_with_working_links_stays_suspected_until_its_links_fail() {
+    let mut world = GossipSimulation::settled(2, FaultProfile::default(), 1);
+    world.link_health = LinkHealth::Direct;
+
+    world.kill(0);
+    world.run(Duration::from_millis(2_100));
+    assert_eq!(world.status(1, 0), Some(Status::Suspect));
+    world.run(seconds(15));
+    assert_eq!(world.status(1, 0), Some(Status::Suspect));
+
+    world.link_health = LinkHealth::Doubtful;
+    world.run(seconds(1));
+    assert_eq!(world.status(1, 0), Some(Status::Failed));
+}
+
+#[test]
+fn working_links_do_not_hide_a_silent_member_for_ever() {
+    let mut world = GossipSimulation::settled(2, FaultProfile::default(), 1);
+    world.link_health = LinkHealth::Routed;
+
+    world.kill(0);
+    world.run(seconds(36));
+    assert_eq!(world.status(1, 0), Some(Status::Failed));
+}
+
+#[test]
+fn slow_responses_over_working_links_cause_no_suspicion() {
+    let suspicion_count = |link_health| {
+        let slow = FaultProfile { delay_ms: 700..900, ..FaultProfile::default() };
+        let mut world = GossipSimulation::new(5, slow, 1);
+        world.link_health = link_health;
+        for index in 0..5 {
+            world.start(index);
+        }
+        world.run(seconds(60));
+
+        let history = world.machines.iter().flat_map(|machine| &machine.history);
+        history.filter(|(_, _, status)| *status == Status::Suspect).count()
+    };
+
+    assert_ne!(suspicion_count(LinkHealth::Doubtful), 0);
+    assert_eq!(suspicion_count(LinkHealth::Routed), 0);
 }

@@ -1,6 +1,7 @@
 //! Tests of networks with a given shape.
 
 use super::*;
+use crate::link_health::LinkHealth;
 
 const CHAIN: [(usize, usize); 4] = [(0, 1), (1, 2), (2, 3), (3, 4)];
 
@@ -146,4 +147,20 @@ fn neighbours_keep_their_direct_route_under_load() {
         sim.run(Duration::from_millis(500));
         assert_eq!((sim.route(0, 1), sim.route(1, 0)), (Some((1, 1)), Some((0, 1))));
     }
+}
+
+#[test]
+fn links_vouch_for_a_member_only_while_it_runs_and_only_through_trusted_members() {
+    let mut sim = NetworkSimulation::joined(5, 130, &CHAIN);
+    let ids: Vec<_> = sim.machines.iter().map(|machine| machine.id).collect();
+    assert_eq!(sim.mesh(0).link_health(ids[1], |_| true), LinkHealth::Direct);
+    assert_eq!(sim.mesh(0).link_health(ids[3], |_| true), LinkHealth::Routed);
+    assert_eq!(sim.mesh(0).link_health(ids[3], |_| false), LinkHealth::Doubtful);
+
+    // The last advertisements of these two members still name each other.
+    sim.machines[3].mesh = None;
+    sim.machines[4].mesh = None;
+    sim.run(seconds(2));
+    assert_eq!(sim.mesh(0).link_health(ids[3], |_| true), LinkHealth::Doubtful);
+    assert_eq!(sim.mesh(0).link_health(ids[4], |_| true), LinkHealth::Doubtful);
 }
