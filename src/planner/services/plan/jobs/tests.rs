@@ -381,6 +381,7 @@ fn ended_task_finishes_a_run_only_once_its_member_has_confirmed_it() {
     let task = world.job().unwrap();
     task.state = TaskState::Ended { exit_code: 0 };
     let node = task.node;
+    world.view.tasks.clone_from(&world.tasks);
 
     world.view.unconfirmed_reports.insert(node);
     assert_eq!(observe(&world.view, &members(3)), JobRuns::new());
