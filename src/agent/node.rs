@@ -222,7 +222,10 @@ pub struct Core {
 pub enum CoreEvent {
     /// A neighbour has received its updates, or sending failed. So many are too far ahead of its clock.
     Pushed(NodeId, usize),
-    /// A neighbour has pulled the updates that were too large for a push, or has failed to.
+    /// The result of asking a neighbour to pull this member's updates of the document.
+    ///
+    /// Updates are normally pushed. If they are too large for one message, the agent sends a `Notify` request
+    /// instead, and the neighbour fetches them itself. This event arrives when that pull has finished or failed.
     Notified(NodeId, Result<(), AgentError>),
     /// The comparison with a member's document has ended; `None` if it failed.
     Synced(NodeId, Option<SyncResult>),

@@ -297,13 +297,17 @@ impl Core {
             tracing::debug!(node = %node.short(), %error, "a neighbour did not pull");
             self.sync_with(node);
         }
-        self.pushing.remove(&node);
-        self.push_to(node);
+        self.finish_push(node);
     }
 
     /// Updates were sent, or sending failed. `ahead` of them are too far ahead of `node`'s clock.
     pub fn pushed(&mut self, node: NodeId, ahead: usize) {
         self.report_ahead(node, ahead);
+        self.finish_push(node);
+    }
+
+    /// Marks the message to `node` as finished, and sends the updates that were queued in the meantime.
+    fn finish_push(&mut self, node: NodeId) {
         self.pushing.remove(&node);
         self.push_to(node);
     }

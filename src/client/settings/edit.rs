@@ -22,7 +22,7 @@ pub struct EditableConfig {
     pub text: String,
 }
 
-/// A valid result of editing a [`EditableConfig`].
+/// A valid result of editing an [`EditableConfig`].
 pub struct Edited {
     text: String,
     changes: Vec<FieldChange>,
