@@ -72,32 +72,32 @@ enum MoveError {
     DeployInProgress,
     /// The member that the user has named cannot take the data.
     #[error("{member} {reason}")]
-    UnfitDestination { member: Name, reason: Unfitness },
+    UnsuitableDestination { member: Name, reason: DestinationError },
     /// No member can take the data. `member` is the best candidate.
     #[error("no other member can take it: {member} {reason}")]
-    NoFitDestination { member: Name, reason: Unfitness },
+    NoSuitableDestination { member: Name, reason: DestinationError },
     #[error("no other full member is available")]
     NoDestination,
 }
 
 /// Why a member cannot be the destination of a move. The message follows the member's name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unfitness {
-    #[error("does not answer")]
+pub enum DestinationError {
+    #[error("is unreachable")]
     Unreachable,
     #[error("is drained")]
     Drained,
     #[error("has a full disk")]
     DiskFull,
-    #[error("refuses tasks")]
+    #[error("does not accept tasks")]
     RejectsTasks,
-    #[error("has no Docker that answers")]
+    #[error("has no reachable Docker engine")]
     NoDocker,
-    #[error("lacks the runtime plug-in")]
+    #[error("does not have the required runtime plug-in")]
     NoPlugin,
-    #[error("has a processor for which the image is not built")]
+    #[error("has an architecture that the image does not support")]
     WrongArchitecture,
-    #[error("is not where the file places it")]
+    #[error("does not match the placement rules in the Compose file")]
     NotSelected,
     #[error("cannot run {service} ({cause})")]
     CannotPlace { service: String, cause: Box<PlacementError> },
@@ -279,8 +279,8 @@ impl<'a> MovePlanner<'a> {
 
             let member = member.name.clone();
             first_error.get_or_insert(match wanted {
-                Some(_) => MoveError::UnfitDestination { member, reason },
-                None => MoveError::NoFitDestination { member, reason },
+                Some(_) => MoveError::UnsuitableDestination { member, reason },
+                None => MoveError::NoSuitableDestination { member, reason },
             });
         }
         Err(first_error.unwrap_or(MoveError::NoDestination))
@@ -290,16 +290,16 @@ impl<'a> MovePlanner<'a> {
         &self,
         (node, member): (NodeId, &MemberView),
         (service, target): (&&str, &&ServiceTarget),
-    ) -> Option<Unfitness> {
+    ) -> Option<DestinationError> {
         let checks = [
-            (!member.is_alive, Unfitness::Unreachable),
-            (member.is_drained, Unfitness::Drained),
-            (member.is_full, Unfitness::DiskFull),
-            (member.refuses_tasks, Unfitness::RejectsTasks),
-            (target.needs_docker && !member.has_docker, Unfitness::NoDocker),
-            (!member.has_plugin_for(target), Unfitness::NoPlugin),
-            (!member.can_execute(target), Unfitness::WrongArchitecture),
-            (!member.is_allowed(node, target), Unfitness::NotSelected),
+            (!member.is_alive, DestinationError::Unreachable),
+            (member.is_drained, DestinationError::Drained),
+            (member.is_full, DestinationError::DiskFull),
+            (member.refuses_tasks, DestinationError::RejectsTasks),
+            (target.needs_docker && !member.has_docker, DestinationError::NoDocker),
+            (!member.has_plugin_for(target), DestinationError::NoPlugin),
+            (!member.can_execute(target), DestinationError::WrongArchitecture),
+            (!member.is_allowed(node, target), DestinationError::NotSelected),
         ];
         if let Some((_, reason)) = checks.into_iter().find(|(applies, _)| *applies) {
             return Some(reason);
@@ -308,7 +308,7 @@ impl<'a> MovePlanner<'a> {
         // A stand-in gets here only if the operator has named it.
         let alone = [(node, MemberView { is_stand_in: false, ..member.clone() })].into();
         let cause = Box::new(Placer::new(self.view, &alone).best(service, target, &[]).err()?);
-        Some(Unfitness::CannotPlace { service: (*service).to_owned(), cause })
+        Some(DestinationError::CannotPlace { service: (*service).to_owned(), cause })
     }
 }
 
@@ -461,7 +461,7 @@ mod tests {
         let changes: [(u64, Change, &str); 5] = [
             (1, |it| it.is_alive = false, "`raptor volume recover a`"),
             (1, |it| it.role = Role::Worker, "m1 is a worker"),
-            (2, |it| it.is_alive = false, "m2 does not answer"),
+            (2, |it| it.is_alive = false, "m2 is unreachable"),
             (2, |it| it.is_drained = true, "m2 is drained"),
             (2, |it| it.is_full = true, "m2 has a full disk"),
         ];
@@ -476,7 +476,8 @@ mod tests {
         let mut members = members(2);
         members.get_mut(&node(2)).unwrap().role = Role::Worker;
         assert!(
-            planned(&shop, &members, Some("db"))[0].ends_with("is not where the file places it")
+            planned(&shop, &members, Some("db"))[0]
+                .ends_with("does not match the placement rules in the Compose file")
         );
         assert!(planned(&shop, &members, None)[0].ends_with("no other full member is available"));
     }
