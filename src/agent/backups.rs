@@ -10,13 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use data_encoding::BASE64;
-use raptor_api::{AgentStatus, DocumentChange};
+use raptor_api::{AgentStatus, fields};
 use raptor_machines::cluster_key::CLUSTER_KEY;
 use raptor_machines::config::module::installed_files;
 use raptor_machines::config::{ConfigError, Home};
 use raptor_machines::recovery_key::{self, RecoveryKeyError};
 use raptor_model::secret::STOLEN_REASON;
-use raptor_model::{BUILD, FieldPath, Name, NodeId, SecretExposure, SecretRecord, Timestamp};
+use raptor_model::{
+    BUILD, FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecord, Timestamp,
+};
 use raptor_store::backup::{
     AncestorClusters, Archive, ArchiveContent, ArchiveError, ArchiveHeader,
 };
@@ -104,8 +106,8 @@ impl UnfinishedRestore {
         serde_json::from_value(document.get(RESTORING)?.clone()).ok()
     }
 
-    pub fn to_change(&self) -> DocumentChange {
-        DocumentChange::Set { path: RESTORING.to_owned(), value: json!(self) }
+    pub fn to_change(&self) -> FieldChange {
+        fields::restoring().set(&json!(self))
     }
 }
 
@@ -153,7 +155,7 @@ pub enum SecretRestoreError {
 #[derive(Debug, Default)]
 pub struct RestoreChanges {
     /// Changes in batches that are small enough for one write.
-    pub batches: Vec<Vec<DocumentChange>>,
+    pub batches: Vec<Vec<FieldChange>>,
     /// Secrets that the key cannot decrypt. They are not restored.
     pub lost: Vec<String>,
 }
@@ -176,15 +178,15 @@ pub fn restored(
 ) -> Result<RestoreChanges, SecretRestoreError> {
     let mut changes = Vec::new();
     let mut lost = Vec::new();
-    let mut set = |path: String, value: Value| changes.push(DocumentChange::Set { path, value });
+    let mut set = |path: FieldPath, value: Value| changes.push(FieldChange::Set { path, value });
     let section = |key: &str| document.get(key).and_then(Value::as_object).into_iter().flatten();
     if let Some(ancestors) = &place.ancestors {
-        set(ANCESTORS.to_owned(), json!(ancestors));
+        set(FieldPath::root().join(ANCESTORS), json!(ancestors));
     }
     // The new cluster has its own SSH key.
     for (name, value) in section(SECRETS).filter(|(name, _)| *name != CLUSTER_KEY) {
         match secret(document, value, key, place, now) {
-            Ok(record) => set(format!("{SECRETS}.{name}"), json!(record)),
+            Ok(record) => set(FieldPath::root().join(SECRETS).join(name), json!(record)),
             Err(SecretRestoreError::Random(error)) => return Err(error.into()),
             Err(SecretRestoreError::Seal(_)) => lost.push(name.clone()),
         }
@@ -193,7 +195,7 @@ pub fn restored(
     for (app, data) in section(VOLUMES) {
         let path = FieldPath::root().join(VOLUMES).join(app);
         if place.ancestors.is_some() {
-            set(path.to_string(), data.clone());
+            set(path, data.clone());
             continue;
         }
 
@@ -201,33 +203,30 @@ pub fn restored(
         for (key, history) in data["histories"].as_object().into_iter().flatten() {
             let generations = path.join("histories").join(key).join("generations");
             for (id, generation) in history["generations"].as_object().into_iter().flatten() {
-                set(generations.join(id).to_string(), generation.clone());
+                set(generations.join(id), generation.clone());
             }
         }
     }
     for (key, value) in document.as_object().into_iter().flatten() {
         if !OWN.contains(&key.as_str()) && key != VOLUMES {
-            set(FieldPath::root().join(key).to_string(), value.clone());
+            set(FieldPath::root().join(key), value.clone());
         }
     }
-    changes.push(DocumentChange::Unset { path: FieldPath::root().join(CONFIG).to_string() });
+    changes.push(FieldChange::Unset { path: FieldPath::root().join(CONFIG) });
     changes.extend(configuration(document.get(CONFIG)));
     Ok(RestoreChanges { batches: batches(changes), lost })
 }
 
 /// The changes that write `layer` into the document of a new cluster.
-pub fn first_configuration(layer: &Value) -> Vec<Vec<DocumentChange>> {
+pub fn first_configuration(layer: &Value) -> Vec<Vec<FieldChange>> {
     batches(configuration(Some(layer)))
 }
 
 /// The configuration in parts, because its modules are too large for one write. Rules are last, because
 /// members act on them.
-fn configuration(config: Option<&Value>) -> Vec<DocumentChange> {
+fn configuration(config: Option<&Value>) -> Vec<FieldChange> {
     let root = FieldPath::root().join(CONFIG);
-    let set = |path: FieldPath, value: &Value| DocumentChange::Set {
-        path: path.to_string(),
-        value: value.clone(),
-    };
+    let set = |path: FieldPath, value: &Value| FieldChange::Set { path, value: value.clone() };
     let (mut changes, mut rules) = (Vec::new(), None);
     for (key, value) in config.and_then(Value::as_object).into_iter().flatten() {
         match (key.as_str(), value) {
@@ -276,8 +275,8 @@ fn secret(
     Ok(record)
 }
 
-fn batches(changes: Vec<DocumentChange>) -> Vec<Vec<DocumentChange>> {
-    let mut batches: Vec<Vec<DocumentChange>> = Vec::new();
+fn batches(changes: Vec<FieldChange>) -> Vec<Vec<FieldChange>> {
+    let mut batches: Vec<Vec<FieldChange>> = Vec::new();
     let mut size = usize::MAX;
     for change in changes {
         let length = json!(change).to_string().len();
@@ -297,12 +296,8 @@ fn batches(changes: Vec<DocumentChange>) -> Vec<Vec<DocumentChange>> {
 mod tests {
     use super::*;
 
-    fn path(change: &DocumentChange) -> &str {
-        match change {
-            DocumentChange::Set { path, .. }
-            | DocumentChange::SetExact { path, .. }
-            | DocumentChange::Unset { path } => path,
-        }
+    fn path(change: &FieldChange) -> String {
+        change.path().to_string()
     }
 
     #[test]
@@ -320,7 +315,7 @@ mod tests {
         });
         let key = AgeIdentity::from_seed(&[1; 32]);
         let restored = restored(&document, &key, &founded(1), Timestamp::from_millis(1)).unwrap();
-        let written: Vec<Vec<&str>> =
+        let written: Vec<Vec<String>> =
             restored.batches.iter().map(|batch| batch.iter().map(path).collect()).collect();
         assert_eq!(written.len(), 3, "{written:?}");
         let all = written.concat();
@@ -346,7 +341,7 @@ mod tests {
         let key = AgeIdentity::from_seed(&[1; 32]);
 
         let restored = restored(&document, &key, &running, Timestamp::from_millis(1)).unwrap();
-        let paths: Vec<&str> = restored.batches.iter().flatten().map(path).collect();
+        let paths: Vec<String> = restored.batches.iter().flatten().map(path).collect();
         assert_eq!(paths, ["volumes.shop.histories.db.generations.first", "apps", "config"]);
     }
 
@@ -371,12 +366,11 @@ mod tests {
         let rotate = |place: &RestoreTarget| {
             let restored = restored(&document, &key, place, now).unwrap();
             let written = restored.batches.concat();
-            let DocumentChange::Set { path, value } =
-                &written[usize::from(place.ancestors.is_some())]
+            let FieldChange::Set { path, value } = &written[usize::from(place.ancestors.is_some())]
             else {
                 panic!("{written:?}")
             };
-            assert_eq!(path, "secrets.token");
+            assert_eq!(path.to_string(), "secrets.token");
             assert!(!written.iter().any(|change| super::tests::path(change).contains(CLUSTER_KEY)));
             let record: SecretRecord = serde_json::from_value(value.clone()).unwrap();
             let mut records = [("token".parse().unwrap(), record.into())].into();

@@ -11,15 +11,14 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::fields;
 use raptor_api::request::StoredSecrets;
-use raptor_api::{DocumentChange, fields};
 use raptor_machines::cluster_key::{ClusterKeyError, full_members};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::recovery_key;
 use raptor_model::secret::{OWN_KEYS, SecretRefusal, refusal};
 use raptor_model::{
-    AppSpec, FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecord, SecretRecords,
-    Timestamp,
+    AppSpec, FieldChange, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp,
 };
 use raptor_planner::machines::Rewrap;
 pub use raptor_store::secrets::VaultError;
@@ -188,7 +187,7 @@ pub fn change(
     text: &str,
     public: String,
     now: Timestamp,
-) -> Result<DocumentChange, ClusterKeyError> {
+) -> Result<FieldChange, ClusterKeyError> {
     let recovery = recovery_key::recipients(document).unwrap_or_default();
     let seed = zeroize::Zeroizing::new(clock::random()?);
     let mut value = seal(text, full_members(document), &recovery, now, &seed)?;
@@ -223,14 +222,13 @@ pub(crate) fn rewrap_changes(
 ) -> Vec<FieldChange> {
     let values = fields::secret(rewrap.secret.as_str()).values();
     let value = values.entry(&rewrap.value);
-    let unset = |path: &FieldPath| FieldChange::Unset { path: path.clone() };
 
     let mut changes = Vec::new();
     for (node, sealed) in rewrapped.members {
-        changes.push(value.member_keys().entry(&node).set_directly(&sealed));
+        changes.push(value.member_keys().entry(&node).set(&sealed));
     }
     for (public, sealed) in rewrapped.recovery {
-        changes.push(value.recovery().entry(&public).set_directly(&sealed));
+        changes.push(value.recovery().entry(&public).set(&sealed));
     }
     for (node, (name, reason)) in &rewrap.remove {
         let exposure = SecretExposure {
@@ -239,14 +237,14 @@ pub(crate) fn rewrap_changes(
             reason: (*reason).to_owned(),
             at: now,
         };
-        changes.push(unset(value.member_keys().entry(node).path()));
-        changes.push(value.exposed().entry(node).set_directly(&exposure));
+        changes.push(value.member_keys().entry(node).unset());
+        changes.push(value.exposed().entry(node).set(&exposure));
     }
     for public in &rewrap.remove_recovery {
-        changes.push(unset(value.recovery().entry(public).path()));
+        changes.push(value.recovery().entry(public).unset());
     }
     for id in &rewrap.forget {
-        changes.push(unset(values.entry(id).path()));
+        changes.push(values.entry(id).unset());
     }
     changes
 }
@@ -274,7 +272,7 @@ pub fn for_recovery_key(
     secrets: &SecretRecords,
     openers: &[Decryptor],
     to: AgeRecipient,
-) -> Result<Vec<DocumentChange>, Box<dyn std::error::Error + Send + Sync>> {
+) -> Result<Vec<FieldChange>, Box<dyn std::error::Error + Send + Sync>> {
     let mut changes = Vec::new();
     for (name, record) in secrets.iter().filter(|(name, _)| name.as_str() != PROOF_SECRET) {
         let Some((id, value)) = record.current() else { continue };
@@ -396,8 +394,8 @@ mod tests {
         }});
         let now = Timestamp::from_millis(5);
         let made = change(&document, "tls-a", "note", "key", "chain".to_owned(), now).unwrap();
-        let DocumentChange::Set { path, value } = made else { panic!("nothing is set") };
-        assert_eq!(path, "secrets.tls-a");
+        let FieldChange::Set { path, value } = made else { panic!("nothing is set") };
+        assert_eq!(path.to_string(), "secrets.tls-a");
         let record: SecretRecord = serde_json::from_value(value.clone()).unwrap();
         let (_, current) = record.current().unwrap();
         assert_eq!(current.public.as_deref(), Some("chain"));
@@ -405,8 +403,8 @@ mod tests {
         assert!(Decryptor::member(&worker).open(current).is_err());
         document["secrets"] = json!({ "tls-a": value });
         let made = change(&document, "tls-a", "note", "new", String::new(), now).unwrap();
-        let DocumentChange::Set { path, .. } = made else { panic!("nothing is set") };
-        assert!(path.starts_with("secrets.tls-a.values."), "{path}");
+        let FieldChange::Set { path, .. } = made else { panic!("nothing is set") };
+        assert!(path.to_string().starts_with("secrets.tls-a.values."), "{path}");
     }
 
     const AT: Timestamp = Timestamp::from_millis(5);
@@ -487,8 +485,11 @@ mod tests {
 
         let changes = for_recovery_key(&secrets, &openers, new.recipient()).unwrap();
         assert_eq!(changes.len(), 2);
-        let DocumentChange::Set { path, value } = &changes[1] else { panic!("{changes:?}") };
-        assert_eq!(*path, format!("secrets.unheld.values.v.recovery.{}", new.recipient()));
+        let FieldChange::Set { path, value } = &changes[1] else { panic!("{changes:?}") };
+        assert_eq!(
+            path.to_string(),
+            format!("secrets.unheld.values.v.recovery.{}", new.recipient())
+        );
         let (_, mut moved) = secrets.into_iter().next_back().unwrap();
         let moved = Arc::make_mut(&mut moved).values.get_mut("v").unwrap();
         moved.recovery = [(new.recipient().to_string(), value.as_str().unwrap().to_owned())].into();

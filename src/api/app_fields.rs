@@ -8,13 +8,12 @@ use raptor_model::exposure::PortConsent;
 use raptor_model::lease::Grantors;
 use raptor_model::{
     Acceptance, AppIntent, AppObservations, AppRecord, AppRecords, Attempt, AttemptFailure,
-    DataOwnership, Deploy, HostPathRecord, JobTrigger, NodeId, RecordedRun, RecordedRuns, Revision,
-    StoredSpec, Takeover, Timestamp, UnnamedVolume,
+    DataOwnership, Deploy, FieldChange, HostPathRecord, JobTrigger, NodeId, RecordedRun,
+    RecordedRuns, Revision, StoredSpec, Takeover, Timestamp, UnnamedVolume,
 };
 use raptor_store::document::APPS;
 use serde_json::json;
 
-use crate::DocumentChange;
 use crate::fields::{Field, section};
 
 impl Field<RecordedRuns> {
@@ -25,7 +24,7 @@ impl Field<RecordedRuns> {
 
 impl Field<HostPathRecord> {
     /// Like [`Self::set`], but also writes default values. Concurrent writes of an object are merged key by key.
-    pub fn set_all(&self, state: &HostPathRecord) -> DocumentChange {
+    pub fn set_all(&self, state: &HostPathRecord) -> FieldChange {
         self.set_json(json!({"lacking": state.lacking, "is_new": state.is_new}))
     }
 }
@@ -114,8 +113,8 @@ mod tests {
         let new = BTreeMap::from([("db".to_owned(), 1), ("web".to_owned(), 3)]);
 
         let expected = [
-            DocumentChange::Unset { path: "apps.shop.scale.gone".to_owned() },
-            DocumentChange::Set { path: "apps.shop.scale.web".to_owned(), value: json!(3) },
+            FieldChange::Unset { path: "apps.shop.scale.gone".parse().unwrap() },
+            FieldChange::Set { path: "apps.shop.scale.web".parse().unwrap(), value: json!(3) },
         ];
         assert_eq!(IntentFields("shop").scale().update(&old, &new), expected);
     }

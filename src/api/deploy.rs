@@ -6,8 +6,8 @@ use std::time::Duration;
 use raptor_model::gateway::ListenerError;
 use raptor_model::service::Replicas;
 use raptor_model::{
-    Acceptance, AppRecord, AppRecords, AppSpec, Attempt, Deploy, MachineRecords, Name, NodeId,
-    Revision, StoredSpec, Timestamp,
+    Acceptance, AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldChange, MachineRecords, Name,
+    NodeId, Revision, StoredSpec, Timestamp,
 };
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::{data_name, outlives_app};
@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use crate::app_fields::{IntentFields, ObservedFields, OwnershipFields, record_of};
 use crate::volume_history::HistoryWriter;
-use crate::{AppState, AppStatus, DocumentChange, UnpublishedPort, VolumeReport, fields};
+use crate::{AppState, AppStatus, UnpublishedPort, VolumeReport, fields};
 
 /// The number of revisions that are kept for a rollback.
 const REVISIONS_MAX: usize = 5;
@@ -101,7 +101,7 @@ pub fn desire(
     json: &str,
     deploy: &Deploy,
     now: Timestamp,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let replaces = deploy.replaces.clone().filter(|old| old != attempt.revision());
     let deploy = Deploy { replaces, ..deploy.clone() };
     let mut changes = vec![
@@ -135,7 +135,7 @@ pub fn deploy_changes(
     spec: &AppSpec,
     node: NodeId,
     deploy: &Deploy,
-) -> (Attempt, Vec<DocumentChange>) {
+) -> (Attempt, Vec<FieldChange>) {
     let (app, revision) = (spec.name.as_str(), spec.revision());
     let attempt = attempt_name(record, &revision);
     let mut discarded_scale = record.map(AppRecord::scale_of_last_good).unwrap_or_default();
@@ -164,7 +164,7 @@ pub fn repeated_deploy_changes(
     record: &AppRecord,
     spec: &AppSpec,
     now: Timestamp,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let Some(deploy) = record.intent.deploys.get(&record.intent.desired) else { return Vec::new() };
     if *record.intent.desired.revision() != spec.revision() {
         return Vec::new();
@@ -186,7 +186,7 @@ pub fn repeated_deploy_changes(
 ///
 /// Its key is the time of the command, so an isolated member that accepts an old deploy late does not displace newer
 /// deploys.
-pub fn accept(app: &str, record: &AppRecord, revision: &Revision) -> DocumentChange {
+pub fn accept(app: &str, record: &AppRecord, revision: &Revision) -> FieldChange {
     let asked_at = record
         .intent
         .deploys
@@ -203,7 +203,7 @@ fn reaccept(
     record: &AppRecord,
     revision: &Revision,
     now: Timestamp,
-) -> Option<DocumentChange> {
+) -> Option<FieldChange> {
     if record.observed.last_good.as_ref() != Some(revision) {
         return None;
     }
@@ -224,7 +224,7 @@ pub fn resets_scale(spec: &AppSpec, service: &str) -> bool {
     spec.services.get(service).is_none_or(|service| service.replicas != Replicas::Unset)
 }
 
-fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<DocumentChange> {
+fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<FieldChange> {
     let mut services: BTreeSet<&String> = spec.services.keys().collect();
     services.extend(record.into_iter().flat_map(|record| record.intent.scale.keys()));
     services.retain(|service| resets_scale(spec, service));
@@ -239,7 +239,7 @@ fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<DocumentChan
 /// Write them just before the deploy. The command that wins a merge is then later than every deletion, so
 /// its revision exists. They need a write of their own: the document keeps a write for as long as one of
 /// its deletions counts, which is forever.
-pub fn prune_revisions(app: &str, record: &AppRecord, new: &Revision) -> Vec<DocumentChange> {
+pub fn prune_revisions(app: &str, record: &AppRecord, new: &Revision) -> Vec<FieldChange> {
     let mut kept: BTreeSet<&Revision> = record.current_revisions().collect();
     kept.extend(record.observed.previous_good.iter().chain([new]));
 
@@ -273,7 +273,7 @@ pub fn removal_changes(
     apps: &AppRecords,
     volumes: &[VolumeReport],
     now: Timestamp,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let Some(record) = apps.get(app) else { return Vec::new() };
     let history = HistoryWriter { app, record };
     let mut changes = vec![record_of(app).unset(), history.set_removed_at(now)];
@@ -296,7 +296,7 @@ pub fn leave_data(
     node: NodeId,
     name: &str,
     app: &str,
-) -> Option<DocumentChange> {
+) -> Option<FieldChange> {
     let (request_id, _) = machines.iter().find(|(_, machine)| machine.node == Some(node))?;
     Some(fields::machine(*request_id).left_data().entry(name).set(app))
 }
@@ -330,7 +330,7 @@ pub fn choose_services<'n>(
 }
 
 /// The changes that bring what the survey has found into the app's record.
-pub fn data_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> Vec<DocumentChange> {
+pub fn data_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> Vec<FieldChange> {
     let history = HistoryWriter { app, record };
     let mut changes = Vec::new();
     for (key, node) in &plan.volumes {

@@ -23,8 +23,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::DocumentChange;
-
 /// Top-level key of the cluster's identity.
 pub const CLUSTER: &str = "cluster";
 
@@ -41,24 +39,16 @@ pub struct Field<T> {
 
 impl<T> Field<T> {
     /// Returns the change that sets this field.
-    pub fn set<V: Serialize + ?Sized>(&self, value: &V) -> DocumentChange
+    pub fn set<V: Serialize + ?Sized>(&self, value: &V) -> FieldChange
     where
         T: Borrow<V>,
     {
         self.set_json(json!(value))
     }
 
-    /// Like [`Self::set`], for the agent's event loop, which writes to the document without the API.
-    pub fn set_directly(&self, value: &T) -> FieldChange
-    where
-        T: Serialize,
-    {
-        FieldChange::Set { path: self.path.clone(), value: json!(value) }
-    }
-
     /// Returns the change that deletes this field.
-    pub fn unset(&self) -> DocumentChange {
-        DocumentChange::Unset { path: self.path.to_string() }
+    pub fn unset(&self) -> FieldChange {
+        FieldChange::Unset { path: self.path.clone() }
     }
 
     /// Returns the value in `document`, or `None` if the value is missing or has another type.
@@ -82,8 +72,8 @@ impl<T> Field<T> {
         &self.path
     }
 
-    pub(crate) fn set_json(&self, value: Value) -> DocumentChange {
-        DocumentChange::Set { path: self.path.to_string(), value }
+    pub(crate) fn set_json(&self, value: Value) -> FieldChange {
+        FieldChange::Set { path: self.path.clone(), value }
     }
 
     pub(crate) fn child<C>(&self, key: &str) -> Field<C> {
@@ -122,7 +112,7 @@ impl<K, V> Field<BTreeMap<K, V>> {
     }
 
     /// Returns the changes that turn `old` into `new`, without touching the entries that are equal.
-    pub fn update(&self, old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<DocumentChange>
+    pub fn update(&self, old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<FieldChange>
     where
         K: Ord + ToString,
         V: PartialEq + Serialize,
@@ -335,20 +325,8 @@ pub fn setting(path: &FieldPath) -> Field<Value> {
 }
 
 /// Returns the change of the document that makes `change` in its layer of the configuration.
-pub fn config_change(change: &FieldChange) -> DocumentChange {
-    change_at(change, &setting(change.path()).path)
-}
-
-/// Returns `change` for another path, in the form of the API.
-pub fn change_at(change: &FieldChange, path: &FieldPath) -> DocumentChange {
-    let path = path.to_string();
-    match change {
-        FieldChange::Set { value, .. } => DocumentChange::Set { path, value: value.clone() },
-        FieldChange::SetExact { value, .. } => {
-            DocumentChange::SetExact { path, json: value.as_str().to_owned() }
-        }
-        FieldChange::Unset { .. } => DocumentChange::Unset { path },
-    }
+pub fn config_change(change: &FieldChange) -> FieldChange {
+    change.clone().with_path(setting(change.path()).path)
 }
 
 /// Paths inside a layer of the configuration.
@@ -398,10 +376,8 @@ mod tests {
     #[test]
     fn key_with_a_dot_stays_one_key() {
         let change = certificate("shop.example.org").failures().set(&0);
-        let DocumentChange::Set { path, .. } = change else { panic!("{change:?}") };
 
-        let path: FieldPath = path.parse().unwrap();
-        assert_eq!(path.keys(), ["certificates", "shop.example.org", "failures"]);
+        assert_eq!(change.path().keys(), ["certificates", "shop.example.org", "failures"]);
     }
 
     #[test]

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use raptor_model::{AppRecord, AppSpec, Attempt, JobTrigger, Revision, Timestamp};
+use raptor_model::{AppRecord, AppSpec, Attempt, FieldChange, JobTrigger, Revision, Timestamp};
 use raptor_planner::services::desired::{is_pre_start, job_kind, with_jobs};
 use raptor_planner::services::plan::JobKind;
 
-use crate::DocumentChange;
 use crate::app_fields::IntentFields;
 
 /// What a person has asked a deploy for.
@@ -55,7 +54,7 @@ pub fn due_jobs(
 }
 
 /// The changes that ask for one run of a job. It runs although a person has stopped the run before.
-pub fn trigger(app: &str, job: &str, revision: &Revision, at: Timestamp) -> [DocumentChange; 2] {
+pub fn trigger(app: &str, job: &str, revision: &Revision, at: Timestamp) -> [FieldChange; 2] {
     let trigger = JobTrigger { at, revision: revision.clone(), is_scheduled: false };
     [
         IntentFields(app).job_triggers().entry(job).set(&trigger),

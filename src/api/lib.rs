@@ -54,9 +54,9 @@ pub use terminal_frame::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame};
 pub use transport::{JsonLines, Transport};
 pub use types::{
     API_VERSION, AdmitRequest, AgentStatus, BODY_SIZE_MAX, BootstrapInfo, BootstrapPeer,
-    DocumentChange, DocumentLogLine, EchoAnswer, EchoReport, EchoRequest, ExecEvent, ExecRequest,
-    ExecStream, IssuedTicket, LinkStatus, MemberCount, ModuleHealth, SshInfo, TICKET_USES_MAX,
-    TerminalRequest, TicketRequest, TicketRow, WriteRequest,
+    DocumentLogLine, EchoAnswer, EchoReport, EchoRequest, ExecEvent, ExecRequest, ExecStream,
+    IssuedTicket, LinkStatus, MemberCount, ModuleHealth, SshInfo, TICKET_USES_MAX, TerminalRequest,
+    TicketRequest, TicketRow, WriteRequest,
 };
 pub use watch::{GraphLink, MeshGraph, Presence, Update, WatchRequest};
 

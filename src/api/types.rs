@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use raptor_model::{
-    ClusterId, Genesis, Labels, Name, NodeId, Problem, RequestId, Role, Selector, Timestamp,
-    is_mass_failure,
+    ClusterId, FieldChange, Genesis, Labels, Name, NodeId, Problem, RequestId, Role, Selector,
+    Timestamp, is_mass_failure,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -172,38 +172,13 @@ pub struct BootstrapPeer {
 /// Limit of machines that can join with one ticket.
 pub const TICKET_USES_MAX: u32 = 1_000;
 
-/// One change of the document.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "change", rename_all = "snake_case")]
-pub enum DocumentChange {
-    /// Sets `path` to `value`; objects are merged key by key.
-    Set {
-        /// `a.b.c` or `/a/b/c`.
-        path: String,
-        /// Any JSON.
-        value: Value,
-    },
-    /// Like `Set`, with numbers that most JSON parsers would round.
-    SetExact {
-        /// `a.b.c` or `/a/b/c`.
-        path: String,
-        /// JSON as text.
-        json: String,
-    },
-    /// Deletes `path`.
-    Unset {
-        /// `a.b.c` or `/a/b/c`.
-        path: String,
-    },
-}
-
 /// Changes that are written together or not at all.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WriteRequest {
     /// The purpose in a few words, for the log.
     pub note: String,
     /// The changes.
-    pub changes: Vec<DocumentChange>,
+    pub changes: Vec<FieldChange>,
 }
 
 /// One line of `GET /v1/document/log`.

@@ -6,7 +6,9 @@ use raptor_model::snapshot::{Snapshot, SnapshotKind};
 use raptor_model::volume_history::{
     DataOrigin, ForkCheck, Generation, KeptSnapshots, PendingDeletion, RestoredFork, VolumeHistory,
 };
-use raptor_model::{AppRecord, AppRecords, FieldPath, MachineRecords, NodeId, Timestamp};
+use raptor_model::{
+    AppRecord, AppRecords, FieldChange, FieldPath, MachineRecords, NodeId, Timestamp,
+};
 use raptor_planner::services::copies::snapshot_origin;
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::survey::DataPlan;
@@ -16,7 +18,7 @@ use serde_json::{Value, json};
 
 use crate::app_fields::OwnershipFields;
 use crate::snapshots::{RestoreMode, RestoreVolumes};
-use crate::{DocumentChange, deploy, fields};
+use crate::{deploy, fields};
 
 /// Builds the changes of the volume histories of one app, which may have been removed. Every `key` is a
 /// key of [`raptor_model::DataOwnership::volumes`].
@@ -28,7 +30,7 @@ pub struct HistoryWriter<'a> {
 
 impl HistoryWriter<'_> {
     /// Gives the data to `owner`, which starts with whatever it has. Returns `None` if it is the owner.
-    pub fn set_owner(self, key: &str, owner: NodeId) -> Option<DocumentChange> {
+    pub fn set_owner(self, key: &str, owner: NodeId) -> Option<FieldChange> {
         if self.record.ownership.volumes.get(key) == Some(&owner) {
             return None;
         }
@@ -37,12 +39,7 @@ impl HistoryWriter<'_> {
 
     /// Starts a generation, even if `owner` has the data already. After the end of a volume, the origin
     /// is always [`DataOrigin::Recreated`].
-    pub fn add_generation(
-        self,
-        key: &str,
-        owner: NodeId,
-        mut origin: DataOrigin,
-    ) -> DocumentChange {
+    pub fn add_generation(self, key: &str, owner: NodeId, mut origin: DataOrigin) -> FieldChange {
         if self.record.generation(key).is_some_and(Generation::is_end) {
             origin = DataOrigin::Recreated { parent: self.current_id(key) };
         }
@@ -72,47 +69,42 @@ impl HistoryWriter<'_> {
     }
 
     /// Records what has become of the files of `generation`.
-    pub fn set_check(
-        self,
-        key: &str,
-        generation: &Generation,
-        check: &ForkCheck,
-    ) -> DocumentChange {
+    pub fn set_check(self, key: &str, generation: &Generation, check: &ForkCheck) -> FieldChange {
         self.set(&["histories", key, "checks", &generation.id()], json!(check))
     }
 
     /// Records whether `snapshot`, which has replaced the data, is a fork. Returns `None` if nothing changes.
-    pub fn set_restored(self, key: &str, snapshot: &Snapshot) -> Option<DocumentChange> {
+    pub fn set_restored(self, key: &str, snapshot: &Snapshot) -> Option<FieldChange> {
         let path = self.path(&["restored_forks", key]);
         if snapshot.kind == SnapshotKind::Fork {
             let fork =
                 RestoredFork { name: snapshot.name.clone(), generation: self.current_id(key) };
-            return Some(DocumentChange::Set { path, value: json!(fork) });
+            return Some(FieldChange::Set { path, value: json!(fork) });
         }
         self.record
             .ownership
             .data
             .restored_forks
             .contains_key(key)
-            .then_some(DocumentChange::Unset { path })
+            .then_some(FieldChange::Unset { path })
     }
 
     /// Records what `holder` stores of the app after its removal.
-    pub fn set_kept_snapshots(self, holder: NodeId, kept: &KeptSnapshots) -> DocumentChange {
+    pub fn set_kept_snapshots(self, holder: NodeId, kept: &KeptSnapshots) -> FieldChange {
         let path = self.path(&["kept_snapshots", &holder.to_string()]);
         if *kept == KeptSnapshots::default() {
-            return DocumentChange::Unset { path };
+            return FieldChange::Unset { path };
         }
-        DocumentChange::Set { path, value: json!(kept) }
+        FieldChange::Set { path, value: json!(kept) }
     }
 
     /// Replaces the list of volumes that the removal of the app has yet to delete.
-    pub fn set_pending_deletions(self, pending: &[PendingDeletion]) -> DocumentChange {
+    pub fn set_pending_deletions(self, pending: &[PendingDeletion]) -> FieldChange {
         self.set(&["pending_deletions"], json!(pending))
     }
 
     /// Saves the standbys and snapshot holders of an app whose record is about to be removed.
-    pub(crate) fn keep_snapshots(self) -> Vec<DocumentChange> {
+    pub(crate) fn keep_snapshots(self) -> Vec<FieldChange> {
         let mut holders = BTreeMap::<NodeId, KeptSnapshots>::new();
         for holder in &self.record.ownership.snapshot_holders {
             holders.entry(*holder).or_default().has_named = true;
@@ -125,12 +117,12 @@ impl HistoryWriter<'_> {
         holders.iter().map(|(holder, kept)| self.set_kept_snapshots(*holder, kept)).collect()
     }
 
-    pub(crate) fn set_removed_at(self, now: Timestamp) -> DocumentChange {
+    pub(crate) fn set_removed_at(self, now: Timestamp) -> FieldChange {
         self.set(&["app_removed_at"], json!(now))
     }
 
     /// Records that the data has no owner any more.
-    pub(crate) fn end(self, key: &str) -> Vec<DocumentChange> {
+    pub(crate) fn end(self, key: &str) -> Vec<FieldChange> {
         let Some(history) = self.record.ownership.data.histories.get(key) else {
             return Vec::new();
         };
@@ -142,7 +134,7 @@ impl HistoryWriter<'_> {
         if history.generations.values().all(|generation| generation.owner == owner) {
             for id in history.generations.keys().filter(|id| **id != self.current_id(key)) {
                 let path = self.path(&["histories", key, "generations", id]);
-                changes.push(DocumentChange::Unset { path });
+                changes.push(FieldChange::Unset { path });
             }
         }
         changes
@@ -167,19 +159,19 @@ impl HistoryWriter<'_> {
         latest.iter().map(|generation| generation.epoch.saturating_add(1)).max().unwrap_or(0)
     }
 
-    fn path(self, keys: &[&str]) -> String {
+    fn path(self, keys: &[&str]) -> FieldPath {
         let root = FieldPath::root().join(VOLUMES).join(self.app);
-        keys.iter().fold(root, |path, key| path.join(*key)).to_string()
+        keys.iter().fold(root, |path, key| path.join(*key))
     }
 
-    fn set(self, keys: &[&str], value: Value) -> DocumentChange {
-        DocumentChange::Set { path: self.path(keys), value }
+    fn set(self, keys: &[&str], value: Value) -> FieldChange {
+        FieldChange::Set { path: self.path(keys), value }
     }
 }
 
 /// Ends the histories of the unused volumes that a deploy of `app` adopts from other apps. They would
 /// otherwise point to an outdated volume once `app` moves. `apps` includes the removed apps.
-pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<DocumentChange> {
+pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<FieldChange> {
     let used = app_volumes(apps);
     let mut changes = Vec::new();
     for (key, node) in plan.volumes.iter().filter(|(key, _)| !key.starts_with(['.', '/'])) {
@@ -227,7 +219,7 @@ impl<'a> KeptVolume<'a> {
     }
 
     /// The change that lets the next deploy use the volume on `node`. `None` if `node` is the owner.
-    pub fn give_to(&self, node: NodeId, origin: DataOrigin) -> Option<DocumentChange> {
+    pub fn give_to(&self, node: NodeId, origin: DataOrigin) -> Option<FieldChange> {
         (self.owner != Some(node)).then(|| self.history.add_generation(self.key, node, origin))
     }
 }
@@ -238,7 +230,7 @@ pub fn restore_changes(
     apps: &AppRecords,
     machines: &MachineRecords,
     request: &RestoreVolumes,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let RestoreVolumes { restore, snapshot } = request;
     let mut changes = Vec::new();
 
@@ -284,7 +276,7 @@ pub struct DeletedVolume<'a> {
 
 impl DeletedVolume<'_> {
     /// The changes that take the volume out of the document. `apps` includes the removed apps.
-    pub fn changes(self, apps: &AppRecords, machines: &MachineRecords) -> Vec<DocumentChange> {
+    pub fn changes(self, apps: &AppRecords, machines: &MachineRecords) -> Vec<FieldChange> {
         let Self { name, node, had_files } = self;
         let mut changes = Vec::new();
 

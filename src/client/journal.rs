@@ -9,8 +9,8 @@ pub mod notes;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use raptor_api::{ApiClient, ClientError, DocumentChange, WatchRequest, WriteRequest};
-use raptor_model::{EVENT_SIZE_MAX, Event, EventKind, Name, NewEvent};
+use raptor_api::{ApiClient, ClientError, WatchRequest, WriteRequest};
+use raptor_model::{EVENT_SIZE_MAX, Event, EventKind, FieldChange, Name, NewEvent};
 use raptor_store::document::SECRETS;
 use raptor_sys::clock;
 use tokio::time::{sleep, timeout};
@@ -154,13 +154,16 @@ pub async fn write_document(
     Ok(())
 }
 
-fn secret_change(change: &DocumentChange) -> Option<AuditEvent> {
+fn secret_change(change: &FieldChange) -> Option<AuditEvent> {
     let (path, verb) = match change {
-        DocumentChange::Set { path, .. } => (path, "set"),
-        DocumentChange::Unset { path } => (path, "removed"),
-        DocumentChange::SetExact { .. } => return None,
+        FieldChange::Set { path, .. } => (path, "set"),
+        FieldChange::Unset { path } => (path, "removed"),
+        FieldChange::SetExact { .. } => return None,
     };
-    let name: Name = path.strip_prefix(SECRETS)?.strip_prefix('.')?.parse().ok()?;
+    let name: Name = match path.keys() {
+        [section, name] if section == SECRETS => name.parse().ok()?,
+        _ => return None,
+    };
     Some(AuditEvent::new(EventKind::Secret, name.as_str(), &format!("{verb} secret {name}")))
 }
 
@@ -289,10 +292,10 @@ mod tests {
 
     #[test]
     fn changes_of_whole_secrets_become_events_without_the_value() {
-        let set = |path: &str| DocumentChange::Set { path: path.to_owned(), value: json!("x") };
+        let set = |path: &str| FieldChange::Set { path: path.parse().unwrap(), value: json!("x") };
         let text = |change| secret_change(&change).map(|event| event.text);
         assert_eq!(text(set("secrets.db-1")).unwrap(), "set secret db-1");
-        let unset = DocumentChange::Unset { path: "secrets.9a".to_owned() };
+        let unset = FieldChange::Unset { path: "secrets.9a".parse().unwrap() };
         assert_eq!(text(unset).unwrap(), "removed secret 9a");
         assert_eq!(text(set("secrets.db.values.a")), None);
         assert_eq!(text(set("config.secrets.db")), None);

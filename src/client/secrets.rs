@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use raptor_agent::secrets::{Vault, for_recovery_key};
 use raptor_api::fields::{self, RecoveryKeyRecord};
-use raptor_api::{AgentStatus, DocumentChange, WriteRequest, deploy};
+use raptor_api::{AgentStatus, WriteRequest, deploy};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Home, identity_file};
 use raptor_machines::executor::proof_of;
 use raptor_machines::recovery_key;
 use raptor_model::secret::APP_NOTE;
 use raptor_model::{
-    AppRecord, ClusterId, EventKind, FieldPath, Member, Name, NodeId, Problem, Reason,
+    AppRecord, ClusterId, EventKind, FieldChange, FieldPath, Member, Name, NodeId, Problem, Reason,
     SecretRecord, SecretRecords, Selector, Subject, SubjectKind,
 };
 use raptor_planner::machines::RecipientCandidate;
@@ -38,11 +38,11 @@ pub async fn sealed(
     name: &Name,
     record: SecretRecord,
     text: impl FnOnce() -> Result<zeroize::Zeroizing<String>, CommandError>,
-) -> Result<DocumentChange, CommandError> {
+) -> Result<FieldChange, CommandError> {
     Ok(change(name, &with_value(session, connection, document, name, record, text).await?))
 }
 
-pub fn change(name: &Name, record: &SecretRecord) -> DocumentChange {
+pub fn change(name: &Name, record: &SecretRecord) -> FieldChange {
     fields::secret(name.as_str()).set(record)
 }
 

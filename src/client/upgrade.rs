@@ -10,10 +10,10 @@ use data_encoding::HEXLOWER;
 use raptor_api::blobs::{BlobKind, PutBlob};
 use raptor_api::fields::{self, CLUSTER};
 use raptor_api::request::GetUpgrade;
-use raptor_api::{AgentError, ApiClient, ClientError, DocumentChange, WriteRequest};
+use raptor_api::{AgentError, ApiClient, ClientError, WriteRequest};
 use raptor_machines::config::trust::Setting;
 use raptor_model::version::is_newer;
-use raptor_model::{EventKind, Name, Progress};
+use raptor_model::{EventKind, FieldChange, Name, Progress};
 use raptor_planner::upgrade::{
     self, ProgramFile, Upgrade, UpgradeMember, UpgradePhase, UpgradeView,
 };
@@ -229,7 +229,7 @@ async fn read_view(connection: &Connection) -> Result<UpgradeView, CommandError>
 }
 
 /// Removes the upgrades that this command has seen. Of two that start at the same time, the later upgrade counts.
-fn remove_earlier(document: &Value) -> Vec<DocumentChange> {
+fn remove_earlier(document: &Value) -> Vec<FieldChange> {
     let upgrades = fields::upgrades();
     upgrades.keys(document).iter().map(|id| upgrades.entry(id).unset()).collect()
 }

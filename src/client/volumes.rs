@@ -16,14 +16,14 @@ use raptor_api::deploy::{leave_data, records, records_with_removed};
 use raptor_api::request::RemoveVolume;
 use raptor_api::volume_history::{DeletedVolume, HistoryWriter};
 use raptor_api::{
-    AgentError, ApiClient, ClientError, DocumentChange, VolumeDriver, VolumeReport, VolumeRequest,
-    WriteRequest, fields,
+    AgentError, ApiClient, ClientError, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
+    fields,
 };
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::display::abridged_list;
 use raptor_model::shell::hint_argument;
 use raptor_model::volume_history::PendingDeletion;
-use raptor_model::{AppRecords, EventKind, MachineRecords, Member, Name, NodeId};
+use raptor_model::{AppRecords, EventKind, FieldChange, MachineRecords, Member, Name, NodeId};
 use raptor_planner::services::copies::VolumeGroup;
 use raptor_planner::services::deletions::pending_deletions;
 use raptor_planner::services::volumes::{AppVolume, app_data, app_volumes, project_volume};
@@ -74,7 +74,7 @@ pub(crate) fn record_deletions(
     app: &str,
     volumes: &[VolumeReport],
     members: &[Member],
-) -> Option<DocumentChange> {
+) -> Option<FieldChange> {
     let record = apps.get(app)?;
     let mut pending = Vec::new();
     for volume in volumes {
@@ -151,7 +151,7 @@ pub(crate) fn kept_folders(document: &Value, app: &str, members: &[Member]) -> V
 }
 
 /// The changes that keep rules from removing the machines with the data of an app whose record goes.
-pub(crate) fn leave_app_data(document: &Value, app: &str) -> Vec<DocumentChange> {
+pub(crate) fn leave_app_data(document: &Value, app: &str) -> Vec<FieldChange> {
     let data = records(document).get(app).map(|record| app_data(app, record));
     data.into_iter()
         .flatten()
@@ -160,7 +160,7 @@ pub(crate) fn leave_app_data(document: &Value, app: &str) -> Vec<DocumentChange>
 }
 
 /// None for a member without a machine's record: no rule removes that.
-pub fn leave(document: &Value, node: NodeId, name: &str, app: &str) -> Option<DocumentChange> {
+pub fn leave(document: &Value, node: NodeId, name: &str, app: &str) -> Option<FieldChange> {
     leave_data(&machines(document), node, name, app)
 }
 
@@ -169,7 +169,7 @@ fn forget_path(
     machines: &MachineRecords,
     path: &str,
     node: Option<&Name>,
-) -> Result<(Name, DocumentChange), CommandError> {
+) -> Result<(Name, FieldChange), CommandError> {
     let mut found: Vec<_> =
         machines.iter().filter(|(_, it)| node.is_none_or(|node| it.name == *node)).collect();
     found.retain(|(_, machine)| machine.lifecycle.left_data.contains_key(path));
@@ -223,7 +223,7 @@ fn forget_absent(
     members: &[Member],
     name: &str,
     is_absent: impl Fn(Option<&Name>) -> bool,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let apps = records_with_removed(document);
     let machines = machines(document);
     let owners = apps.values().flat_map(|app| app.ownership.volumes.values().copied());
@@ -245,7 +245,7 @@ async fn write_forgetting(
     session: &Session,
     client: &ApiClient,
     name: &str,
-    changes: Vec<DocumentChange>,
+    changes: Vec<FieldChange>,
 ) -> Result<(), CommandError> {
     let note = format!("forgot the missing volume {name}");
     let event = AuditEvent::new(EventKind::Volume, name, &note);

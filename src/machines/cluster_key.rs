@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use raptor_api::{DocumentChange, fields};
-use raptor_model::{EncryptedValue, NodeId, Role, SecretRecord, SshKey, Timestamp};
+use raptor_api::fields;
+use raptor_model::{EncryptedValue, FieldChange, NodeId, Role, SecretRecord, SshKey, Timestamp};
 use raptor_store::secrets::{AgeRecipient, SealError, seal};
 use raptor_sys::clock::{self, RandomError};
 use serde_json::Value;
@@ -68,10 +68,7 @@ pub(crate) fn public_of(document: &Value) -> Option<String> {
 
 /// The change to `document` if a new key is due. It is encrypted for all full members and the recovery keys.
 /// If two members do this at once, one key wins.
-pub fn renewal(
-    document: &Value,
-    now: Timestamp,
-) -> Result<Option<DocumentChange>, ClusterKeyError> {
+pub fn renewal(document: &Value, now: Timestamp) -> Result<Option<FieldChange>, ClusterKeyError> {
     let known = fields::secret(CLUSTER_KEY).json(document);
     let known = known.map(|record| serde_json::from_value::<SecretRecord>(record.clone()));
     // An unknown format comes from a newer version, whose members will handle it.
@@ -80,7 +77,7 @@ pub fn renewal(
 }
 
 /// The change to `document` for a new key, even if none is due.
-pub fn generate(document: &Value, now: Timestamp) -> Result<DocumentChange, ClusterKeyError> {
+pub fn generate(document: &Value, now: Timestamp) -> Result<FieldChange, ClusterKeyError> {
     let secret = fields::secret(CLUSTER_KEY);
     let recovery = recovery_key::recipients(document).unwrap_or_default();
     let (id, value) = draw(full_members(document), &recovery, now)?;
@@ -156,8 +153,8 @@ mod tests {
         let mut document = json!({"members": members});
         let now = Timestamp::from_millis(10_000_000);
         let made = renewal(&document, now).unwrap();
-        let Some(DocumentChange::Set { path, value }) = made else { panic!("none is made") };
-        assert_eq!(path, "secrets.cluster-ssh");
+        let Some(FieldChange::Set { path, value }) = made else { panic!("none is made") };
+        assert_eq!(path.to_string(), "secrets.cluster-ssh");
         let first: SecretRecord = serde_json::from_value(value.clone()).unwrap();
         let (id, holders) = first.current().map(|(id, it)| (id.to_owned(), &it.keys)).unwrap();
         assert_eq!(holders.keys().collect::<Vec<_>>(), [&full]);
@@ -167,7 +164,8 @@ mod tests {
         document["secrets"]["cluster-ssh"]["exposed"] =
             json!({gone.to_string(): {"name": "m", "value": id, "reason": "r", "at": now}});
         let made = renewal(&document, later).unwrap();
-        let Some(DocumentChange::Set { path, .. }) = made else { panic!("none is made") };
+        let Some(FieldChange::Set { path, .. }) = made else { panic!("none is made") };
+        let path = path.to_string();
         assert!(path.starts_with("secrets.cluster-ssh.values.") && !path.ends_with(&id), "{path}");
         document["secrets"]["cluster-ssh"] = json!({"values": 7});
         assert!(renewal(&document, later).unwrap().is_none(), "it is a later build's");

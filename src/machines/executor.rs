@@ -29,10 +29,11 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{ApiClient, DocumentChange, WriteRequest, fields};
+use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_model::pool::POOL;
 use raptor_model::{
-    ClusterId, JumpHosts, Name, NodeId, Progress, RequestId, SecretRecord, SshDestination,
+    ClusterId, FieldChange, JumpHosts, Name, NodeId, Progress, RequestId, SecretRecord,
+    SshDestination,
 };
 use raptor_store::document::{MEMBERS, RECOVERY, SECRETS};
 use raptor_store::secrets::{AgeIdentity, BackupMacKey, PROOF_SECRET, seal};
@@ -399,7 +400,7 @@ impl MachineExecutor {
 }
 
 /// The change to `document` that lets full members sign backups for the recovery `key`.
-pub fn proof_of(key: &AgeIdentity, document: &Value) -> Result<DocumentChange> {
+pub fn proof_of(key: &AgeIdentity, document: &Value) -> Result<FieldChange> {
     let seed = Zeroizing::new(clock::random().context(STEP)?);
     let id = clock::value_id().context(STEP)?;
     let text = BackupMacKey::of(key).to_text();

@@ -4,6 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::json::Json;
@@ -179,7 +180,9 @@ impl fmt::Display for FieldPath {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// One change of a JSON tree. In the API it looks like `{"change": "set", "path": "a.b", "value": 1}`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "WireChange", try_from = "WireChange")]
 pub enum FieldChange {
     /// Sets the value at `path` and replaces any old one.
     Set { path: FieldPath, value: Value },
@@ -187,6 +190,46 @@ pub enum FieldChange {
     SetExact { path: FieldPath, value: Json },
     /// Removes the value at `path`. A missing value is not an error.
     Unset { path: FieldPath },
+}
+
+/// A [`FieldChange`] in the format of the API. A path is `a.b.c` or `/a/b/c`.
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "change", rename_all = "snake_case")]
+enum WireChange {
+    Set { path: String, value: Value },
+    SetExact { path: String, json: String },
+    Unset { path: String },
+}
+
+impl From<FieldChange> for WireChange {
+    fn from(change: FieldChange) -> Self {
+        let path = change.path().to_string();
+        match change {
+            FieldChange::Set { value, .. } => Self::Set { path, value },
+            FieldChange::SetExact { value, .. } => {
+                Self::SetExact { path, json: value.as_str().to_owned() }
+            }
+            FieldChange::Unset { .. } => Self::Unset { path },
+        }
+    }
+}
+
+impl TryFrom<WireChange> for FieldChange {
+    /// Serde keeps only the message of an error.
+    type Error = String;
+
+    fn try_from(change: WireChange) -> Result<Self, Self::Error> {
+        let parse =
+            |path: &str| path.parse::<FieldPath>().map_err(|error| format!("{path:?}: {error}"));
+        Ok(match change {
+            WireChange::Set { path, value } => Self::Set { path: parse(&path)?, value },
+            WireChange::SetExact { path, json } => {
+                let value = Json::parse(&json).map_err(|error| format!("{path}: {error}"))?;
+                Self::SetExact { path: parse(&path)?, value }
+            }
+            WireChange::Unset { path } => Self::Unset { path: parse(&path)? },
+        })
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -204,6 +247,15 @@ impl FieldChange {
     pub fn path(&self) -> &FieldPath {
         match self {
             Self::Set { path, .. } | Self::SetExact { path, .. } | Self::Unset { path } => path,
+        }
+    }
+
+    /// Returns the same change for another path.
+    pub fn with_path(self, path: FieldPath) -> Self {
+        match self {
+            Self::Set { value, .. } => Self::Set { path, value },
+            Self::SetExact { value, .. } => Self::SetExact { path, value },
+            Self::Unset { .. } => Self::Unset { path },
         }
     }
 
@@ -381,6 +433,23 @@ mod tests {
 
     fn unset(path: &str) -> FieldChange {
         FieldChange::Unset { path: path.parse().unwrap() }
+    }
+
+    #[test]
+    fn changes_have_the_format_of_the_api() {
+        let exact =
+            FieldChange::SetExact { path: "c".parse().unwrap(), value: Json::parse("2").unwrap() };
+        let changes = vec![set("a.b", json!(1)), exact, unset("/d.e")];
+        let encoded = json!([
+            {"change": "set", "path": "a.b", "value": 1},
+            {"change": "set_exact", "path": "c", "json": "2"},
+            {"change": "unset", "path": "\"d.e\""},
+        ]);
+        assert_eq!(json!(changes), encoded);
+        assert_eq!(serde_json::from_value::<Vec<FieldChange>>(encoded).unwrap(), changes);
+
+        let invalid = json!({"change": "unset", "path": "a..b"});
+        serde_json::from_value::<FieldChange>(invalid).unwrap_err();
     }
 
     #[test]

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_api::{DocumentChange, fields};
+use raptor_api::fields;
 use raptor_machines::config::BackupConfig;
 use raptor_machines::config::artefact_store::digest_of;
-use raptor_model::{NodeId, Problem, Reason, Subject, SubjectKind, Timestamp};
+use raptor_model::{FieldChange, NodeId, Problem, Reason, Subject, SubjectKind, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -50,17 +50,17 @@ pub struct LastBackup {
 impl LastBackup {
     /// The changes that make it the record `name` in place of `before`. Objects are merged, so what has ended
     /// must be removed.
-    pub(crate) fn changes(&self, name: &str, before: &Self) -> Vec<DocumentChange> {
-        let path = fields::backup(name).path().clone();
+    pub(crate) fn changes(&self, name: &str, before: &Self) -> Vec<FieldChange> {
+        let field = fields::backup(name);
         let now = json!(self);
         let earlier = json!(before);
         let ended = ["at", "error", "left"].into_iter();
         let ended = ended.filter(|key| now[key].is_null() && !earlier[key].is_null());
         let gone = before.volumes.keys().filter(|name| !self.volumes.contains_key(*name));
-        let unset = ended.map(|key| path.clone().join(key));
-        let unset = unset.chain(gone.map(|name| path.clone().join("volumes").join(name)));
-        let set = DocumentChange::Set { path: path.to_string(), value: json!(self) };
-        unset.map(|path| DocumentChange::Unset { path: path.to_string() }).chain([set]).collect()
+        let unset = ended.map(|key| field.path().join(key));
+        let unset = unset.chain(gone.map(|name| field.path().join("volumes").join(name)));
+        let set = field.set(&now);
+        unset.map(|path| FieldChange::Unset { path }).chain([set]).collect()
     }
 }
 
@@ -264,7 +264,7 @@ mod tests {
     fn success_removes_the_error_from_the_document() {
         let failed = LastBackup { error: Some("x".to_owned()), ..LastBackup::default() };
         let changes = LastBackup::default().changes("a", &failed);
-        let path = fields::backup("a").path().join("error").to_string();
-        assert_eq!(changes[0], DocumentChange::Unset { path });
+        let path = fields::backup("a").path().join("error");
+        assert_eq!(changes[0], FieldChange::Unset { path });
     }
 }

@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use raptor_api::request::{GetDocumentLog, GetSshInfo, WatchApps};
-use raptor_api::{
-    AdmitRequest, AgentError, ApiClient, DocumentChange, TicketRequest, WriteRequest,
-};
+use raptor_api::{AdmitRequest, AgentError, ApiClient, TicketRequest, WriteRequest};
 use raptor_machines::machine_file::{InitRequest, MachineDescription, NewCluster};
 use raptor_model::identity::testing::key;
-use raptor_model::{NodeId, Role, Status};
+use raptor_model::{FieldChange, NodeId, Role, Status};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -123,7 +121,7 @@ impl Machine {
     }
 
     async fn set(&self, path: &str, value: impl Into<Value>) -> Result<(), AgentError> {
-        let change = DocumentChange::Set { path: path.to_owned(), value: value.into() };
+        let change = FieldChange::Set { path: path.parse().unwrap(), value: value.into() };
         let request = WriteRequest { note: "test".to_owned(), changes: vec![change] };
         self.handle().ask(|reply| Command::Write(request, reply)).await
     }

@@ -10,9 +10,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use raptor_api::deploy::leave_data;
 use raptor_api::request::Evict;
 use raptor_api::snapshots::PlanEvacuation;
-use raptor_api::{
-    AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, DocumentChange, WriteRequest,
-};
+use raptor_api::{AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, WriteRequest};
 use raptor_machines::compute::ComputeCause;
 use raptor_machines::compute::pool::PoolError;
 use raptor_machines::config::Home;
@@ -24,8 +22,8 @@ use raptor_machines::executor::{
 use raptor_machines::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
 use raptor_model::pool::POOL;
 use raptor_model::{
-    FieldPath, Genesis, HookEvent, Machine, MachineAccess, MachineRecord, MachineSpec, Member,
-    Name, NodeId, RequestId, Status,
+    FieldChange, FieldPath, Genesis, HookEvent, Machine, MachineAccess, MachineRecord, MachineSpec,
+    Member, Name, NodeId, RequestId, Status,
 };
 use raptor_planner::machines::{ChangeSet, EvictionCheck, FleetStep, StepOutcome};
 use raptor_planner::services::evacuation::{DiskCheck, Loss, LossReason};
@@ -210,10 +208,10 @@ impl StepRunner {
     async fn write(&self, edits: ChangeSet) -> Result<()> {
         let mut changes = Vec::with_capacity(edits.edits.len());
         for edit in edits.edits {
-            let path = FieldPath::from_keys(edit.path)?.to_string();
+            let path = FieldPath::from_keys(edit.path)?;
             changes.push(match edit.value {
-                Some(value) => DocumentChange::Set { path, value },
-                None => DocumentChange::Unset { path },
+                Some(value) => FieldChange::Set { path, value },
+                None => FieldChange::Unset { path },
             });
         }
         let request = WriteRequest { note: edits.note, changes };

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use raptor_api::error::chain;
 use raptor_api::{
-    AgentError, AgentStatus, DocumentChange, DocumentLogLine, IssuedTicket, LinkStatus, SshInfo,
-    TICKET_USES_MAX, TicketRequest, TicketRow, WriteRequest, fields, member_overview,
+    AgentError, AgentStatus, DocumentLogLine, IssuedTicket, LinkStatus, SshInfo, TICKET_USES_MAX,
+    TicketRequest, TicketRow, WriteRequest, fields, member_overview,
 };
 use raptor_model::{
-    BUILD, FieldChange, FieldPath, Json, MachineAccess, Member, Moment, Name, NodeId, PROTOCOL,
-    Problem, Reason, SecretKey, Stamp, Status, Timestamp,
+    BUILD, FieldChange, FieldPath, MachineAccess, Member, Moment, Name, NodeId, PROTOCOL, Problem,
+    Reason, SecretKey, Stamp, Status, Timestamp,
 };
 use raptor_store::document::store::{find_entry, read_history};
 use raptor_store::document::{HistoryEntry, SyncError, TicketRecord};
@@ -264,14 +264,15 @@ impl Core {
     }
 
     fn handle_write(&mut self, request: &WriteRequest, reply: ReplySender<()>) {
-        let changes: Result<Vec<FieldChange>, _> = request.changes.iter().map(change).collect();
-        match changes {
-            Ok(changes) => {
-                let done = move |_: &mut Self, outcome| answer(reply, outcome);
-                self.write(&request.note, &changes, Box::new(done));
+        // `FieldPath::join` does not check the limits of a path, and the agent's own requests are never parsed.
+        for path in request.changes.iter().map(FieldChange::path) {
+            if let Err(error) = FieldPath::from_keys(path.keys()) {
+                return answer(reply, Err(AgentError::Invalid(format!("{path}: {error}"))));
             }
-            Err(error) => answer(reply, Err(error)),
         }
+
+        let done = move |_: &mut Self, outcome| answer(reply, outcome);
+        self.write(&request.note, &request.changes, Box::new(done));
     }
 
     fn log(&self, limit: usize, reply: ReplySender<Vec<DocumentLogLine>>) {
@@ -398,7 +399,7 @@ impl Core {
     fn ended_tickets(&self, now: Timestamp) -> Vec<FieldChange> {
         let is_over = |ticket: &TicketRecord| ticket.expires_at.after(TICKET_KEPT) < now;
         let over = self.staged.tickets.iter().filter(|(_, ticket)| is_over(ticket));
-        over.map(|(id, _)| FieldChange::Unset { path: fields::ticket(id).path().clone() }).collect()
+        over.map(|(id, _)| fields::ticket(id).unset()).collect()
     }
 
     fn revoke_ticket(&mut self, id: &str, reply: ReplySender<()>) {
@@ -410,7 +411,7 @@ impl Core {
         if let Some(reason) = fault {
             return answer(reply, Err(AgentError::NotFound(reason)));
         }
-        let change = fields::ticket(id).revoked_at().set_directly(&now);
+        let change = fields::ticket(id).revoked_at().set(&now);
         let done = move |_: &mut Self, outcome| answer(reply, outcome);
         self.write(&format!("revoke ticket {id}"), &[change], Box::new(done));
     }
@@ -458,23 +459,6 @@ fn is_login(name: &str) -> bool {
 /// Sends an answer. The caller may have stopped waiting.
 fn answer<T>(reply: ReplySender<T>, outcome: Result<T, AgentError>) {
     let _ = reply.send(outcome);
-}
-
-fn change(change: &DocumentChange) -> Result<FieldChange, AgentError> {
-    let parse = |path: &str| {
-        path.parse::<FieldPath>().map_err(|error| AgentError::Invalid(format!("{path:?}: {error}")))
-    };
-    Ok(match change {
-        DocumentChange::Set { path, value } => {
-            FieldChange::Set { path: parse(path)?, value: value.clone() }
-        }
-        DocumentChange::SetExact { path, json } => {
-            let value = Json::parse(json);
-            let value = value.map_err(|error| AgentError::Invalid(format!("{path}: {error}")))?;
-            FieldChange::SetExact { path: parse(path)?, value }
-        }
-        DocumentChange::Unset { path } => FieldChange::Unset { path: parse(path)? },
-    })
 }
 
 #[cfg(test)]

@@ -352,7 +352,7 @@ impl Core {
         let mut changes = ticket_use;
         let record = fields::member(request.node);
         if admissions.contains_key(&request.node) {
-            changes.push(record.endpoints().set_directly(&request.endpoints));
+            changes.push(record.endpoints().set(&request.endpoints));
         } else {
             // Eviction notices tell the admissions of a key apart by this time, so it must increase.
             let mut added_at = wall_clock();
@@ -375,7 +375,7 @@ impl Core {
             changes.push(FieldChange::Set { path: record.path().clone(), value: admission });
         }
         if let Some(request_id) = request.request_id {
-            changes.push(fields::machine(request_id).node().set_directly(&Some(request.node)));
+            changes.push(fields::machine(request_id).node().set(&Some(request.node)));
         }
         let bootstrap = self.bootstrap(name.clone(), peers_max);
         let note = format!("admit {name}");
@@ -429,7 +429,7 @@ impl Core {
             };
             if is_affected && machine.lifecycle.may_have_unknown_data != is_unreachable {
                 let mark = fields::machine(*id).may_have_unknown_data();
-                changes.push(mark.set_directly(&is_unreachable));
+                changes.push(mark.set(&is_unreachable));
             }
         }
         changes
@@ -449,7 +449,7 @@ impl Core {
             self.recently_evicted.insert(member.id, self.now() + EVICTION_GRACE);
         }
         let record = fields::member(member.id);
-        let mut changes = vec![record.evicted().set_directly(&true)];
+        let mut changes = vec![record.evicted().set(&true)];
         if let Some(admission) = self.admission_of(member.id) {
             let value = admission.sign_eviction(&self.parts.key);
             changes.push(FieldChange::Set { path: record.path().join(EVICTION_PROOF), value });
@@ -458,7 +458,7 @@ impl Core {
         if let Some((machine, guests)) =
             self.computers().unrecorded_guests(member.id, &self.committed.machines)
         {
-            changes.push(fields::machine(machine).guests().set_directly(&guests));
+            changes.push(fields::machine(machine).guests().set(&guests));
         }
         changes.extend(self.unknown_data_marks(&member));
         let note = format!("evict {}", member.name);
@@ -505,7 +505,7 @@ impl Core {
             return self.refuse_join_request(join_request, JoinRefusal::Other(why));
         }
         let uses_left = ticket.uses_left.saturating_sub(1);
-        let used = fields::ticket(&id).uses_left().set_directly(&uses_left);
+        let used = fields::ticket(&id).uses_left().set(&uses_left);
         let ticket_use = if known { Vec::new() } else { vec![used] };
         let admit = AdmitRequest {
             node: asked.node,

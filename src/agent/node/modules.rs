@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use raptor_api::{ModuleHealth, fields};
-use raptor_model::{FieldChange, FieldPath, Name, NodeId, Problem, Role};
+use raptor_api::ModuleHealth;
+use raptor_api::fields::{self, Field};
+use raptor_model::{FieldChange, Name, NodeId, Problem, Role};
 use raptor_planner::services::volumes::MODULE_DATA;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -83,9 +84,9 @@ impl Core {
             if Some(me) != if is_full { Some(*node) } else { first } {
                 continue;
             }
-            let path = fields::machine(*id).module_data().path().clone();
+            let field = fields::machine(*id).module_data();
             let recorded = machine.rest.get(MODULE_DATA).and_then(Value::as_str);
-            changes.extend(data_change(path, recorded, reports, is_full));
+            changes.extend(data_change(&field, recorded, reports, is_full));
         }
         if !changes.is_empty() && self.disk_problem.is_none() {
             self.write_correction("note the data of a module", &changes);
@@ -96,7 +97,7 @@ impl Core {
 /// A module that says nothing may still have its data. A worker cannot take its word back, because it could
 /// fill the document's history that way.
 fn data_change(
-    path: FieldPath,
+    field: &Field<String>,
     recorded: Option<&str>,
     reports: &[ModuleReport],
     is_full_member: bool,
@@ -104,10 +105,10 @@ fn data_change(
     let mut of_data = reports.iter().filter(|report| report.level == Level::Data);
     if let Some(module) = recorded {
         let is_gone = of_data.any(|report| report.module == module && report.text.is_empty());
-        return (is_gone && is_full_member).then_some(FieldChange::Unset { path });
+        return (is_gone && is_full_member).then(|| field.unset());
     }
     let module: Name = of_data.find(|report| !report.text.is_empty())?.module.parse().ok()?;
-    Some(FieldChange::Set { path, value: json!(module) })
+    Some(field.set(module.as_str()))
 }
 
 #[cfg(test)]
@@ -116,15 +117,16 @@ mod tests {
 
     #[test]
     fn data_of_a_module_is_recorded_until_a_full_member_says_that_it_is_gone() {
-        let path = FieldPath::root;
+        // Any field with a string will do.
+        let field = fields::recovery_saved();
         let says = |text: &str| [ModuleReport::new(Level::Data, "swarm", text)];
-        let set = FieldChange::Set { path: path(), value: json!("swarm") };
-        assert_eq!(data_change(path(), None, &says("shop_db"), false), Some(set));
-        assert_eq!(data_change(path(), None, &says(""), true), None);
+        let set = field.set("swarm");
+        assert_eq!(data_change(&field, None, &says("shop_db"), false), Some(set));
+        assert_eq!(data_change(&field, None, &says(""), true), None);
         for (reports, is_full) in [(&says("other")[..], true), (&[], true), (&says(""), false)] {
-            assert_eq!(data_change(path(), Some("swarm"), reports, is_full), None);
+            assert_eq!(data_change(&field, Some("swarm"), reports, is_full), None);
         }
-        let unset = FieldChange::Unset { path: path() };
-        assert_eq!(data_change(path(), Some("swarm"), &says(""), true), Some(unset));
+        let unset = field.unset();
+        assert_eq!(data_change(&field, Some("swarm"), &says(""), true), Some(unset));
     }
 }

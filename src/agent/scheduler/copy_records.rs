@@ -3,12 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_api::DocumentChange;
 use raptor_api::app_fields::OwnershipFields;
 use raptor_api::volume_history::HistoryWriter;
 use raptor_model::lease::Grantors;
 use raptor_model::snapshot::CopyStatus;
-use raptor_model::{AppRecord, NodeId, Problem, Status, Timestamp};
+use raptor_model::{AppRecord, FieldChange, NodeId, Problem, Status, Timestamp};
 use raptor_planner::services::AppView;
 use raptor_planner::services::copies::{self, CopyMember, may_fail_over, volume_groups};
 use raptor_planner::services::forks::leftovers;
@@ -32,7 +31,7 @@ pub(super) fn changed_standbys(
     members: &MemberViews,
     seen: &Membership,
     reports: &KnownReports,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let app = &view.name;
     let groups = volume_groups(app, record);
 
@@ -136,7 +135,7 @@ fn changed_holders(
     (app, record): (&str, &AppRecord),
     seen: &Membership,
     reports: &KnownReports,
-) -> Option<DocumentChange> {
+) -> Option<FieldChange> {
     let was_holder = |node: &NodeId| {
         record.ownership.snapshot_holders.contains(node)
             || record.ownership.data.kept_snapshots.get(node).is_some_and(|kept| kept.has_named)
@@ -169,7 +168,7 @@ pub(super) fn checked_leftovers(
     app: &str,
     record: &AppRecord,
     reports: &KnownReports,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     for leftover in leftovers(app, record) {
         let Some(member) = reports.get(&leftover.generation.owner) else { continue };

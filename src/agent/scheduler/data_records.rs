@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raptor_api::MemberTask;
 use raptor_api::app_fields::{ObservedFields, OwnershipFields};
 use raptor_api::volume_history::HistoryWriter;
-use raptor_api::{DocumentChange, MemberTask};
 use raptor_model::service::Replicas;
-use raptor_model::{NodeId, UnnamedVolume};
+use raptor_model::{FieldChange, NodeId, UnnamedVolume};
 use raptor_planner::services::TaskState;
 use raptor_planner::services::desired::command_hash;
 use raptor_planner::services::volumes::data_keys;
@@ -23,7 +23,7 @@ pub(super) fn changed_data(
     app: &str,
     known: &KnownApp,
     reports: &KnownReports,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let mut tasks = Vec::new();
     for (node, member) in reports {
         let own = member.report.tasks.iter().filter(|task| task.report.id.app() == app);
@@ -37,7 +37,7 @@ fn server_changes(
     app: &str,
     known: &KnownApp,
     tasks: &[(NodeId, &MemberTask)],
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     // One revision only: the tasks of two would take turns in the record.
     let revision =
         known.record.observed.last_good.as_ref().unwrap_or(known.record.intent.desired.revision());
@@ -61,7 +61,7 @@ fn unnamed_changes(
     app: &str,
     known: &KnownApp,
     tasks: &[(NodeId, &MemberTask)],
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let record = &known.record;
     let mut recorded: Vec<&UnnamedVolume> = record.ownership.unnamed_volumes.values().collect();
     let mut changes = Vec::new();
@@ -101,7 +101,7 @@ fn global_changes(
     app: &str,
     known: &KnownApp,
     tasks: &[(NodeId, &MemberTask)],
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let mut found: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
     for (node, task) in tasks.iter().filter(|(_, task)| task.report.started_at.is_some()) {
         let Some(spec) = known.specs.get(known.revision_of_task(&task.report.revision)) else {

@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_api::DocumentChange;
 use raptor_api::app_fields::{IntentFields, ObservedFields};
 use raptor_api::deploy::accept;
 use raptor_api::volume_history::HistoryWriter;
 use raptor_model::service::FailureAction;
 use raptor_model::{
-    AppRecord, Attempt, AttemptFailure, EventKind, HookEvent, Moment, NodeId, Revision,
+    AppRecord, Attempt, AttemptFailure, EventKind, FieldChange, HookEvent, Moment, NodeId, Revision,
 };
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::plan::{MoveOutcome, ProgramState};
@@ -61,7 +60,7 @@ impl Recoveries {
 #[derive(Default)]
 pub(crate) struct Decisions {
     pub(crate) notes: Vec<String>,
-    pub(crate) changes: Vec<DocumentChange>,
+    pub(crate) changes: Vec<FieldChange>,
     /// For the journal, once the changes are written: kind, app, text and error.
     pub(crate) events: Vec<(EventKind, String, String, Option<String>)>,
     /// The hooks to run once the changes are written, each with its details.
@@ -71,7 +70,7 @@ pub(crate) struct Decisions {
 }
 
 impl Decisions {
-    pub(crate) fn add(&mut self, note: String, changes: Vec<DocumentChange>) {
+    pub(crate) fn add(&mut self, note: String, changes: Vec<FieldChange>) {
         if !changes.is_empty() {
             self.notes.push(note);
             self.changes.extend(changes);
@@ -128,7 +127,7 @@ pub(super) fn placed(
     record: &AppRecord,
     volumes: &BTreeMap<String, NodeId>,
     nodes: &BTreeMap<String, BTreeSet<NodeId>>,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     for (key, node) in volumes {
         changes.extend(HistoryWriter { app, record }.set_owner(key, *node));
@@ -147,7 +146,7 @@ pub(crate) fn changed_unready(
     record: &AppRecord,
     view: &AppView,
     mut may_recover: impl FnMut(&str) -> bool,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let is_late = |task: &&TaskView| {
         matches!(task.state, TaskState::Unready { lasted, .. } if lasted >= UNREADY_TIME)
             && task.program == ProgramState::Running
@@ -165,7 +164,7 @@ pub(crate) fn changed_unready(
 }
 
 /// The changes for the slots of services with `balance: hash`. Other services cost no such writes.
-pub(crate) fn changed_slots(app: &KnownApp, view: &AppView) -> Vec<DocumentChange> {
+pub(crate) fn changed_slots(app: &KnownApp, view: &AppView) -> Vec<FieldChange> {
     let Some(spec) = app.target_spec() else { return Vec::new() };
     let is_hashed = |name: &str| spec.services.get(name).is_some_and(|it| it.hash_key.is_some());
     let mut slots: BTreeMap<&str, BTreeSet<(u32, NodeId)>> = BTreeMap::new();
@@ -186,7 +185,7 @@ pub(crate) fn changed_slots(app: &KnownApp, view: &AppView) -> Vec<DocumentChang
     changes
 }
 
-pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Vec<DocumentChange> {
+pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Vec<FieldChange> {
     let mut changes = vec![accept(app, record, revision)];
     let has_service = |name: &&String| {
         let service = owning_service(name);
@@ -212,6 +211,6 @@ pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Ve
     changes
 }
 
-fn failed(app: &str, attempt: &Attempt, failure: &AttemptFailure) -> Vec<DocumentChange> {
+fn failed(app: &str, attempt: &Attempt, failure: &AttemptFailure) -> Vec<FieldChange> {
     vec![ObservedFields(app).failed().entry(attempt).set(failure)]
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raptor_api::JobReport;
 use raptor_api::app_fields::{IntentFields, ObservedFields};
-use raptor_api::{DocumentChange, JobReport};
-use raptor_model::{AppRecord, JobState, JobTrigger, NodeId, ServiceSpec, Timestamp};
+use raptor_model::{AppRecord, FieldChange, JobState, JobTrigger, NodeId, ServiceSpec, Timestamp};
 use raptor_planner::services::plan::JobRuns;
 use raptor_planner::services::{AppView, ServicePlan};
 
@@ -37,7 +37,7 @@ pub(super) fn changes(
     plan: &ServicePlan,
     coordinator: NodeId,
     now: Timestamp,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let (name, record) = (&view.name, &app.record);
     let mut changes = changed_runs(record, view, plan, coordinator);
     for service in &plan.observed_jobs {
@@ -64,7 +64,7 @@ fn changed_runs(
     view: &AppView,
     plan: &ServicePlan,
     coordinator: NodeId,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let mut current = view.job_runs.clone();
     current.extend(plan.job_runs.clone());
 

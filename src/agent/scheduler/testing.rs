@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use raptor_api::deploy::records;
 use raptor_api::request::PerformActions;
 use raptor_api::volume_history::HistoryWriter;
-use raptor_api::{AgentError, DocumentChange, MemberReport, ReportedState, WriteRequest};
+use raptor_api::{AgentError, MemberReport, ReportedState, WriteRequest};
 use raptor_gateway::client::GatewayClientError;
 use raptor_machines::config::{AcceptConfig, Home};
 use raptor_model::gateway::{
@@ -18,7 +18,7 @@ use raptor_model::gateway::{
 };
 use raptor_model::identity::testing::key;
 use raptor_model::{
-    AppRecord, AppSpec, ClusterId, EventKind, FieldPath, Health, Labels, LogLine, LogQuery,
+    AppRecord, AppSpec, ClusterId, EventKind, FieldChange, Health, Labels, LogLine, LogQuery,
     LogStream, MemberAttributes, NodeId, Role, ServiceSpec, Stamp, Status, TaskExit, TaskId,
     TaskPhase, TaskSpec, TaskStatus, Timestamp,
 };
@@ -666,11 +666,10 @@ impl MemberLink for Cluster {
         self.edit_document(|document| {
             for change in request.changes {
                 let (path, value) = match change {
-                    DocumentChange::Set { path, value } => (path, Some(value)),
-                    DocumentChange::Unset { path } => (path, None),
-                    DocumentChange::SetExact { .. } => unreachable!(),
+                    FieldChange::Set { path, value } => (path, Some(value)),
+                    FieldChange::Unset { path } => (path, None),
+                    FieldChange::SetExact { .. } => unreachable!(),
                 };
-                let path: FieldPath = path.parse().unwrap();
                 let (last, keys) = path.keys().split_last().unwrap();
                 let parent = keys.iter().fold(&mut *document, |parent, key| &mut parent[key]);
                 match value {

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_api::app_fields::ObservedFields;
-use raptor_api::{DocumentChange, MemberReport, MemberTask};
-use raptor_model::{AppRecord, AppRecords, ClusterId, NodeId, TaskId};
+use raptor_api::{MemberReport, MemberTask};
+use raptor_model::{AppRecord, AppRecords, ClusterId, FieldChange, NodeId, TaskId};
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::volumes::unnamed_volume_name;
 use raptor_planner::services::{Step, Traffic};
@@ -73,7 +73,7 @@ pub(super) fn changed_slots(
     steps: &[Step],
     grants: &Grants,
     reports: &KnownReports,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     let mut wanted = record.observed.worker_slots.clone();
     let is_known = |node: &NodeId| reports.get(node).is_some_and(|known| !known.may_be_ahead);
     wanted.retain(|node, _| grants.contains_key(node) && !is_known(node));

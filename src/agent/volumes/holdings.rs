@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::io;
 
 use raptor_api::volume_history::HistoryWriter;
-use raptor_api::{AgentError, DocumentChange, WriteRequest, fields};
+use raptor_api::{AgentError, WriteRequest, fields};
 use raptor_machines::data_notes;
 use raptor_model::data_note::DataNote;
 use raptor_model::snapshot::{StoreId, StoreReport};
 use raptor_model::volume_history::KeptSnapshots;
-use raptor_model::{AppRecords, NodeId};
+use raptor_model::{AppRecords, FieldChange, NodeId};
 
 use crate::volumes::{VolumeContext, blocking};
 
@@ -102,7 +102,7 @@ async fn replace_notes(
     blocking(move || data_notes::replace(&home, &old, &new).map_err(io::Error::other)).await
 }
 
-fn changed_snapshots(me: NodeId, apps: &AppRecords, stores: &[StoreReport]) -> Vec<DocumentChange> {
+fn changed_snapshots(me: NodeId, apps: &AppRecords, stores: &[StoreReport]) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     for (app, record) in apps {
         let recorded = record.ownership.data.kept_snapshots.get(&me);
@@ -145,10 +145,7 @@ mod tests {
         removed.ownership.data.kept_snapshots.entry(holder).or_default().has_named = true;
         let apps = AppRecords::from([("shop".to_owned(), removed.into())]);
 
-        assert!(matches!(
-            changed_snapshots(holder, &apps, &[])[..],
-            [DocumentChange::Unset { .. }]
-        ));
+        assert!(matches!(changed_snapshots(holder, &apps, &[])[..], [FieldChange::Unset { .. }]));
         assert!(changed_snapshots(key(2).node_id(), &apps, &[]).is_empty());
     }
 }

@@ -12,11 +12,11 @@ use raptor_api::snapshots::{
     SnapshotList, VolumeRestore,
 };
 use raptor_api::volume_history::HistoryWriter;
-use raptor_api::{AgentError, DocumentChange, VolumeDriver, VolumeRequest, WriteRequest};
+use raptor_api::{AgentError, VolumeDriver, VolumeRequest, WriteRequest};
 use raptor_model::lease::Tenure;
 use raptor_model::snapshot::{Snapshot, StoreReport};
 use raptor_model::volume_history::DataOrigin;
-use raptor_model::{AppRecord, AppRecords, EventKind, MemberAttributes, Name, Status};
+use raptor_model::{AppRecord, AppRecords, EventKind, FieldChange, MemberAttributes, Name, Status};
 use raptor_planner::services::copies::{
     RecoveryPlan, accept_later_owners, plan_recovery, plan_resumption, tenure,
 };
@@ -251,7 +251,7 @@ fn generations(
     (plan, planned_in, restored): (&RecoveryPlan, Tenure, &Restored),
     apps: &AppRecords,
     seen: &FleetObservation,
-) -> Result<Vec<DocumentChange>, AgentError> {
+) -> Result<Vec<FieldChange>, AgentError> {
     let (app, mut changes) = (plan.app.as_str(), Vec::new());
     let is_lost = |key: &&String| {
         apps.get(app).is_some_and(|it| it.ownership.volumes.get(*key) == Some(&plan.previous_owner))

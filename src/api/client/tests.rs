@@ -9,14 +9,14 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use hyper_util::rt::TokioIo;
-use raptor_model::Selector;
+use raptor_model::{FieldChange, Selector};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
+use crate::TerminalRequest;
 use crate::request::{GetDocumentLog, ListTickets, OpenPort, OpenTerminal, Versioned};
 use crate::transport::json_response;
-use crate::{DocumentChange, TerminalRequest};
 
 type Seen = Arc<Mutex<Vec<String>>>;
 
@@ -140,7 +140,7 @@ async fn connecting_to_a_missing_agent_socket_reports_the_cause() {
 #[tokio::test]
 async fn api_client_sends_changes_and_query_parameters_in_the_api_format() {
     let server = serve();
-    let change = DocumentChange::Set { path: "config.a".to_owned(), value: json!(1) };
+    let change = FieldChange::Set { path: "config.a".parse().unwrap(), value: json!(1) };
     let request = WriteRequest { note: "test".to_owned(), changes: vec![change] };
     server.client.write(&request).await.unwrap();
     assert!(server.client.call(&GetDocumentLog { limit: Some(7) }).await.unwrap().is_empty());

@@ -55,7 +55,7 @@ fn writes(
     secrets: &Secrets,
     me: NodeId,
     now: Timestamp,
-) -> Vec<Vec<DocumentChange>> {
+) -> Vec<Vec<FieldChange>> {
     let deploy = Deploy::new("test".to_owned(), now, record.observed.last_good.clone());
     let history = HistoryWriter { app: APP, record };
     let parent = history.current_id(VOLUME);
@@ -74,7 +74,10 @@ fn writes(
             if secrets.get(name) != Some(&text) {
                 let id = format!("{version:016x}");
                 let value = json!({"values": {id: {"set_at": now, "sealed": text}}});
-                changes.push(DocumentChange::Set { path: format!("secrets.{name}"), value });
+                changes.push(FieldChange::Set {
+                    path: format!("secrets.{name}").parse().unwrap(),
+                    value,
+                });
             }
             return vec![pruning, changes];
         }
@@ -97,7 +100,8 @@ fn writes(
             let apps = AppRecords::from([(APP.to_owned(), record.clone().into())]);
             let mut changes = removal_changes(APP, &apps, &[volume], now);
             for name in secrets.keys() {
-                changes.push(DocumentChange::Unset { path: format!("secrets.{name}") });
+                changes
+                    .push(FieldChange::Unset { path: format!("secrets.{name}").parse().unwrap() });
             }
             changes
         }
@@ -168,16 +172,10 @@ impl Partition {
             .collect()
     }
 
-    fn write(&mut self, side: usize, changes: Vec<DocumentChange>) {
-        let convert = |change| match change {
-            DocumentChange::Set { path, value } => testing::set(&path, value),
-            DocumentChange::Unset { path } => testing::unset(&path),
-            DocumentChange::SetExact { .. } => unreachable!(),
-        };
-        let changes: Vec<FieldChange> = changes.into_iter().map(convert).collect();
+    fn write(&mut self, side: usize, changes: &[FieldChange]) {
         let (key, document) = &mut self.sides[side];
         self.seconds += 1;
-        testing::write_at(document, key, self.seconds, &changes);
+        testing::write_at(document, key, self.seconds, changes);
     }
 
     fn run(&mut self, side: usize, command: Command) {
@@ -187,7 +185,7 @@ impl Partition {
             return;
         }
         for changes in writes {
-            self.write(side, changes);
+            self.write(side, &changes);
         }
         self.log.push(Executed { side, command, after: self.record(side) });
     }
@@ -346,7 +344,7 @@ fn failed_deploy_has_a_revision_to_return_to_after_a_concurrent_rollback() {
 #[test]
 fn write_that_was_planned_before_a_removal_does_not_reach_the_next_app() {
     let mut partition = Partition::after(&[Command::Deploy(0), Accept, Remove]);
-    partition.write(0, vec![IntentFields(APP).stopped().entry("db").set(&true)]);
+    partition.write(0, &[IntentFields(APP).stopped().entry("db").set(&true)]);
     partition.run(0, Command::Deploy(0));
 
     let record = partition.heal();
@@ -360,7 +358,7 @@ fn owner_that_a_user_lets_continue_beats_a_concurrent_failover() {
     let owner = key(1).node_id();
     let history = HistoryWriter { app: APP, record: &partition.record(0) };
     let origin = DataOrigin::SameVolume { parent: history.current_id(VOLUME) };
-    partition.write(0, vec![history.add_generation(VOLUME, owner, origin)]);
+    partition.write(0, &[history.add_generation(VOLUME, owner, origin)]);
     partition.run(1, Recover);
 
     let current = partition.heal().generation(VOLUME).unwrap().clone();
@@ -378,12 +376,12 @@ fn pending_deletion_survives_a_merge_and_ends_with_its_volume() {
     let node = record.ownership.volumes[VOLUME];
     let pending = [PendingDeletion { name: VOLUME.to_owned(), node, is_container: true }];
     let change = HistoryWriter { app: APP, record: &record }.set_pending_deletions(&pending);
-    partition.write(0, vec![change]);
+    partition.write(0, &[change]);
     partition.heal();
     assert_eq!(partition.record(1).ownership.data.pending_deletions, pending);
 
     let apps = AppRecords::from([(APP.to_owned(), partition.record(1).into())]);
     let deleted = DeletedVolume { name: VOLUME, node, had_files: true };
-    partition.write(1, deleted.changes(&apps, &MachineRecords::new()));
+    partition.write(1, &deleted.changes(&apps, &MachineRecords::new()));
     assert!(partition.record(1).ownership.data.pending_deletions.is_empty());
 }

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_api::deploy::{self, SECRET_ID_SIZE};
+use raptor_api::fields;
 use raptor_api::request::GetAppSecrets;
-use raptor_api::{DocumentChange, fields};
 use raptor_compose::Reading;
 use raptor_gateway::check_certificate;
 use raptor_machines::cluster_key::full_members;
@@ -16,7 +16,7 @@ use raptor_model::route_options::BasicAuth;
 use raptor_model::sealed::SealedValues;
 use raptor_model::secret::{APP_NOTE, refusal};
 use raptor_model::service::{HttpRoute, Placement};
-use raptor_model::{AppSpec, Name, SecretRecord, SecretRecords, ServiceSpec};
+use raptor_model::{AppSpec, FieldChange, Name, SecretRecord, SecretRecords, ServiceSpec};
 use raptor_store::secrets::AppKey;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
@@ -203,7 +203,7 @@ impl AppSecrets {
         connection: &Connection,
         document: &Value,
         spec: &AppSpec,
-    ) -> Result<Vec<DocumentChange>, CommandError> {
+    ) -> Result<Vec<FieldChange>, CommandError> {
         let (needed, mut changes) = (spec.secrets(), Vec::new());
         for (name, text) in self.new.iter().filter(|(name, _)| needed.contains(name.as_str())) {
             if self.stored.get(name.as_str()) != Some(text) {
@@ -222,7 +222,7 @@ impl AppSecrets {
     }
 
     /// The changes that delete the values of revisions which are gone.
-    pub fn unused(&self, spec: &AppSpec) -> Vec<DocumentChange> {
+    pub fn unused(&self, spec: &AppSpec) -> Vec<FieldChange> {
         let needed: BTreeSet<&str> =
             self.kept.iter().chain([spec]).flat_map(AppSpec::secrets).collect();
         let own = self.records.iter().filter(|(_, record)| record.app() == Some(&self.app));

@@ -9,9 +9,10 @@ use std::time::Duration;
 use raptor_api::app_fields::{IntentFields, ObservedFields};
 use raptor_api::deploy::{self, DeployResult};
 use raptor_api::jobs::trigger;
-use raptor_api::{ApiClient, AppStatus, DocumentChange, ServiceReport, WriteRequest};
+use raptor_api::{ApiClient, AppStatus, ServiceReport, WriteRequest};
 use raptor_model::{
-    AppRecord, Attempt, Deploy, EventKind, JobState, NodeId, Progress, Revision, Timestamp,
+    AppRecord, Attempt, Deploy, EventKind, FieldChange, JobState, NodeId, Progress, Revision,
+    Timestamp,
 };
 use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
@@ -54,7 +55,7 @@ impl ServiceWrite {
     pub fn new(
         (app, service): AppService<'_>,
         ([verb, past], rest): ([&str; 2], &str),
-        change: DocumentChange,
+        change: FieldChange,
         is_done: impl Fn(&ServiceReport) -> bool + Send + Sync + 'static,
     ) -> Self {
         let name = name_of((app, service));

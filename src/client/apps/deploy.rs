@@ -11,16 +11,14 @@ use raptor_api::app_fields::IntentFields;
 use raptor_api::deploy::{self, DeployOutcome, DeployResult};
 use raptor_api::jobs::{Selection, due_jobs, trigger};
 use raptor_api::volume_history::adoption_changes;
-use raptor_api::{
-    ApiClient, AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest,
-};
+use raptor_api::{ApiClient, AppState, AppStatus, PlanRequest, ServiceReport, WriteRequest};
 use raptor_compose::{ProjectFileError, ProjectFiles, Reading};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::nested_mounts::{mark_nested_mounts, replaceable_plugin_mount};
 use raptor_model::{
-    AppRecord, AppSpec, Attempt, Deploy, EventKind, Member, Name, NodeId, Progress, Revision,
-    Status, Timestamp,
+    AppRecord, AppSpec, Attempt, Deploy, EventKind, FieldChange, Member, Name, NodeId, Progress,
+    Revision, Status, Timestamp,
 };
 use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
@@ -57,11 +55,11 @@ pub struct Deployment {
     spec: AppSpec,
     attempt: Attempt,
     node: NodeId,
-    writes: Vec<DocumentChange>,
+    writes: Vec<FieldChange>,
     /// The changes that record where the app's data is.
-    data_writes: Vec<DocumentChange>,
+    data_writes: Vec<FieldChange>,
     /// The deletions of old revisions and their secrets. See [`deploy::prune_revisions`].
-    pruning: Vec<DocumentChange>,
+    pruning: Vec<FieldChange>,
     pub files: ProjectFolder,
     images: Vec<LocalImage>,
     /// The jobs that it runs, and when they were asked for.

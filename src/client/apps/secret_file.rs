@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 
-use raptor_api::DocumentChange;
 use raptor_compose::SecretFile;
+use raptor_model::FieldChange;
 use raptor_store::document::BATCH_SIZE_MAX;
 use serde_json::json;
 use zeroize::Zeroizing;
@@ -30,7 +30,7 @@ pub fn read(path: &str) -> io::Result<Option<SecretFile>> {
 }
 
 /// Refuses encrypted secrets that do not fit into the one write of a deploy, before anything is uploaded.
-pub(crate) fn check_total(secrets: &[DocumentChange]) -> Result<(), CommandError> {
+pub(crate) fn check_total(secrets: &[FieldChange]) -> Result<(), CommandError> {
     if json!(secrets).to_string().len() <= BATCH_SIZE_MAX {
         return Ok(());
     }
@@ -59,7 +59,7 @@ mod tests {
         assert!(of_size(SIZE_MAX + 1).is_err());
         let text = "A".repeat(of_size(750 * 1024).unwrap().unwrap().content.len());
         let sealed = seal(&text, [key(1).node_id()], &[], Timestamp::default(), &[1; 32]).unwrap();
-        let change = DocumentChange::Set { path: "secrets.a".to_owned(), value: json!(sealed) };
+        let change = FieldChange::Set { path: "secrets.a".parse().unwrap(), value: json!(sealed) };
         assert!(check_total(std::slice::from_ref(&change)).is_ok());
         assert!(check_total(&[change.clone(), change]).is_err());
     }

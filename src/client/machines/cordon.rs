@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use raptor_api::fields::{self, Drain};
-use raptor_api::{ApiClient, DocumentChange, WriteRequest};
-use raptor_model::{NodeId, Plan};
+use raptor_api::{ApiClient, WriteRequest};
+use raptor_model::{FieldChange, NodeId, Plan};
 use raptor_store::document::DRAINED;
 use raptor_sys::clock::wall_clock;
 
@@ -12,12 +12,12 @@ use crate::journal::operator;
 use crate::machines::cluster_snapshot::{ClusterSnapshot, evicted};
 
 /// The change that marks `node` as drained.
-pub(crate) fn begin_drain(node: NodeId) -> DocumentChange {
+pub(crate) fn begin_drain(node: NodeId) -> FieldChange {
     fields::drain(node).set(&Drain { at: wall_clock(), by: operator() })
 }
 
 /// The change that removes the mark of [`begin_drain`].
-pub(crate) fn end_drain(node: NodeId) -> DocumentChange {
+pub(crate) fn end_drain(node: NodeId) -> FieldChange {
     fields::drain(node).unset()
 }
 
@@ -60,7 +60,7 @@ impl Cordon {
     }
 
     /// A failure is only a warning, because a full disk must not keep the operator from destroying machines.
-    async fn write(&self, note: &str, change: fn(NodeId) -> DocumentChange) {
+    async fn write(&self, note: &str, change: fn(NodeId) -> FieldChange) {
         let changes = self.nodes.iter().copied().map(change).collect();
         if let Err(error) =
             self.client.write(&WriteRequest { note: note.to_owned(), changes }).await

@@ -264,12 +264,12 @@ pub(crate) async fn remove_all_keys(
 /// Returns `backup` with the pool of the `running` cluster. An older list would lift quarantines, and the hosts
 /// no longer accept an older key.
 pub(crate) fn with_current_pool(backup: &Value, running: &Value) -> Value {
-    let path = fields::setting(&settings::compute_type(POOL)).path().clone();
-    let hosts = match path.find(running) {
-        Some(value) => FieldChange::Set { value: value.clone(), path },
-        None => FieldChange::Unset { path },
+    let pool = fields::setting(&settings::compute_type(POOL));
+    let hosts = match pool.json(running) {
+        Some(value) => pool.set(value),
+        None => pool.unset(),
     };
-    let key = FieldChange::Unset { path: fields::secret(POOL_KEY).path().clone() };
+    let key = fields::secret(POOL_KEY).unset();
 
     let mut document = backup.clone();
     for change in [hosts, key] {

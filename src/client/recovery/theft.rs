@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raptor_api::deploy::records_with_removed;
 use raptor_api::request::GetAuthorship;
-use raptor_api::{DocumentChange, WriteRequest, fields};
+use raptor_api::{WriteRequest, fields};
 use raptor_machines::cluster_key;
 use raptor_machines::config::Home;
 use raptor_machines::executor::login_keys::{USER, revocation};
@@ -19,7 +19,9 @@ use raptor_model::pool::POOL;
 use raptor_model::secret::{
     CLUSTER_KEY, OWN_KEYS, POOL_KEY, PROOF_SECRET, STOLEN_REASON, is_stolen, mark_stolen,
 };
-use raptor_model::{EventKind, FieldPath, Name, NodeId, SecretExposure, SecretRecords, Timestamp};
+use raptor_model::{
+    EventKind, FieldChange, FieldPath, Name, NodeId, SecretExposure, SecretRecords, Timestamp,
+};
 use raptor_planner::services::volumes::data_by_member;
 use raptor_store::document::{
     AuthoredChange, Authorship, CONFIG, MEMBERS, MemberRecord, RECOVERY, SECRETS, SSH_KEYS, TICKETS,
@@ -256,7 +258,11 @@ impl<'g> Lockout<'g> {
                 is_new |= self.evict(node).await?;
             } else {
                 let note = format!("remove {}", finding.path);
-                self.write(&note, vec![DocumentChange::Unset { path: finding.path }]).await?;
+                let path = finding
+                    .path
+                    .parse::<FieldPath>()
+                    .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+                self.write(&note, vec![FieldChange::Unset { path }]).await?;
                 (self.document, self.authorship) = read(&self.connection).await?;
             }
             done.removed.push(finding.summary);
@@ -320,11 +326,7 @@ impl<'g> Lockout<'g> {
         Ok(!member.role.is_worker())
     }
 
-    async fn write(
-        &mut self,
-        note: &str,
-        changes: Vec<DocumentChange>,
-    ) -> Result<(), CommandError> {
+    async fn write(&mut self, note: &str, changes: Vec<FieldChange>) -> Result<(), CommandError> {
         if !changes.is_empty() {
             let request = WriteRequest { note: note.to_owned(), changes };
             journal::write_document(self.session, &self.connection.client, &request, None).await?;
@@ -454,7 +456,7 @@ impl<'g> Lockout<'g> {
 
     /// A full member had root on those who hold the secrets that it does not. The members replace their own
     /// keys when they see this.
-    fn exposures(&self, is_known: impl Fn(&str) -> bool) -> Vec<DocumentChange> {
+    fn exposures(&self, is_known: impl Fn(&str) -> bool) -> Vec<FieldChange> {
         let (now, mut changes) = (wall_clock(), Vec::new());
         for (name, record) in
             secrets::records(&self.document).iter().filter(|it| is_known(it.0.as_str()))

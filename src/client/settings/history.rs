@@ -45,7 +45,7 @@ pub async fn revert<'a>(
     let config = FieldPath::root().join(CONFIG);
     let inside = |change: FieldChange| {
         let path = change.path().relative_to(&config).filter(|path| !path.is_root())?;
-        Some(write::at(change, path))
+        Some(change.with_path(path))
     };
     let changes: Option<Vec<FieldChange>> = changes.into_iter().map(inside).collect();
     let changes = changes.ok_or_else(|| {

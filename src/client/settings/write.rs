@@ -10,9 +10,9 @@ use std::path::Path;
 use raptor_agent::cluster::configuration_problems;
 use raptor_api::{WriteRequest, fields};
 use raptor_machines::config::{LayerName, Problem, jsonc};
+use raptor_model::FieldChange;
 use raptor_model::display::abridged_list;
 use raptor_model::shell::hint_argument;
-use raptor_model::{FieldChange, FieldPath};
 use raptor_store::document::CONFIG;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -180,21 +180,12 @@ pub(crate) fn validate_document(
             return Err(CommandError::config(message)
                 .with_hint(format!("`raptor config unset {}` removes it", hint_argument(path))));
         }
-        let moved = at(change.clone(), fields::setting(change.path()).path().clone());
+        let moved = fields::config_change(change);
         change.check().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
         moved.apply(&mut after).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
     }
     configuration::check_document(session, document, known, &after)?;
     Ok(after)
-}
-
-/// Returns the same change for another path.
-pub(crate) fn at(change: FieldChange, path: FieldPath) -> FieldChange {
-    match change {
-        FieldChange::Set { value, .. } => FieldChange::Set { path, value },
-        FieldChange::SetExact { value, .. } => FieldChange::SetExact { path, value },
-        FieldChange::Unset { .. } => FieldChange::Unset { path },
-    }
 }
 
 /// The note for the log if the user gives none.
@@ -227,7 +218,7 @@ pub(crate) fn plan_file<'a>(
     let mut request = WriteRequest { note: note.clone(), changes: Vec::new() };
     for change in &changes {
         change.apply(&mut tree).map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-        request.changes.push(fields::change_at(change, change.path()));
+        request.changes.push(change.clone());
     }
 
     let text = jsonc::update(text, tree.as_object().unwrap_or(&Map::new()));
@@ -272,7 +263,6 @@ fn write_draft(draft: &Path, text: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use raptor_api::DocumentChange;
     use serde_json::json;
 
     use super::*;
@@ -330,10 +320,10 @@ mod tests {
     fn config_changes_are_written_below_the_config_key_and_summarised() {
         let changes: Vec<FieldChange> =
             ["a", "b", "c.d", "e"].map(|path| set(path, json!(1))).into();
-        let DocumentChange::Set { path, .. } = fields::config_change(&changes[2]) else {
+        let FieldChange::Set { path, .. } = fields::config_change(&changes[2]) else {
             panic!("a set stays a set");
         };
-        assert_eq!(path, "config.c.d");
+        assert_eq!(path.to_string(), "config.c.d");
         assert_eq!(summary(&changes), "set a, set b, set c.d and 1 more");
     }
 }

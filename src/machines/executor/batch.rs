@@ -10,10 +10,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{ApiClient, DocumentChange, WriteRequest, fields};
+use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_model::{
-    ClusterId, Genesis, JumpHosts, Labels, MachineAccess, MachineRecord, MachineRecords, Member,
-    Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination, Timestamp, Tombstone,
+    ClusterId, FieldChange, Genesis, JumpHosts, Labels, MachineAccess, MachineRecord,
+    MachineRecords, Member, Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination,
+    Timestamp, Tombstone,
 };
 use raptor_planner::machines::ADOPTED;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -255,14 +256,11 @@ fn requested(jobs: &[MachineToAdd]) -> impl Iterator<Item = &MachineToAdd> {
     jobs.iter().filter(|job| job.origin == MachineSource::Created && !job.is_recorded)
 }
 
-pub(super) fn request_changes(request_id: RequestId, record: &MachineRecord) -> DocumentChange {
+pub(super) fn request_changes(request_id: RequestId, record: &MachineRecord) -> FieldChange {
     fields::machine(request_id).set(record)
 }
 
-pub(super) fn tombstone_changes(
-    request_id: RequestId,
-    tombstone: &Tombstone,
-) -> Vec<DocumentChange> {
+pub(super) fn tombstone_changes(request_id: RequestId, tombstone: &Tombstone) -> Vec<FieldChange> {
     vec![
         fields::tombstones().entry(&request_id).set(tombstone),
         fields::machine(request_id).unset(),
@@ -270,7 +268,7 @@ pub(super) fn tombstone_changes(
 }
 
 async fn write_requests(client: &ApiClient, jobs: &[MachineToAdd]) -> Result<()> {
-    let changes: Vec<DocumentChange> =
+    let changes: Vec<FieldChange> =
         requested(jobs).map(|job| request_changes(job.request_id, &job.record)).collect();
     if changes.is_empty() {
         return Ok(());
@@ -293,11 +291,7 @@ pub(super) async fn write_joined(
     write(client, note, joined_changes(job, record, &known)).await
 }
 
-pub(super) async fn write(
-    client: &ApiClient,
-    note: &str,
-    changes: Vec<DocumentChange>,
-) -> Result<()> {
+pub(super) async fn write(client: &ApiClient, note: &str, changes: Vec<FieldChange>) -> Result<()> {
     let request = WriteRequest { note: note.to_owned(), changes };
     client.write(&request).await.context("write to the document")
 }

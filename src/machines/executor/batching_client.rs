@@ -140,7 +140,8 @@ where
 
 #[cfg(test)]
 mod tests {
-    use raptor_api::{AgentError, DocumentChange};
+    use raptor_api::AgentError;
+    use raptor_model::FieldChange;
 
     use super::*;
 
@@ -167,7 +168,7 @@ mod tests {
     }
 
     fn request(note: &str) -> WriteRequest {
-        let changes = vec![DocumentChange::Unset { path: format!("a.{note}") }];
+        let changes = vec![FieldChange::Unset { path: format!("a.{note}").parse().unwrap() }];
         WriteRequest { note: note.to_owned(), changes }
     }
 

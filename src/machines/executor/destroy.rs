@@ -14,8 +14,7 @@ use raptor_api::fleet::DestroyMachine;
 use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::RefuseData;
 use raptor_api::{
-    AgentError, AgentStatus, ApiClient, ClientError, DocumentChange, VolumeReport, WriteRequest,
-    fields,
+    AgentError, AgentStatus, ApiClient, ClientError, VolumeReport, WriteRequest, fields,
 };
 use raptor_gateway::client::GatewayClient;
 use raptor_model::data_note::DataNote;
@@ -23,8 +22,8 @@ use raptor_model::gateway::GatewayPart;
 use raptor_model::pool::POOL;
 use raptor_model::snapshot::StoreId;
 use raptor_model::{
-    ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
-    RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
+    ClusterId, FieldChange, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan,
+    PlanAction, RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
 };
 use raptor_planner::machines::GuestKind;
 use raptor_planner::services::evacuation::{DiskCheck, Originals};
@@ -619,11 +618,7 @@ async fn addresses(client: Option<&ApiClient>, node: Option<NodeId>) -> Vec<IpAd
 }
 
 /// Removes a machine's record from the document. If the cluster is gone, there is no record.
-async fn forget_machine(
-    client: &ApiClient,
-    name: &str,
-    changes: Vec<DocumentChange>,
-) -> Result<()> {
+async fn forget_machine(client: &ApiClient, name: &str, changes: Vec<FieldChange>) -> Result<()> {
     let note = format!("machine {name} removed");
     match client.write(&WriteRequest { note, changes }).await {
         Ok(()) => Ok(()),

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use raptor_api::{ApiClient, DocumentChange, fields};
-use raptor_model::{MachineRecord, MachineRecords, RemovalMark, RequestId};
+use raptor_api::{ApiClient, fields};
+use raptor_model::{FieldChange, MachineRecord, MachineRecords, RemovalMark, RequestId};
 use raptor_sys::clock::wall_clock;
 
 use crate::compute::LOCAL_DRIVER;
@@ -116,7 +116,7 @@ fn failed(outcomes: &mut [MachineOutcome]) -> Vec<(RequestId, &mut Rollback)> {
     all.filter_map(|one| Some((one.request_id?, &mut one.failure.as_mut()?.rollback))).collect()
 }
 
-fn changes(request_id: RequestId, record: &MachineRecord, is_gone: bool) -> Vec<DocumentChange> {
+fn changes(request_id: RequestId, record: &MachineRecord, is_gone: bool) -> Vec<FieldChange> {
     if is_gone {
         return tombstone_changes(request_id, &record.tombstone(wall_clock(), REASON, true));
     }
@@ -160,10 +160,10 @@ mod tests {
         }))
         .unwrap();
         let withdrawn = changes(request_id, &record, true);
-        assert!(matches!(withdrawn.last(), Some(DocumentChange::Unset { .. })), "{withdrawn:?}");
+        assert!(matches!(withdrawn.last(), Some(FieldChange::Unset { .. })), "{withdrawn:?}");
         let marked = changes(request_id, &record, false);
-        let [DocumentChange::Set { path, .. }] = marked.as_slice() else { panic!("{marked:?}") };
-        assert_eq!(*path, format!("machines.{request_id}.removal"));
+        let [FieldChange::Set { path, .. }] = marked.as_slice() else { panic!("{marked:?}") };
+        assert_eq!(path.to_string(), format!("machines.{request_id}.removal"));
     }
 
     #[test]

@@ -11,8 +11,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{ApiClient, DocumentChange, WriteRequest, fields};
-use raptor_model::MachineAccess;
+use raptor_api::{ApiClient, WriteRequest, fields};
+use raptor_model::{FieldChange, MachineAccess};
 use raptor_store::document::SSH_KEYS;
 use raptor_sys::clock::wall_clock;
 use serde_json::Value;
@@ -56,7 +56,7 @@ impl MachineExecutor {
         let Some(own) = self.own_key(compute_type).await? else { return Ok(()) };
         let document = client.document().await.context("publish raptor's SSH key")?;
         let cluster = cluster_key::renewal(&document, wall_clock());
-        let mut changes: Vec<DocumentChange> =
+        let mut changes: Vec<FieldChange> =
             cluster.context("create the cluster's SSH key")?.into_iter().collect();
         if keys_of(&document).all(|key| key != own) {
             let holder = self.settings().member.map_or_else(|| user(&own), |node| node.to_string());
@@ -73,7 +73,7 @@ impl MachineExecutor {
 }
 
 /// The changes that keep the key `line` of `owner` from new machines, and remove it from the others.
-pub fn revocation(owner: &str, line: &str) -> [DocumentChange; 2] {
+pub fn revocation(owner: &str, line: &str) -> [FieldChange; 2] {
     [fields::ssh_key(owner).unset(), fields::revoked_ssh_key(&user(line)).set(line)]
 }
 

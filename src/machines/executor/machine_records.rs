@@ -2,10 +2,11 @@
 //! address it is still one machine, with one record. No I/O.
 
 use anyhow::{Result, anyhow};
-use raptor_api::{DocumentChange, fields, member_overview};
+use raptor_api::{fields, member_overview};
 use raptor_model::shell::hint_argument;
 use raptor_model::{
-    Challenge, MachineRecord, MachineRecords, Member, Name, NodeId, RequestId, Tombstones,
+    Challenge, FieldChange, MachineRecord, MachineRecords, Member, Name, NodeId, RequestId,
+    Tombstones,
 };
 use raptor_planner::machines::ADOPTED;
 use serde_json::Value;
@@ -31,7 +32,7 @@ pub(super) fn joined_changes(
     job: &MachineToAdd,
     record: &MachineRecord,
     known: &MachineRecords,
-) -> Vec<DocumentChange> {
+) -> Vec<FieldChange> {
     if job.origin == MachineSource::Created {
         let machine = fields::machine(job.request_id);
         return vec![
@@ -160,12 +161,12 @@ mod tests {
         machine_jobs(&plan, &MachineRecords::new(), now).pop().unwrap()
     }
 
-    fn paths(changes: &[DocumentChange]) -> Vec<String> {
-        let path = |change: &DocumentChange| match change {
-            DocumentChange::Set { path, .. } | DocumentChange::SetExact { path, .. } => {
+    fn paths(changes: &[FieldChange]) -> Vec<String> {
+        let path = |change: &FieldChange| match change {
+            FieldChange::Set { path, .. } | FieldChange::SetExact { path, .. } => {
                 format!("set {path}")
             }
-            DocumentChange::Unset { path } => format!("unset {path}"),
+            FieldChange::Unset { path } => format!("unset {path}"),
         };
         changes.iter().map(path).collect()
     }
@@ -175,10 +176,8 @@ mod tests {
         let known = MachineRecords::from([(id(1), record("a", "root@a", 1, 1_000))]);
         let again = record("a", "root@10.77.1.8", 1, 9_000);
         let changes = joined_changes(&added(2, "root@10.77.1.8"), &again, &known);
-        let [DocumentChange::Set { path, value }] = changes.as_slice() else {
-            panic!("{changes:?}")
-        };
-        assert_eq!(*path, format!("machines.{}", id(1)));
+        let [FieldChange::Set { path, value }] = changes.as_slice() else { panic!("{changes:?}") };
+        assert_eq!(path.to_string(), format!("machines.{}", id(1)));
         assert_eq!(value["created_at"], json!(Timestamp::from_millis(1_000)));
         assert_eq!(value["access"]["destination"], "root@10.77.1.8");
 

@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, WriteRequest};
+use raptor_model::FieldChange;
 use raptor_store::backup::Archive;
 use raptor_store::secrets::AgeIdentity;
 use serde_json::{Value, json};
@@ -128,7 +129,7 @@ fn restore_that_was_killed_after_founding_is_finished_by_the_same_command() {
     let new = Sandbox::new();
     new.spawn(1);
     let value = json!({"backup": archives(Path::new(&place))[0], "has_document": false});
-    let changes = vec![DocumentChange::Set { path: "restoring".to_owned(), value }];
+    let changes = vec![FieldChange::Set { path: "restoring".parse().unwrap(), value }];
     let request = WriteRequest { note: "begin".to_owned(), changes };
     let socket = new.machine("local-1").join("agent/agent.sock");
     let runtime = tokio::runtime::Runtime::new().unwrap();

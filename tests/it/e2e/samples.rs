@@ -10,9 +10,9 @@ use raptor_api::request::{
     GetAppReports, GetDocumentLog, GetFleetPlan, GetMemberReport, GetMesh, GetStatus, GetUpgrade,
     ListApps, ListEvents, ListMembers, ListTickets, ListVolumes,
 };
-use raptor_api::{ApiClient, DocumentChange, Request, WriteRequest};
-use raptor_model::TaskSpec;
+use raptor_api::{ApiClient, Request, WriteRequest};
 use raptor_model::gateway::GatewayPart;
+use raptor_model::{FieldChange, TaskSpec};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -172,7 +172,10 @@ fn app_that_a_newer_version_has_written_is_reported_and_its_tasks_are_left_alone
     let revision = text(&app["revisions"][text(&app["desired"])]);
     let newer = json!(revision.replacen("\"web\":{", "\"web\":{\"flux\":1,", 1));
     let write = |values: Vec<(&str, Value)>| {
-        let set = |(key, value)| DocumentChange::Set { path: format!("apps.shop.{key}"), value };
+        let set = |(key, value)| FieldChange::Set {
+            path: format!("apps.shop.{key}").parse().unwrap(),
+            value,
+        };
         let request = WriteRequest {
             note: "newer".to_owned(),
             changes: values.into_iter().map(set).collect(),

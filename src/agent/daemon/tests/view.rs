@@ -53,7 +53,7 @@ async fn service_appears_in_the_view_and_in_dns_exactly_when_it_is_on_disk() {
         start(Arc::new(System), machine.home(), AgentSettings::default()).await.unwrap();
 
     let value = json!({"desired": "first", "nodes": {"web": [machine.node]}});
-    let changes = vec![DocumentChange::Set { path: "apps.shop".to_owned(), value }];
+    let changes = vec![FieldChange::Set { path: "apps.shop".parse().unwrap(), value }];
     let (reply, _response) = tokio::sync::oneshot::channel();
     agent.core.handle_command(Command::Write(WriteRequest { note: String::new(), changes }, reply));
     assert!(agent.context.cluster().apps().is_empty());

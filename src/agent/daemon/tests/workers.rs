@@ -62,7 +62,7 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
     assert!(refusal.unwrap().to_string().contains(reason));
 
     let api = peers.api(node);
-    let change = DocumentChange::Set { path: "config.user.a".to_owned(), value: json!(1) };
+    let change = FieldChange::Set { path: "config.user.a".parse().unwrap(), value: json!(1) };
     let admit = AdmitRequest {
         node: key(9).node_id(),
         name: "friend".parse().unwrap(),

@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use raptor_api::error::chain;
-use raptor_api::{AgentError, DocumentChange, WriteRequest, fields};
+use raptor_api::{AgentError, WriteRequest, fields};
 use raptor_machines::cluster_key::ClusterKeyError;
 use raptor_machines::config::{CertificateIssuer, CertificatesConfig, Home};
 use raptor_model::certificate::secret_name;
 use raptor_model::secret::{MANAGED_NOTE, PROOF_SECRET, is_stolen};
-use raptor_model::{CertificateRecord, Member, Role, SecretRecords, Status, Timestamp};
+use raptor_model::{
+    CertificateRecord, FieldChange, Member, Role, SecretRecords, Status, Timestamp,
+};
 use raptor_planner::certificates::{
     HostAnswer, INTERNAL, MemberAddresses, due_at, is_private_host, reachability_problem,
     unsupported_by_acme,
@@ -376,18 +378,18 @@ impl Orders {
         key: &str,
         public: String,
         now: Timestamp,
-    ) -> Result<DocumentChange, OrderError> {
+    ) -> Result<FieldChange, OrderError> {
         let document = self.cluster.export_document().await?;
         let note = format!("{note}{MANAGED_NOTE}");
         Ok(secrets::change(&document, name, &note, key, public, now)?)
     }
 
-    async fn write(&self, subject: &str, changes: Vec<DocumentChange>) -> Result<(), OrderError> {
+    async fn write(&self, subject: &str, changes: Vec<FieldChange>) -> Result<(), OrderError> {
         let request = WriteRequest { note: format!("certificate: {subject}"), changes };
         Ok(self.cluster.write(request).await?)
     }
 }
 
-fn change(host: &str, record: &CertificateRecord) -> DocumentChange {
+fn change(host: &str, record: &CertificateRecord) -> FieldChange {
     fields::certificate(host).set(record)
 }

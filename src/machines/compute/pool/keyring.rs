@@ -1,9 +1,9 @@
 //! The pool's SSH keys. One secret holds the current key, and the older keys that some hosts may still have.
 
 use data_encoding::HEXLOWER;
-use raptor_api::{DocumentChange, fields};
+use raptor_api::fields;
 use raptor_model::secret::POOL_KEY;
-use raptor_model::{ClusterId, SecretRecord, SshKey};
+use raptor_model::{ClusterId, FieldChange, SecretRecord, SshKey};
 use raptor_store::secrets::seal;
 use raptor_sys::clock::{self, RandomError, wall_clock};
 use serde_json::Value;
@@ -83,7 +83,7 @@ impl Keyring {
     ///
     /// # Errors
     /// Fails if the value cannot be encrypted.
-    pub fn changes(&self, document: &Value) -> Result<Vec<DocumentChange>, ClusterKeyError> {
+    pub fn changes(&self, document: &Value) -> Result<Vec<FieldChange>, ClusterKeyError> {
         let mut text = Zeroizing::new(format!("{}\n", self.comment));
         for seed in self.seeds() {
             HEXLOWER.encode_append(seed.as_slice(), &mut text);
