@@ -14,6 +14,8 @@ use raptor_model::{
     MachineRecord, MachineRecords, Name, NodeId, RemovalMark, RequestId, Role, SecretExposure,
     SecretRecord, Timestamp, Tombstones,
 };
+use raptor_planner::computers::GUESTS;
+use raptor_planner::services::volumes::MODULE_DATA;
 use raptor_planner::upgrade::Upgrade;
 use raptor_store::document::{
     BACKUPS, CERTIFICATES, CONFIG, DRAINED, MACHINES, MEMBERS, MemberRecord, RECOVERY, RESTORING,
@@ -22,6 +24,8 @@ use raptor_store::document::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+
+use crate::member_overview::REVOKED_AT;
 
 /// Top-level key of the cluster's identity.
 pub const CLUSTER: &str = "cluster";
@@ -192,7 +196,10 @@ pub fn ticket(id: &str) -> Field<TicketRecord> {
 impl Field<TicketRecord> {
     keys! {
         uses_left: u32,
-        revoked_at: Timestamp,
+    }
+
+    pub fn revoked_at(&self) -> Field<Timestamp> {
+        self.child(REVOKED_AT)
     }
 }
 
@@ -217,8 +224,14 @@ impl Field<MachineRecord> {
         removal: RemovalMark,
         left_data: BTreeMap<String, String>,
         may_have_unknown_data: bool,
-        guests: BTreeSet<NodeId>,
-        module_data: String,
+    }
+
+    pub fn guests(&self) -> Field<BTreeSet<NodeId>> {
+        self.child(GUESTS)
+    }
+
+    pub fn module_data(&self) -> Field<String> {
+        self.child(MODULE_DATA)
     }
 
     pub fn host_keys(&self) -> Field<Vec<String>> {
