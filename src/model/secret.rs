@@ -24,6 +24,9 @@ pub const ACCOUNT_SECRET: &str = "acme-account";
 /// The key of the cluster's certificate authority. Its public part is the root certificate.
 pub const ROOT_SECRET: &str = "tls-authority";
 
+/// Begins the name of each secret that holds the key of a certificate.
+pub const TLS_PREFIX: &str = "tls-";
+
 /// raptor's own keys. No app and no worker gets them.
 pub const OWN_KEYS: [&str; 5] = [CLUSTER_KEY, POOL_KEY, PROOF_SECRET, ACCOUNT_SECRET, ROOT_SECRET];
 
@@ -133,10 +136,18 @@ pub fn is_stolen(secrets: &SecretRecords, name: &str) -> bool {
     secrets.iter().any(|(known, record)| known.as_str() == name && record.stolen_by.is_some())
 }
 
+/// Whether the members create and replace the secret `name` themselves.
+///
+/// The note alone is not enough: a stolen member could add it to a user's secret to hide that it changed the value.
+pub fn is_managed(name: &str, note: &str) -> bool {
+    let is_own_name = OWN_KEYS.contains(&name) || name.starts_with(TLS_PREFIX);
+    is_own_name && note.ends_with(MANAGED_NOTE)
+}
+
 /// Why `app` may not use the secret `name`; none if it may.
 pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<SecretRefusal> {
     let record = secrets.iter().find(|(known, _)| known.as_str() == name).map(|(_, record)| record);
-    if OWN_KEYS.contains(&name) || record.is_some_and(|record| record.is_managed()) {
+    if OWN_KEYS.contains(&name) || record.is_some_and(|record| record.is_managed(name)) {
         return Some(SecretRefusal::OwnKey { name: name.to_owned() });
     }
     let owner = record?.app().filter(|owner| *owner != app)?;
@@ -158,8 +169,9 @@ impl SecretRecord {
         self.note.strip_prefix(APP_NOTE)
     }
 
-    pub fn is_managed(&self) -> bool {
-        self.note.ends_with(MANAGED_NOTE)
+    /// Applies [`is_managed`] to this record, which is stored as `name`.
+    pub fn is_managed(&self, name: &str) -> bool {
+        is_managed(name, &self.note)
     }
 
     pub fn current(&self) -> Option<(&str, &EncryptedValue)> {
@@ -180,6 +192,15 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
+
+    #[test]
+    fn note_alone_does_not_make_a_secret_managed() {
+        let note = format!("a key{MANAGED_NOTE}");
+        assert!(is_managed(CLUSTER_KEY, &note));
+        assert!(is_managed(&crate::certificate::secret_name("shop.example.org"), &note));
+        assert!(!is_managed("db-password", &note));
+        assert!(!is_managed("tls-key", "uploaded by hand"));
+    }
 
     #[test]
     fn late_key_for_a_replaced_value_does_not_hide_the_new_one() {

@@ -93,7 +93,7 @@ impl Core {
         if [CLUSTER_KEY, POOL_KEY, PROOF_SECRET].contains(&name.as_str()) {
             return Some(with_command(&format!("evict --stolen {thief}"), "replaces it"));
         }
-        if record.is_managed() {
+        if record.is_managed(name.as_str()) {
             let effect = "says why the members have not replaced it yet";
             return Some(with_command("service certificates", effect));
         }

@@ -390,8 +390,9 @@ impl<'g> Lockout<'g> {
             done.replaced.push("the recovery key".to_owned());
             self.document = self.connection.client.document().await?;
         }
-        let stolen =
-            secrets.iter().filter(|(_, record)| record.is_managed() && record.stolen_by.is_some());
+        let stolen = secrets.iter().filter(|(name, record)| {
+            record.is_managed(name.as_str()) && record.stolen_by.is_some()
+        });
         done.replaced.extend(stolen.map(|(name, _)| name.to_string()));
         if fields::secret(CLUSTER_KEY).exists(&self.document)
             && (is_taken(&[SECRETS, CLUSTER_KEY])
@@ -463,7 +464,7 @@ impl<'g> Lockout<'g> {
         {
             let Some((id, value)) = record.current() else { continue };
             let (name, reason) = (name.as_str(), STOLEN_REASON.to_owned());
-            changes.push(if record.is_managed() && value.set_at > now.after(CLOCK_SKEW_MAX) {
+            changes.push(if record.is_managed(name) && value.set_at > now.after(CLOCK_SKEW_MAX) {
                 fields::secret(name).unset()
             } else {
                 let exposure = SecretExposure {

@@ -173,7 +173,7 @@ pub async fn rotate(
     }
     let records = secrets::records(&document);
     let known = records.get(&name).ok_or_else(|| unknown(&name, &records))?;
-    if known.is_managed() {
+    if known.is_managed(name.as_str()) {
         let error = CommandError::user(format!("the members create the secret {name}"));
         return Err(error.with_hint(format!("after `raptor secret rm {name}` they make a new one")));
     }

@@ -10,7 +10,7 @@ use raptor_api::{AgentError, WriteRequest, fields};
 use raptor_machines::cluster_key::ClusterKeyError;
 use raptor_machines::config::{CertificateIssuer, CertificatesConfig, Home};
 use raptor_model::certificate::secret_name;
-use raptor_model::secret::{MANAGED_NOTE, PROOF_SECRET, is_stolen};
+use raptor_model::secret::{MANAGED_NOTE, PROOF_SECRET, TLS_PREFIX, is_stolen};
 use raptor_model::{
     CertificateRecord, FieldChange, Member, Role, SecretRecords, Status, Timestamp,
 };
@@ -95,11 +95,12 @@ impl Controller for Orders {
         if self.awaits_recovery_key(&secrets) {
             return Ok(Requeue::After(POLL_INTERVAL));
         }
-        let stolen =
-            secrets.iter().filter(|(_, record)| record.is_managed() && record.stolen_by.is_some());
+        let stolen = secrets.iter().filter(|(name, record)| {
+            record.is_managed(name.as_str()) && record.stolen_by.is_some()
+        });
         // The certificate of a published host serves until there is a new one.
         let is_served = |name: &str| hosts.keys().any(|host| secret_name(host) == name);
-        let is_mine = |name: &&str| *name == ACCOUNT_SECRET || name.starts_with("tls-");
+        let is_mine = |name: &&str| *name == ACCOUNT_SECRET || name.starts_with(TLS_PREFIX);
         let stolen: Vec<&str> = stolen
             .map(|(name, _)| name.as_str())
             .filter(|name| is_mine(name) && !is_served(name))

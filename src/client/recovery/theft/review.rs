@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::secret::{APP_NOTE, MANAGED_NOTE, OWN_KEYS};
+use raptor_model::secret::{APP_NOTE, OWN_KEYS, is_managed};
 use raptor_model::volume_history::Generation;
 use raptor_model::{FieldPath, NodeId, Timestamp};
 use raptor_store::document::{
@@ -116,7 +116,7 @@ impl Review<'_> {
             }
             [SECRETS, name, ..] => {
                 let note = self.document[SECRETS][name]["note"].as_str().unwrap_or_default();
-                if OWN_KEYS.contains(&name) || note.ends_with(MANAGED_NOTE) {
+                if OWN_KEYS.contains(&name) || is_managed(name, note) {
                     return None;
                 }
                 if let Some(app) = note.strip_prefix(APP_NOTE) {
