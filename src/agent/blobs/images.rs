@@ -37,7 +37,7 @@ use raptor_runtime::{
 };
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::DockerError;
-use raptor_sys::error::mentions_full_disk;
+use raptor_sys::error::{SystemError, mentions_full_disk};
 use raptor_sys::files::{create_folder, write_atomic};
 use raptor_sys::sync::lock;
 use serde::de::DeserializeOwned;
@@ -478,7 +478,7 @@ impl Images {
         let tag = ImageReference::parse(&content.image).copy_tag();
         let tag = tag.unwrap_or_else(|| content.image.clone());
         if let Err(cause) = self.shared.docker.load(tag, config, layers).await {
-            if !mentions_full_disk(&chain(&cause)) {
+            if !matches!(cause, DockerError::System(SystemError::NoSpace { .. })) {
                 return Err(failed(cause).into());
             }
             let member = self.shared.cluster.own_name();
@@ -1042,7 +1042,6 @@ impl Images {
 #[cfg(test)]
 mod tests {
     use raptor_model::AppIntent;
-    use raptor_sys::error::SystemError;
 
     use super::*;
 
