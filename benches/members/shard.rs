@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 use rand::rngs::SmallRng;
+use raptor_mesh::LinkHealth;
 use raptor_mesh::gossip::{Gossip, GossipOutput};
 use raptor_model::{Moment, NodeId};
 
@@ -219,7 +220,7 @@ impl Share {
                 }
                 member.armed = None;
                 if gossip.poll_timeout().is_some_and(|due| due <= now) {
-                    gossip.handle_timeout(now);
+                    gossip.handle_timeout(now, |_| LinkHealth::Closed);
                 }
                 None
             }

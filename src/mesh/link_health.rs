@@ -1,11 +1,10 @@
-//! Tells a slow member from a dead member by the state of its links (decision 68).
+//! Tells a slow member from a dead member by the state of its links (decisions 68 and 69).
 //!
-//! Neighbours ping each other directly, and advertise a broken link within about a second. A probe of gossip needs a
-//! handshake and several hops, so overload delays it much more.
+//! Neighbours ping each other directly. They advertise a link as suspect if its pings go unanswered for about half a
+//! second, and close it only after four seconds of silence. An overloaded member responds late, so its links may be
+//! suspect, but they stay open.
 
 use std::net::Ipv6Addr;
-
-use raptor_model::NodeId;
 
 use crate::core::Mesh;
 use crate::metric::SUSPECT_COST_US;
@@ -13,8 +12,11 @@ use crate::metric::SUSPECT_COST_US;
 /// What the link state says about another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkHealth {
-    /// The member has no working route, or at most half of its links work.
-    Doubtful,
+    /// The member has no route, or at least half of its links are closed.
+    Closed,
+    /// Most of its links are open, but its route or at least half of its links are suspect. The member is slow, or has
+    /// died in the last few seconds.
+    Suspect,
     /// Most of its links work, and packets to it take one hop.
     Direct,
     /// Most of its links work, and packets to it take several hops.
@@ -22,18 +24,19 @@ pub enum LinkHealth {
 }
 
 impl Mesh {
-    /// Judges `node` by its links to this member and to the members that `is_trusted` accepts.
-    pub fn link_health(&self, node: NodeId, is_trusted: impl Fn(Ipv6Addr) -> bool) -> LinkHealth {
-        let address = node.address();
+    /// Judges the member at `address` by its links to this member and to the members that `is_trusted` accepts.
+    pub fn link_health(
+        &self,
+        address: Ipv6Addr,
+        is_trusted: impl Fn(Ipv6Addr) -> bool,
+    ) -> LinkHealth {
         let states = self.link_state.db();
-        let Some(state) = states.get(address) else { return LinkHealth::Doubtful };
-        let Some(route) = self.routes.get(&address) else { return LinkHealth::Doubtful };
-        if route.cost_us >= u64::from(SUSPECT_COST_US) {
-            return LinkHealth::Doubtful;
-        }
+        let Some(state) = states.get(address) else { return LinkHealth::Closed };
+        let Some(route) = self.routes.get(&address) else { return LinkHealth::Closed };
 
         // A dead member's last advertisement names all of its links, so only their other ends count.
         let mut link_count = 0;
+        let mut open_count = 0;
         let mut working_count = 0;
         for &neighbour in state.neighbours.keys() {
             if neighbour != self.own && !is_trusted(neighbour) {
@@ -42,13 +45,17 @@ impl Mesh {
 
             link_count += 1;
             let metric = states.get(neighbour).and_then(|state| state.neighbours.get(&address));
-            if metric.is_some_and(|metric| !metric.is_suspect()) {
+            let Some(metric) = metric else { continue };
+            open_count += 1;
+            if !metric.is_suspect() {
                 working_count += 1;
             }
         }
 
-        if working_count * 2 <= link_count {
-            LinkHealth::Doubtful
+        if open_count * 2 <= link_count {
+            LinkHealth::Closed
+        } else if working_count * 2 <= link_count || route.cost_us >= u64::from(SUSPECT_COST_US) {
+            LinkHealth::Suspect
         } else if route.hops == 1 {
             LinkHealth::Direct
         } else {

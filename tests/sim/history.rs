@@ -130,6 +130,8 @@ pub enum Fault {
     FlakyNetwork,
     /// Long datagrams are delayed, while gossip passes.
     SlowStreams,
+    /// All datagrams are delayed, as by the queue of an overloaded agent.
+    SlowNetwork,
     SlowDisk,
     FullDisk,
     /// No snapshot of the volumes on this machine can be taken.
@@ -165,7 +167,11 @@ impl Fault {
     pub fn may_split_cluster(self) -> bool {
         matches!(
             self,
-            Self::Partition | Self::CutLinkTo(_) | Self::FlakyNetwork | Self::SlowStreams
+            Self::Partition
+                | Self::CutLinkTo(_)
+                | Self::FlakyNetwork
+                | Self::SlowStreams
+                | Self::SlowNetwork
         )
     }
 }
@@ -206,6 +212,7 @@ impl Step {
                     ("cut-link", ["to", receiver]) => Fault::CutLinkTo(find(receiver)),
                     ("flaky-network", []) => Fault::FlakyNetwork,
                     ("slow-streams", []) => Fault::SlowStreams,
+                    ("slow-network", []) => Fault::SlowNetwork,
                     ("slow-disk", []) => Fault::SlowDisk,
                     ("full-disk", []) => Fault::FullDisk,
                     ("fail-snapshots", []) => Fault::FailSnapshots,

@@ -81,6 +81,9 @@ impl Network {
         if applies(Fault::SlowStreams) && datagram.bytes.len() > SMALL_DATAGRAM_BYTES {
             delay_ms += 2000;
         }
+        if applies(Fault::SlowNetwork) {
+            delay_ms += 1800;
+        }
 
         let mut copies = 1;
         let mut jitter_ms = 0;

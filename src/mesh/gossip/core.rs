@@ -29,10 +29,10 @@ const REACH_INTERVAL_ALONE: Duration = Duration::from_secs(1);
 const NOTICE_REPEATS: u8 = 2;
 /// A suspicion of a flapping member lasts this many times as long, because the member is probably slow again.
 const FLAPPING_SUSPICION_FACTOR: u32 = 4;
-/// How often the timeout of a direct probe starts again while the links of its target work.
+/// While the links of a probe's target work, the probe's timeout is restarted up to this many times.
 const PROBE_EXTENSIONS_MAX: u8 = 5;
-/// How long a member may stay suspected because its links work.
-const LINKED_SUSPICION_MAX: Duration = Duration::from_secs(30);
+/// How long a silent member may count as alive because its links are open.
+pub(super) const LINKED_SUSPICION_MAX: Duration = Duration::from_secs(30);
 /// Members that a leaving member notifies.
 const GOODBYES: usize = 16;
 
@@ -93,8 +93,8 @@ pub struct Gossip {
     pub(super) has_left: bool,
     /// The members whose word about others does not count.
     pub(super) workers: BTreeSet<Ipv6Addr>,
-    /// The members that a worker has called dead, and that have been silent since.
-    pub(super) accused: BTreeSet<Ipv6Addr>,
+    /// When a worker reported each of these members as dead. They have sent nothing since then.
+    pub(super) accused: BTreeMap<Ipv6Addr, Moment>,
     flapping_members: BTreeSet<Ipv6Addr>,
     suspicion_slowdowns: BTreeMap<NodeId, u32>,
     health: LocalHealth,
@@ -127,7 +127,7 @@ impl Gossip {
             partner: None,
             has_left: false,
             workers: BTreeSet::new(),
-            accused: BTreeSet::new(),
+            accused: BTreeMap::new(),
             flapping_members: BTreeSet::new(),
             suspicion_slowdowns: BTreeMap::new(),
             health: LocalHealth::new(identity.generation, settings.suspicion),
@@ -263,13 +263,8 @@ impl Gossip {
         self.timers.next_due(self.swim.has_news())
     }
 
-    /// Like [`Self::handle_timeout_with`], for a caller that knows nothing about links.
-    pub fn handle_timeout(&mut self, now: Moment) {
-        self.handle_timeout_with(now, |_| LinkHealth::Doubtful);
-    }
-
-    /// Runs the due timers. A member whose links work gets more time to respond.
-    pub fn handle_timeout_with(&mut self, now: Moment, link_health: impl Fn(NodeId) -> LinkHealth) {
+    /// Runs the due timers. A member whose links are open gets more time to respond.
+    pub fn handle_timeout(&mut self, now: Moment, link_health: impl Fn(Ipv6Addr) -> LinkHealth) {
         self.timers.notice_pause(now);
         while let Some(event) = self.timers.pop_due(now) {
             match event {
@@ -284,7 +279,7 @@ impl Gossip {
                     self.give_notice(now, identity, incarnation, repeats);
                 }
                 GossipTimer::Verify { identity, greetings } => {
-                    self.verify(now, identity, greetings);
+                    self.verify(now, identity, greetings, link_health(identity.address));
                 }
             }
             self.settle(now);
@@ -296,17 +291,16 @@ impl Gossip {
         &mut self,
         now: Moment,
         timer: &Timer<MemberIdentity>,
-        link_health: impl Fn(NodeId) -> LinkHealth,
+        link_health: impl Fn(Ipv6Addr) -> LinkHealth,
     ) -> Option<Duration> {
         match timer {
             // Indirect probes and a suspicion cost many more packets than the probe, and would add to an overload. A
             // neighbour gets no extension, because its link notices a death later than the probe does.
             Timer::SendIndirectProbe { probed_id, .. } => {
-                let node = self.members.get(probed_id.address)?.node;
                 let probe = self.pending_probe.as_mut()?;
                 if probe.target != probed_id.address
                     || probe.extension_count >= PROBE_EXTENSIONS_MAX
-                    || link_health(node) != LinkHealth::Routed
+                    || link_health(probed_id.address) != LinkHealth::Routed
                 {
                     return None;
                 }
@@ -319,7 +313,7 @@ impl Gossip {
                 let member = self.members.get(member_id.address)?;
                 if self.swim.suspicion(member_id.address) != Some((*member_id, *incarnation))
                     || now.since(member.since) >= LINKED_SUSPICION_MAX
-                    || link_health(member.node) == LinkHealth::Doubtful
+                    || link_health(member_id.address) == LinkHealth::Closed
                 {
                     return None;
                 }

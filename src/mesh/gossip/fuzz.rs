@@ -11,6 +11,7 @@ use crate::gossip::core::Gossip;
 use crate::gossip::packet::GossipPacket;
 use crate::gossip::push_pull::{PushPullRequest, PushPullResponse, decode};
 use crate::gossip::sim::{EPOCH_MILLIS, key};
+use crate::link_health::LinkHealth;
 
 static NODES: LazyLock<Vec<NodeId>> = LazyLock::new(|| (0..3).map(|i| key(i).node_id()).collect());
 
@@ -76,7 +77,7 @@ fn gossip_keeps_running_after_arbitrary_messages() {
                     5 => drop(gossip.handle_exchange_response(now, source, &bytes)),
                     _ => gossip.handle_packet(now, source, &bytes),
                 }
-                gossip.handle_timeout(now);
+                gossip.handle_timeout(now, |_| LinkHealth::Closed);
                 while gossip.poll_output().is_some() {}
             }
             assert!(gossip.poll_timeout().is_some());

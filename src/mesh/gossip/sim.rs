@@ -123,7 +123,7 @@ impl GossipSimulation {
             .collect();
         let random = SmallRng::seed_from_u64(seed);
         let (queue, sequence) = (BTreeMap::new(), 0);
-        let link_health = LinkHealth::Doubtful;
+        let link_health = LinkHealth::Closed;
         Self { machines, now: Moment::START, link_health, weather, queue, sequence, random, index }
     }
 
@@ -299,7 +299,7 @@ impl GossipSimulation {
         if let Some(gossip) = &mut self.machines[number].gossip
             && gossip.poll_timeout().is_some_and(|due| due <= now)
         {
-            gossip.handle_timeout_with(now, |_| self.link_health);
+            gossip.handle_timeout(now, |_| self.link_health);
         }
         self.flush(number);
     }

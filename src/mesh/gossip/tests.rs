@@ -379,9 +379,9 @@ fn false_suspicion_lengthens_the_timeouts_but_real_deaths_do_not() {
 }
 
 #[test]
-fn member_with_working_links_stays_suspected_until_its_links_fail() {
+fn member_with_slow_links_stays_suspected_until_its_links_close() {
     let mut world = GossipSimulation::settled(2, FaultProfile::default(), 1);
-    world.link_health = LinkHealth::Direct;
+    world.link_health = LinkHealth::Suspect;
 
     world.kill(0);
     world.run(Duration::from_millis(2_100));
@@ -389,7 +389,7 @@ fn member_with_working_links_stays_suspected_until_its_links_fail() {
     world.run(seconds(15));
     assert_eq!(world.status(1, 0), Some(Status::Suspect));
 
-    world.link_health = LinkHealth::Doubtful;
+    world.link_health = LinkHealth::Closed;
     world.run(seconds(1));
     assert_eq!(world.status(1, 0), Some(Status::Failed));
 }
@@ -419,6 +419,6 @@ fn slow_responses_over_working_links_cause_no_suspicion() {
         history.filter(|(_, _, status)| *status == Status::Suspect).count()
     };
 
-    assert_ne!(suspicion_count(LinkHealth::Doubtful), 0);
+    assert_ne!(suspicion_count(LinkHealth::Closed), 0);
     assert_eq!(suspicion_count(LinkHealth::Routed), 0);
 }

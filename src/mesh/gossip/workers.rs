@@ -6,9 +6,10 @@ use std::net::Ipv6Addr;
 use foca::{Member, State};
 use raptor_model::{Moment, NodeId};
 
-use crate::gossip::core::Gossip;
+use crate::gossip::core::{Gossip, LINKED_SUSPICION_MAX};
 use crate::gossip::swim::{GENERATION_MAX, MemberIdentity};
 use crate::gossip::timers::GossipTimer;
+use crate::link_health::LinkHealth;
 
 /// How often an accused member is greeted. Together they take as long as a suspicion.
 const GREETINGS: u8 = 6;
@@ -42,28 +43,41 @@ impl Gossip {
             && self.swim.get(identity.address).is_some_and(is_living)
             && !self.timers.verifies(identity.address)
         {
-            self.accused.insert(identity.address);
-            self.verify(now, identity, GREETINGS);
+            self.accused.insert(identity.address, now);
+            self.greet_accused(now, identity, GREETINGS - 1);
         }
         false
     }
 
-    /// Without this, a few full members would need minutes to probe all of many workers.
-    pub(super) fn verify(&mut self, now: Moment, identity: MemberIdentity, greetings: u8) {
-        if !self.accused.contains(&identity.address) {
+    /// Greets an accused member again, or declares it dead. Without the reports of workers, a few full members would
+    /// need minutes to probe all of many workers.
+    pub(super) fn verify(
+        &mut self,
+        now: Moment,
+        identity: MemberIdentity,
+        greetings_left: u8,
+        links: LinkHealth,
+    ) {
+        let Some(accused_at) = self.accused.get(&identity.address) else { return };
+        let may_be_slow =
+            links != LinkHealth::Closed && now.since(*accused_at) < LINKED_SUSPICION_MAX;
+        if greetings_left > 0 || may_be_slow {
+            self.greet_accused(now, identity, greetings_left.saturating_sub(1));
             return;
         }
-        if let Some(greetings) = greetings.checked_sub(1) {
-            self.swim.announce(identity.address);
-            let suspicion = self.settings.suspicion * self.suspicion_factor(identity.address);
-            let delay = suspicion / u32::from(GREETINGS);
-            self.timers.insert(now, delay, GossipTimer::Verify { identity, greetings });
-        } else {
-            self.accused.remove(&identity.address);
-            if self.members.contains(identity.address) {
-                self.swim.apply(vec![Member::down(identity)], true);
-            }
+
+        self.accused.remove(&identity.address);
+        if self.members.contains(identity.address) {
+            self.swim.apply(vec![Member::down(identity)], true);
         }
+    }
+
+    fn greet_accused(&mut self, now: Moment, identity: MemberIdentity, greetings_left: u8) {
+        self.swim.announce(identity.address);
+
+        let suspicion = self.settings.suspicion * self.suspicion_factor(identity.address);
+        let delay = suspicion / u32::from(GREETINGS);
+        self.timers.insert(now, delay, GossipTimer::Verify { identity, greetings: greetings_left });
     }
 }
 
@@ -118,5 +132,24 @@ mod tests {
         let mut world = cluster(100);
         world.kill(50);
         assert!(world.run_until(Duration::from_secs(25), |it| it.all_see(50, Status::Failed)));
+    }
+
+    #[test]
+    fn worker_cannot_shorten_the_wait_for_a_member_with_open_links() {
+        let mut world = cluster(3);
+        let address = world.id(1).address();
+        world.link_health = LinkHealth::Suspect;
+        world.kill(1);
+
+        world.act(2, |worker, now| {
+            let identity = *worker.swim.get(address).unwrap().id();
+            worker.swim.apply(vec![Member::down(identity)], true);
+            worker.settle(now);
+        });
+        world.run(Duration::from_secs(20));
+        assert_eq!(world.status(0, 1), Some(Status::Suspect));
+
+        world.run(Duration::from_secs(15));
+        assert_eq!(world.status(0, 1), Some(Status::Failed));
     }
 }

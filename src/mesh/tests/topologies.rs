@@ -152,15 +152,19 @@ fn neighbours_keep_their_direct_route_under_load() {
 #[test]
 fn links_vouch_for_a_member_only_while_it_runs_and_only_through_trusted_members() {
     let mut sim = NetworkSimulation::joined(5, 130, &CHAIN);
-    let ids: Vec<_> = sim.machines.iter().map(|machine| machine.id).collect();
-    assert_eq!(sim.mesh(0).link_health(ids[1], |_| true), LinkHealth::Direct);
-    assert_eq!(sim.mesh(0).link_health(ids[3], |_| true), LinkHealth::Routed);
-    assert_eq!(sim.mesh(0).link_health(ids[3], |_| false), LinkHealth::Doubtful);
+    let addresses: Vec<_> = sim.machines.iter().map(|machine| machine.id.address()).collect();
+    assert_eq!(sim.mesh(0).link_health(addresses[1], |_| true), LinkHealth::Direct);
+    assert_eq!(sim.mesh(0).link_health(addresses[3], |_| true), LinkHealth::Routed);
+    assert_eq!(sim.mesh(0).link_health(addresses[3], |_| false), LinkHealth::Closed);
 
     // The last advertisements of these two members still name each other.
     sim.machines[3].mesh = None;
     sim.machines[4].mesh = None;
     sim.run(seconds(2));
-    assert_eq!(sim.mesh(0).link_health(ids[3], |_| true), LinkHealth::Doubtful);
-    assert_eq!(sim.mesh(0).link_health(ids[4], |_| true), LinkHealth::Doubtful);
+    assert_eq!(sim.mesh(0).link_health(addresses[3], |_| true), LinkHealth::Suspect);
+    assert_eq!(sim.mesh(0).link_health(addresses[4], |_| true), LinkHealth::Suspect);
+
+    sim.run(Duration::from_millis(2_200));
+    assert_eq!(sim.mesh(0).link_health(addresses[3], |_| true), LinkHealth::Closed);
+    assert_eq!(sim.mesh(0).link_health(addresses[4], |_| true), LinkHealth::Closed);
 }
