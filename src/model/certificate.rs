@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
 use crate::identity::NodeId;
-use crate::secret::ROOT_SECRET;
+use crate::secret::{ROOT_SECRET, TLS_PREFIX};
 use crate::time::Timestamp;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ const PLAIN_LENGTH_MAX: usize = 50;
 /// Hosts that would get the same name, or too long a name, have a hash at its end.
 pub fn secret_name(host: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'.';
-    let plain = format!("tls-{}", host.replace('.', "-"));
+    let plain = format!("{TLS_PREFIX}{}", host.replace('.', "-"));
     if host.len() <= PLAIN_LENGTH_MAX && host.bytes().all(is_plain) && plain != ROOT_SECRET {
         return plain;
     }
@@ -58,7 +58,7 @@ pub fn secret_name(host: &str) -> String {
         characters.map(|character| if character.is_ascii_alphanumeric() { character } else { '-' });
     let start: String = characters.take(PLAIN_LENGTH_MAX - 4).collect();
     let hash = HEXLOWER.encode(&Sha256::digest(host.as_bytes())[..4]);
-    format!("tls-{}-{hash}", start.trim_matches('-').to_ascii_lowercase())
+    format!("{TLS_PREFIX}{}-{hash}", start.trim_matches('-').to_ascii_lowercase())
 }
 
 #[cfg(test)]

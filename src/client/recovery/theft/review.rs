@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_model::certificate::secret_name;
 use raptor_model::secret::{APP_NOTE, OWN_KEYS, is_managed};
 use raptor_model::volume_history::Generation;
 use raptor_model::{FieldPath, NodeId, Timestamp};
 use raptor_store::document::{
-    APPS, AuthoredChange, Authorship, CONFIG, MACHINES, MEMBERS, RECOVERY, SECRETS, SSH_KEYS,
-    TICKETS, UPGRADES, VOLUMES,
+    APPS, AuthoredChange, Authorship, CERTIFICATES, CONFIG, MACHINES, MEMBERS, RECOVERY, SECRETS,
+    SSH_KEYS, TICKETS, UPGRADES, VOLUMES,
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -87,6 +88,19 @@ fn removable_depth(path: &[&str]) -> Option<usize> {
     }
 }
 
+/// Returns the sorted names of the secrets that `changes` touch.
+fn changed_secrets<'a>(changes: &[&'a AuthoredChange]) -> Vec<&'a str> {
+    let mut names = BTreeSet::new();
+    for change in changes {
+        if let [section, name, ..] = change.path.as_slice()
+            && section == SECRETS
+        {
+            names.insert(name.as_str());
+        }
+    }
+    names.into_iter().collect()
+}
+
 impl Review<'_> {
     pub fn changes(&self) -> impl Iterator<Item = &AuthoredChange> {
         self.authorship.changes.iter().filter(|change| {
@@ -116,7 +130,9 @@ impl Review<'_> {
             }
             [SECRETS, name, ..] => {
                 let note = self.document[SECRETS][name]["note"].as_str().unwrap_or_default();
-                if OWN_KEYS.contains(&name) || is_managed(name, note) {
+                if OWN_KEYS.contains(&name)
+                    || (is_managed(name, note) && self.is_certificate_key(name))
+                {
                     return None;
                 }
                 if let Some(app) = note.strip_prefix(APP_NOTE) {
@@ -130,6 +146,11 @@ impl Review<'_> {
         };
         path.truncate(removable_depth(&path).unwrap_or(depth));
         Some(path)
+    }
+
+    fn is_certificate_key(&self, secret: &str) -> bool {
+        let mut certificates = self.document[CERTIFICATES].as_object().into_iter().flatten();
+        certificates.any(|(host, _)| secret_name(host) == secret)
     }
 
     /// Whether `path` lies in a generation that blocks its volume, or in a check, which could hide a fork.
@@ -154,12 +175,19 @@ impl Review<'_> {
         let remedy = if exists { self.remedy(record, changes) } else { Remedy::Check };
 
         let subject = self.subject(record, &path);
-        let summary = match remedy {
+        let mut summary = match remedy {
             Remedy::Evict(_) => format!("evict {subject}, which it admitted, as stolen"),
             Remedy::Remove => format!("remove {subject}"),
             Remedy::Check if exists => format!("check {subject}, which it changed"),
             Remedy::Check => format!("review the removal of {subject}"),
         };
+
+        // Only its note assigns a secret to an app, and the thief could have written that note.
+        let secrets = changed_secrets(changes);
+        if record.starts_with(&[APPS]) && !secrets.is_empty() {
+            summary = format!("{summary}, and these secrets: {}", secrets.join(", "));
+        }
+
         let is_way_in = match remedy {
             // A member without a machine record has joined with a ticket.
             Remedy::Evict(node) => {
@@ -224,6 +252,7 @@ impl Review<'_> {
 #[cfg(test)]
 mod tests {
     use raptor_model::identity::testing::key;
+    use raptor_model::secret::MANAGED_NOTE;
     use serde_json::json;
 
     use super::*;
@@ -237,6 +266,7 @@ mod tests {
         };
         let document = json!({
             APPS: entry,
+            SECRETS: {"password": {"note": "of the app a"}, "tls-key": {"note": MANAGED_NOTE}},
             VOLUMES: {"a": {"histories": {"db": {"checks": entry, "generations": {
                 "real": generation(1), "forged": generation(u64::MAX), "malformed": {"epoch": 1},
             }}}}},
@@ -301,5 +331,14 @@ mod tests {
 
         let check = summary("volumes.a.histories.db.checks.a.field", false);
         assert!(check.starts_with("remove its claim that an old copy of db of a "), "{check}");
+    }
+
+    #[test]
+    fn forged_note_hides_no_changed_secret() {
+        assert_eq!(summary("secrets.tls-key", false), "check the secret tls-key, which it changed");
+        assert_eq!(
+            summary("secrets.password", false),
+            "check the app a, which it changed, and these secrets: password"
+        );
     }
 }
