@@ -19,6 +19,7 @@ use serde_json::{Map, Value};
 
 use crate::change::{PlannedChange, Prepared};
 use crate::configuration::{self, trust};
+use crate::connect::reconnect_members::warn_if_cut_off;
 use crate::error::{CommandError, ErrorKind};
 use crate::session::Session;
 use crate::settings::source::ConfigSource;
@@ -124,6 +125,7 @@ pub(crate) fn plan_with(
     Ok(Prepared::Change(PlannedChange::new(
         WritePlan { request: request.clone(), lines },
         async move {
+            warn_if_cut_off(session, &connection);
             connection.client.write(&request).await?;
             for problem in configuration::problems(session, &after)?.iter().take(FAULTS_SHOWN) {
                 session
