@@ -24,7 +24,7 @@ const LIMIT: Duration = Duration::from_secs(300);
 /// Reading the list of a thousand processes takes a while.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits until the CPUs are 40 % idle, so that one change does not slow down the next.
+/// Waits until the CPUs are half idle, so that one change does not slow down the next.
 fn wait_for_idle_cpus() {
     const IDLE_COLUMN: usize = 3;
     let ticks = || -> Vec<u64> {
@@ -35,7 +35,7 @@ fn wait_for_idle_cpus() {
         let before = ticks();
         sleep(Duration::from_secs(5));
         let spent: Vec<u64> = ticks().iter().zip(before).map(|(now, then)| now - then).collect();
-        spent[IDLE_COLUMN] * 100 >= spent.iter().sum::<u64>() * 40
+        spent[IDLE_COLUMN] * 2 >= spent.iter().sum::<u64>()
     });
 }
 

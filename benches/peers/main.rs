@@ -99,6 +99,9 @@ fn measure_updates(system: System, world: &World) -> Vec<Row> {
     // The first deploy of so many containers may take longer than `LIMIT`.
     let among_many = |word| App { idle_services: SERVICE_COUNT - 1, ..App::web(word, 1) };
     world.sh(0, &system.deploy(among_many("three")));
+    until(3 * LIMIT, "one container for each service", || {
+        world.container_count() == SERVICE_COUNT as usize
+    });
     sleep(SETTLE);
     let one_among_many = deploy_web(system, world, among_many("four"));
 

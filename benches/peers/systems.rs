@@ -68,7 +68,12 @@ impl System {
             ),
             Self::Swarm => (
                 json!({"version": "3.9", "services": swarm_services(app)}),
-                "docker stack deploy --detach=false --resolve-image never -c app.json bench",
+                // Unless it detaches, the command verifies one service after the other, for 5 s each.
+                if app.idle_services > 0 {
+                    "docker stack deploy --detach=true --resolve-image never -c app.json bench"
+                } else {
+                    "docker stack deploy --detach=false --resolve-image never -c app.json bench"
+                },
             ),
             Self::Nomad => (nomad_job(app), "nomad job run -json app.json"),
         };

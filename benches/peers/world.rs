@@ -91,6 +91,11 @@ impl World {
             .collect()
     }
 
+    /// Counts the running containers of all living hosts.
+    pub fn container_count(&self) -> usize {
+        self.living.iter().map(|host| self.sh(*host, "docker ps -q").lines().count()).sum()
+    }
+
     pub fn cut_power(&mut self, host: usize) {
         docker(&["kill", &self.hosts.ids[host]]);
         self.living.retain(|other| *other != host);

@@ -11,10 +11,11 @@ use serde_json::{Map, json};
 use crate::invariants::{Invariant, Verdict};
 use crate::run::STACK_BYTES;
 use crate::timeline::Timeline;
-use crate::workload::version_of;
 use crate::world::World;
 
-const SERVICES_PER_APP: usize = 20;
+/// Each app has at least this many services. Beyond [`APPS_MAX`] apps, the apps grow instead.
+const SERVICES_PER_APP_MIN: usize = 20;
+const APPS_MAX: usize = 20;
 
 /// The simulated time within which each change must have its effect.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,11 +36,16 @@ impl Size {
         });
         size.expect("SCALE must be members and services, such as 500x2000")
     }
+
+    fn services_per_app(&self) -> usize {
+        (self.services / APPS_MAX).max(SERVICES_PER_APP_MIN)
+    }
 }
 
 struct Cluster<'a> {
     world: World,
     directory: &'a Path,
+    size: &'a Size,
     /// The version that each service must run, by `APP/SERVICE`. A second entry would be a duplicate task.
     wanted: BTreeMap<String, Vec<String>>,
 }
@@ -83,7 +89,8 @@ impl Cluster<'_> {
         for machine in &self.world.machines {
             for task in machine.engine().running() {
                 let name = format!("{}/{}", task.spec.id.app(), task.spec.id.service());
-                versions.entry(name).or_default().push(version_of(&task.spec).to_owned());
+                let command = task.spec.service.command.as_ref().unwrap();
+                versions.entry(name).or_default().push(command[1].clone());
             }
         }
         versions
@@ -113,11 +120,12 @@ impl Cluster<'_> {
     /// Starts the deploy of an app whose first service has `version`.
     fn start_deploy(&mut self, app: usize, version: &str) -> Verdict {
         let mut services = Map::new();
-        for number in 0..SERVICES_PER_APP {
+        for number in 0..self.size.services_per_app() {
             let version = if number == 0 { version } else { "v0" };
-            let provider = json!({"type": "process", "options": {"command": ["serve"]}});
-            let service = json!({"provider": provider, "environment": {"VERSION": version}});
-            services.insert(format!("s{number}"), service);
+            // Environment variables are encrypted for every member. Hundreds of copies of such a document would not
+            // fit into one computer's memory.
+            let provider = json!({"type": "process", "options": {"command": ["serve", version]}});
+            services.insert(format!("s{number}"), json!({"provider": provider}));
             self.wanted.insert(format!("app{app}/s{number}"), vec![version.to_owned()]);
         }
 
@@ -153,12 +161,12 @@ impl Cluster<'_> {
 fn measure_changes(size: &Size, directory: &Path) -> Verdict {
     let mut world = World::new(1, directory, Timeline::default());
     world.is_checked = false;
-    let mut cluster = Cluster { world, directory, wanted: BTreeMap::new() };
+    let mut cluster = Cluster { world, directory, size, wanted: BTreeMap::new() };
 
     println!("{:<24}{:>12}{:>12}{:>12}{:>12}", "change", "simulated s", "datagrams", "kB", "CPU s");
     cluster.measure("start of all members", |cluster| cluster.form(size.members))?;
     cluster.measure("deploy of all apps", |cluster| {
-        for app in 0..size.services.div_ceil(SERVICES_PER_APP) {
+        for app in 0..size.services.div_ceil(size.services_per_app()) {
             cluster.start_deploy(app, "v0")?;
             cluster.world.wait(Duration::from_millis(200))?;
         }
