@@ -91,7 +91,7 @@ pub enum AppState {
     RolledBack,
     /// The first revision did not become ready.
     Failed,
-    /// The member that knows does not answer.
+    /// The state is unknown, because the coordinator does not respond or is waiting for another member.
     Unreachable,
     /// It was removed, and its last tasks are ending.
     Removing,
@@ -109,6 +109,9 @@ pub struct AppReport {
     pub is_complete: bool,
     /// See [`raptor_planner::services::ServicePlan::is_settled`].
     pub is_settled: bool,
+    /// True if the coordinator has been waiting for a member for some seconds. The other fields are from before then.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_outdated: bool,
     /// The services.
     pub services: Vec<ServiceReport>,
     /// The last lines of the task because of which the last attempt failed.

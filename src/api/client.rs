@@ -246,17 +246,18 @@ impl ApiClient {
         Ok(None)
     }
 
-    /// Gives all apps to `check` until it returns a value: at once, after each change, and every
+    /// Gives `app`, or else all apps, to `check` until it returns a value: at once, after each change, and every
     /// [`crate::request::WATCH_TIME`] without one. States that follow each other quickly may be seen as one.
     ///
     /// An agent that restarts is waited for, up to `outage_max` at a time. There is no other time limit; the
     /// future can be dropped at any point.
     pub async fn wait_until<T>(
         &self,
+        app: Option<&str>,
         outage_max: Duration,
         mut check: impl FnMut(Vec<AppStatus>) -> Option<T>,
     ) -> Result<T, ClientError> {
-        let mut request = WatchApps { after: None };
+        let mut request = WatchApps { app: app.map(str::to_owned), after: None };
         let mut failing_since = None;
         loop {
             match self.call(&request).await {

@@ -147,7 +147,12 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
     match app.state {
         AppState::Unreachable => {
             let why = "the coordinator is slow or unreachable";
-            return vec![unknown(Reason::AppsUnknown, None, "the apps", why)];
+            // These problems name the members that the coordinator is waiting for.
+            problems.retain(|problem| {
+                matches!(problem.reason, Reason::TasksUnknown | Reason::OrdersIgnored)
+            });
+            problems.push(unknown(Reason::AppsUnknown, None, "the apps", why));
+            return problems;
         }
         AppState::Failed => {
             problems
@@ -266,7 +271,10 @@ fn readiness_problem(
     } else {
         (format!("logs {name}"), "usually says why")
     };
-    let subjects = service.unreachable_nodes.iter().map(Subject::member).chain([subject.clone()]);
+
+    let unready = tasks.iter().filter(|task| task.state != ReportedState::Ready);
+    let members = unready.filter_map(|task| task.node.as_ref()).chain(&service.unreachable_nodes);
+    let subjects = members.map(Subject::member).chain([subject.clone()]);
     let problem = Problem::with_command(Reason::TooFewReady, subjects, message, &command, effect);
     Some(problem.warning_if(is_harmless))
 }

@@ -495,8 +495,10 @@ pub struct ListApps;
 
 /// All apps, as soon as they differ from what the caller has seen, or after [`WATCH_TIME`]. See
 /// [`crate::ApiClient::wait_until`].
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct WatchApps {
+    /// Limits the response to this app. Changes of other apps then cause no traffic.
+    pub app: Option<String>,
     /// The version of the last answer. Without it the answer comes at once.
     pub after: Option<String>,
 }
@@ -541,6 +543,8 @@ pub struct ListImages;
 /// What the coordinator knows about the apps. Other members refuse it as unavailable.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct GetAppReports {
+    /// Limits the response to this app.
+    pub app: Option<String>,
     /// While the reports have this version, the answer is held back for a second.
     pub after: Option<String>,
     /// If they still have it then, they are left out of the answer.

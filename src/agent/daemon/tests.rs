@@ -370,8 +370,8 @@ async fn requests_get_the_same_answers_over_the_socket_the_mesh_and_in_the_proce
 async fn watch_waits_for_a_change_of_the_apps_on_the_coordinator_and_on_other_members() {
     let machines = cluster(2).await;
     let clients: Vec<ApiClient> = machines.iter().map(Machine::serve).collect();
-    let first = clients[0].call(&WatchApps { after: None }).await.unwrap();
-    let request = WatchApps { after: Some(first.version) };
+    let first = clients[0].call(&WatchApps::default()).await.unwrap();
+    let request = WatchApps { app: None, after: Some(first.version) };
     let watches = futures_util::future::join_all(clients.iter().map(|one| one.call(&request)));
     let mut watches = std::pin::pin!(watches);
     assert!(timeout(Duration::from_millis(1500), &mut watches).await.is_err());
@@ -386,9 +386,17 @@ async fn watch_waits_for_a_change_of_the_apps_on_the_coordinator_and_on_other_me
         let is_reported = |apps: Vec<raptor_api::AppStatus>| {
             (json!(apps[0].revision) == "0123abcd").then_some(())
         };
-        timeout(LIMIT, client.wait_until(Duration::ZERO, is_reported)).await.unwrap().unwrap();
+        timeout(LIMIT, client.wait_until(None, Duration::ZERO, is_reported))
+            .await
+            .unwrap()
+            .unwrap();
         // A change between two requests is not missed.
         assert_eq!(client.call(&request).await.unwrap().apps.len(), 1);
+
+        for (app, count) in [("shop", 1), ("blog", 0)] {
+            let request = WatchApps { app: Some(app.to_owned()), after: None };
+            assert_eq!(client.call(&request).await.unwrap().apps.len(), count);
+        }
     }
 }
 

@@ -115,6 +115,7 @@ impl KnownApp {
                 && tasks_of(name, members)
                     .all(|(.., it)| it.report.state != ReportedState::Unknown),
             is_settled: plan.is_settled,
+            is_outdated: false,
             services: services.into_iter().map(report).collect(),
             log: Vec::new(),
             volumes: Vec::new(),
@@ -237,7 +238,7 @@ pub(crate) struct KnownReport {
     pub(crate) report: MemberReport,
     /// Time since then.
     pub(crate) age: Duration,
-    /// Whether the member's document may have writes that the coordinator's lacks.
+    /// Whether the member may have writes that the coordinator lacks, or tasks from an unconfirmed order.
     pub(crate) may_be_ahead: bool,
 }
 

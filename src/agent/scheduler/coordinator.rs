@@ -21,7 +21,7 @@ use futures_util::future::join_all;
 use raptor_api::request::PerformActions;
 use raptor_api::{AgentError, AppReport, MemberReport, TaskAction, WriteRequest};
 use raptor_model::snapshot::CopyStatus;
-use raptor_model::{AppRecords, ClusterId, HookEvent, NodeId, Problem, Status};
+use raptor_model::{AppRecords, ClusterId, HookEvent, NodeId, Status};
 use raptor_planner::services::plan::MemberViews;
 use raptor_planner::services::plan::round::{Order, Round, RoundInput, plan_round, plan_spares};
 use raptor_planner::services::{AppView, ServicePlan, Step};
@@ -29,7 +29,7 @@ use raptor_planner::workers::Grant;
 use raptor_sys::clock::{Clock, wall_clock};
 use serde_json::json;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::view::{ClusterView, StampHistory, ViewReader, send_if_changed};
@@ -47,7 +47,9 @@ use crate::scheduler::member_trouble::{
     plugin_warnings, privilege_warnings, process_runtime_problem, protection_warnings,
 };
 use crate::scheduler::membership::{ClusterMember, Membership};
-use crate::scheduler::term::{ANSWER_TIMEOUT, Failure, RETRY_INTERVAL, Term, read_failure_log};
+use crate::scheduler::term::{
+    ANSWER_TIMEOUT, Failure, OrderRequest, RETRY_INTERVAL, Term, read_failure_log,
+};
 use crate::scheduler::{jobs, worker_reports};
 use crate::secrets::Vault;
 
@@ -59,6 +61,12 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Otherwise a stream of reports could leave the event loop no time to respond to probes.
 const COOLDOWN_FACTOR: u32 = 3;
 const COOLDOWN_MAX: Duration = Duration::from_millis(500);
+
+/// How long a round waits for a worker to take its orders. A worker could respond slowly on purpose.
+const WORKER_WAIT: Duration = Duration::from_millis(500);
+
+/// If planning has to wait for this long, the state of the apps counts as unknown.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Schedules the tasks of all apps. Every agent runs a coordinator, but only the elected one is active.
 pub(crate) struct Coordinator {
@@ -174,13 +182,13 @@ impl Coordinator {
         if term.awaits_reports_after_pause(seen)
             || term.full_members(seen).any(|member| member.stamps.holds_up_plans(now))
         {
-            self.add_problems(&term.member_problems(now, seen));
+            self.report_wait(term, seen, records);
             return Ok(BUSY_INTERVAL);
         }
 
         let awaited = term.awaited_members(now, seen, records);
         if awaited.iter().any(|member| !member.is_suspect) {
-            self.add_problems(&term.member_problems(now, seen));
+            self.report_wait(term, seen, records);
             return Ok(BUSY_INTERVAL);
         }
 
@@ -193,15 +201,18 @@ impl Coordinator {
         term.read_apps(records, &self.vault, &reports);
         let (views, members) = term.views(now, seen, &reports, &self.scheduler.deploy_arrivals);
         if !awaited.is_empty() {
-            self.start_spares(term, &views, &members).await?;
+            self.report_wait(term, seen, records);
+            self.start_spares(term, seen, &views, &members).await?;
             return Ok(BUSY_INTERVAL);
         }
+        term.waiting_since = None;
 
         let Round { plans, orders, is_changing } = plan_round(&RoundInput {
             views: &views,
             members: &members,
             conditions: term.conditions(self.me, now, seen, &reports),
-            loss_ages: seen.loss_ages(),
+            brake: term.brake_input(now, seen),
+            starts_in_flight: term.starts_in_flight(),
         });
 
         let mut decisions = Decisions::default();
@@ -222,6 +233,9 @@ impl Coordinator {
             self.decide(term, view, plan, &reports, &mut decisions);
         }
 
+        // The views must come first, because a current report tells `recent_views` that they are current too.
+        let planned = Arc::new((views, members));
+        self.scheduler.views.send_replace(Arc::clone(&planned));
         self.report(term, seen, &plans, &reports);
         term.planning_time = self.clock.now().since(now);
 
@@ -231,11 +245,12 @@ impl Coordinator {
         }
 
         let due = term.due_orders(now, seen, orders, written.is_ok());
-        self.order(term, &due).await;
+        self.order(term, seen, &due).await;
+
+        let (views, members) = planned.as_ref();
         for (name, _) in plans.iter().filter(|(_, plan)| plan.is_complete) {
-            term.prefetch(name, &views, &members, &self.link);
+            term.prefetch(name, views, members, &self.link);
         }
-        self.scheduler.views.send_replace(Arc::new((views, members)));
         written.map(|_| wait)
     }
 
@@ -244,6 +259,7 @@ impl Coordinator {
     async fn start_spares(
         &self,
         term: &mut Term,
+        seen: &Membership,
         views: &BTreeMap<String, AppView>,
         members: &MemberViews,
     ) -> Result<WriteOutcome, AgentError> {
@@ -255,7 +271,9 @@ impl Coordinator {
             let changes = placed(app, &term.known[app].record, &BTreeMap::new(), &nodes);
             decisions.add(format!("place {app}"), changes);
         }
-        self.order(term, &plan_spares(views, members)).await;
+
+        let orders = plan_spares(views, members, &term.brake_input(self.clock.now(), seen));
+        self.order(term, seen, &orders).await;
         self.write(term, decisions).await
     }
 
@@ -409,16 +427,26 @@ impl Coordinator {
         });
     }
 
-    /// Adds problems to the last reports, which are not updated while planning waits.
-    fn add_problems(&self, problems: &[Problem]) {
-        if problems.is_empty() {
+    /// Adds the reasons why planning waits to the last reports, and marks those as outdated after a while.
+    fn report_wait(&self, term: &mut Term, seen: &Membership, records: &AppRecords) {
+        let now = self.clock.now();
+        let waiting_since = *term.waiting_since.get_or_insert(now);
+        let is_outdated = now.since(waiting_since) >= REPORT_AGE_MAX;
+        let problems = term.member_problems(now, seen);
+        if problems.is_empty() && !is_outdated {
             return;
         }
 
         let Some(mut reports) = self.scheduler.reports.borrow().clone() else { return };
-        for report in Arc::make_mut(&mut reports).values_mut() {
+        let by_app = Arc::make_mut(&mut reports);
+        // An app that was deployed during the wait has no report yet.
+        for app in records.keys() {
+            by_app.entry(app.clone()).or_default();
+        }
+        for report in by_app.values_mut() {
             report.problems.retain(|known| !problems.contains(known));
-            report.problems.extend_from_slice(problems);
+            report.problems.extend_from_slice(&problems);
+            report.is_outdated = is_outdated;
         }
         send_if_changed(&self.scheduler.reports, &Some(reports));
     }
@@ -465,7 +493,9 @@ impl Coordinator {
     }
 
     /// Sends each member its orders in one request. A member that does not respond gets them again in the next round.
-    async fn order(&self, term: &mut Term, orders: &[Order]) {
+    async fn order(&self, term: &mut Term, seen: &Membership, orders: &[Order]) {
+        term.note_starts(self.clock.now(), orders);
+
         let mut by_member: BTreeMap<NodeId, Vec<TaskAction>> = BTreeMap::new();
         for (node, action) in orders.iter().filter_map(|order| term.action(&order.app, &order.step))
         {
@@ -473,21 +503,60 @@ impl Coordinator {
         }
 
         let requested_at = Instant::now();
-        let mut answers = Vec::new();
+        let mut deliveries = Vec::new();
         for (node, actions) in by_member {
             let Some(member) = term.members.get(&node) else { continue };
+            if member.has_late_order() {
+                continue;
+            }
+
             let order = PerformActions { actions, stamps: member.stamps.covered_by(&term.stamps) };
-            answers.push(async move {
-                (node, timeout(ANSWER_TIMEOUT, self.link.order(node, order)).await)
-            });
+            let is_worker = seen.members.get(&node).is_some_and(|member| member.role.is_worker());
+            deliveries.push(async move { (node, self.deliver(node, order, is_worker).await) });
         }
-        for (node, answer) in join_all(answers).await {
-            match answer {
-                Ok(Ok(report)) => term.note_report(self.clock.now(), node, report, requested_at),
-                Ok(Err(error)) => tracing::warn!(%error, "a member does not take orders"),
-                Err(_) => {}
+
+        for (node, delivery) in join_all(deliveries).await {
+            match delivery {
+                Delivery::Confirmed(report) => {
+                    term.note_report(self.clock.now(), node, *report, requested_at);
+                }
+                Delivery::Failed => {}
+                Delivery::Late(request) => term.follow_late_order(node, request, requested_at),
             }
         }
+    }
+
+    async fn deliver(&self, node: NodeId, order: PerformActions, is_worker: bool) -> Delivery {
+        let mut request = send_order(Arc::clone(&self.link), node, order).boxed();
+        tokio::select! {
+            biased;
+            report = &mut request => report.map_or(Delivery::Failed, Delivery::Confirmed),
+            () = sleep(WORKER_WAIT), if is_worker => Delivery::Late(request),
+        }
+    }
+}
+
+/// The result of sending orders to one member.
+enum Delivery {
+    /// The member has responded with a report that shows the effect of the orders.
+    Confirmed(Box<MemberReport>),
+    Failed,
+    /// The request is still running.
+    Late(OrderRequest),
+}
+
+async fn send_order(
+    link: Arc<dyn MemberLink>,
+    node: NodeId,
+    order: PerformActions,
+) -> Option<Box<MemberReport>> {
+    match timeout(ANSWER_TIMEOUT, link.order(node, order)).await {
+        Ok(Ok(report)) => Some(Box::new(report)),
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "a member does not take orders");
+            None
+        }
+        Err(_) => None,
     }
 }
 

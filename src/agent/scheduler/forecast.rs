@@ -58,7 +58,7 @@ async fn apps_without(
         return Ok(AppForecast::default());
     }
 
-    let planned = agent.scheduler.views.borrow().clone();
+    let planned = agent.scheduler.recent_views()?;
     let (views, members) = planned.as_ref();
     if records.iter().any(|(app, record)| !record.is_removed() && !views.contains_key(app)) {
         return Err(AgentError::Unavailable(

@@ -21,6 +21,10 @@ use crate::scheduler::membership::Membership;
 use crate::secrets::Vault;
 use crate::tasks::known_app::KnownApp;
 
+/// Explains an outdated [`AppReport`] to the user.
+pub(crate) const COORDINATOR_WAITS: &str =
+    "the coordinator is waiting for another member; `raptor doctor` checks the members";
+
 /// What the apps do, by name. `None` if another member is the coordinator, or before this one has planned.
 pub type AppReports = Option<Arc<BTreeMap<String, AppReport>>>;
 
@@ -40,6 +44,20 @@ impl SchedulerHandle {
     /// True if the document has had an app since this agent started. Until then its coordinator sleeps.
     pub fn has_had_apps(&self) -> bool {
         self.has_had_apps.load(Ordering::Relaxed)
+    }
+
+    /// Returns the input of the last plan.
+    ///
+    /// # Errors
+    ///
+    /// Fails if that input is outdated, because planning has been waiting for a member.
+    pub(crate) fn recent_views(&self) -> Result<AppViews, AgentError> {
+        if let Some(reports) = &*self.reports.borrow()
+            && reports.values().any(|report| report.is_outdated)
+        {
+            return Err(AgentError::Unavailable(COORDINATOR_WAITS.to_owned()));
+        }
+        Ok(self.views.borrow().clone())
     }
 
     /// The steps that would follow if the revision of `request` were deployed now. Only the coordinator knows
@@ -70,7 +88,7 @@ impl SchedulerHandle {
         if !known.specs.contains_key(&request.revision) {
             return Err(AgentError::Invalid("this member cannot read the revision".to_owned()));
         }
-        let views = self.views.borrow().clone();
+        let views = self.recent_views()?;
         let (views, members) = views.as_ref();
         let mut view = known.view(app, &BTreeMap::new(), false);
         view.tasks = views.get(app).map(|view| view.tasks.clone()).unwrap_or_default();
@@ -88,7 +106,8 @@ impl SchedulerHandle {
         apps: &AppRecords,
         request: &PlanMoves,
     ) -> Result<MovePlan, AgentError> {
-        let (views, mut plan) = (self.views.borrow().clone(), MovePlan::default());
+        let mut plan = MovePlan::default();
+        let views = self.recent_views()?;
         let (views, members) = views.as_ref();
         for (name, record) in apps {
             let is_concerned = match request {
@@ -161,7 +180,7 @@ impl SchedulerHandle {
         let refusal =
             |why: &str| AgentError::Conflict(format!("{app}/{service} cannot run: {why}"));
 
-        let views = self.views.borrow().clone();
+        let views = self.recent_views()?;
         let (views, members) = views.as_ref();
         let record = records.get(app);
         // A deploy ends as soon as the document says so, and the round that wrote it a moment later.

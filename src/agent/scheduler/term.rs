@@ -5,13 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use raptor_api::problems::unreported_tasks;
 use raptor_api::{MemberReport, RuntimeProblem, TaskAction};
 use raptor_model::{
     AppRecords, Attempt, AttemptFailure, Moment, NodeId, Problem, Reason, Revision, Stamp, Status,
     Subject, Timestamp,
 };
-use raptor_planner::services::plan::round::{AppConditions, JobSlot, Order};
+use raptor_planner::services::plan::round::{
+    AppConditions, BrakeInput, Order, ServiceSlot, TaskStart,
+};
 use raptor_planner::services::plan::{MemberViews, with_load};
 use raptor_planner::services::{AppView, Step};
 use raptor_sys::clock::{Clock, wall_clock};
@@ -59,8 +62,14 @@ const QUIET_TIME: Duration = Duration::from_secs(30);
 
 const NEWS_QUEUE: usize = 256;
 
+/// Sends orders to a member, and yields the report that confirms them. It yields `None` after an error or a timeout.
+pub(crate) type OrderRequest = BoxFuture<'static, Option<Box<MemberReport>>>;
+
 /// The state of an elected coordinator. Dropping it cancels its background work.
 pub(crate) struct Term {
+    began_at: Instant,
+    /// Since when each round has had to wait for a member instead of planning.
+    pub(crate) waiting_since: Option<Moment>,
     pub(crate) members: BTreeMap<NodeId, WatchedMember>,
     /// The stamps of the document on which the present round is based.
     pub(crate) stamps: StampHistory,
@@ -80,7 +89,9 @@ pub(crate) struct Term {
     /// By app, when its last plan had steps.
     pub(crate) busy_at: BTreeMap<String, Moment>,
     pub(crate) recoveries: Recoveries,
-    pending_jobs: BTreeMap<JobSlot, PendingJob>,
+    pending_jobs: BTreeMap<ServiceSlot, PendingJob>,
+    /// When each start of the last round was ordered for the first time.
+    ordered_starts: BTreeMap<TaskStart, Moment>,
     /// When each unreachable member was last seen.
     pub(crate) silent_since: BTreeMap<NodeId, Timestamp>,
     pub(crate) futures: JoinSet<()>,
@@ -118,9 +129,15 @@ pub(crate) struct WatchedMember {
     pub(crate) tasks: WorkerTasks,
     /// The order to stop the tasks that do not count, while it is on its way.
     pub(crate) stopping: Option<AbortHandle>,
+    /// The starts of an order that an earlier round has left unconfirmed. `report` may lack the effects of that order.
+    late_order: Option<Vec<TaskStart>>,
 }
 
 impl WatchedMember {
+    pub(crate) fn has_late_order(&self) -> bool {
+        self.late_order.is_some()
+    }
+
     /// Lengthens a running wait for a report. An overload must not resume a wait that has expired.
     fn adapt_report_timeout(&mut self, now: Moment, seen: &Membership) {
         let waited = match self.stale_since {
@@ -156,6 +173,8 @@ pub(crate) enum News {
         report: Box<MemberReport>,
         requested_at: Instant,
     },
+    /// The request of [`Term::follow_late_order`] to this member has finished.
+    LateOrderFinished(NodeId),
     /// The records now have all that the member had when it reported this stamp.
     Pulled(NodeId, Stamp),
     /// The last lines for the [`Failure`] of an app. None if the task's member does not answer.
@@ -166,6 +185,8 @@ impl Term {
     pub(crate) fn new() -> Self {
         let (news, news_queue) = mpsc::channel(NEWS_QUEUE);
         Self {
+            began_at: Instant::now(),
+            waiting_since: None,
             members: BTreeMap::new(),
             stamps: StampHistory::default(),
             stamp_changed_at: Instant::now(),
@@ -179,6 +200,7 @@ impl Term {
             busy_at: BTreeMap::new(),
             recoveries: Recoveries::default(),
             pending_jobs: BTreeMap::new(),
+            ordered_starts: BTreeMap::new(),
             silent_since: BTreeMap::new(),
             futures: JoinSet::new(),
             news,
@@ -216,11 +238,12 @@ impl Term {
             }
 
             let Some(member) = seen.members.get(node) else { continue };
-            // A worker must not hold up all plans by coming and going. Without slots, it has no tasks.
+            // A worker could hold up all plans by rejoining again and again, so only a new coordinator waits for
+            // workers. A worker without slots has no tasks.
             let has_slots =
                 records.values().any(|record| record.observed.worker_slots.contains_key(node));
-            let is_new = waited < FIRST_REPORT_TIMEOUT;
-            if !member.role.is_worker() || (has_slots && is_new) {
+            let is_new_term = self.began_at.elapsed() < FIRST_REPORT_TIMEOUT;
+            if !member.role.is_worker() || (has_slots && is_new_term) {
                 awaited.push(member);
             }
         }
@@ -264,9 +287,10 @@ impl Term {
         let mut outdated: BTreeSet<NodeId> =
             self.unreported(now, SLOW_REPORT_TIMEOUT).copied().collect();
         for (node, member) in &self.members {
-            if let Some((report, _)) = &member.report
-                && report.stamp != self.stamps.current()
-                && seen.members.get(node).is_some_and(|member| !member.role.is_worker())
+            let Some((report, _)) = &member.report else { continue };
+            let is_full_member =
+                seen.members.get(node).is_some_and(|member| !member.role.is_worker());
+            if member.has_late_order() || (is_full_member && report.stamp != self.stamps.current())
             {
                 outdated.insert(*node);
             }
@@ -274,8 +298,10 @@ impl Term {
         outdated
     }
 
-    /// See [`AppView::unconfirmed_reports`]. A member that cannot store the write confirms its report by
-    /// responding to a later request.
+    /// Returns the members whose last report may predate another member's write. See [`AppView::unconfirmed_reports`].
+    ///
+    /// A report is recent enough if it has the current stamp. A member with a full disk never gets that stamp, so a
+    /// report that was requested after the write counts too.
     fn unconfirmed_reports(&self) -> BTreeSet<NodeId> {
         let mut unconfirmed = BTreeSet::new();
         for (node, member) in &self.members {
@@ -338,6 +364,11 @@ impl Term {
                 News::Report { node, report, requested_at } => {
                     self.note_report(clock.now(), node, *report, requested_at);
                 }
+                News::LateOrderFinished(node) => {
+                    if let Some(member) = self.members.get_mut(&node) {
+                        member.late_order = None;
+                    }
+                }
                 News::Pulled(node, stamp) => {
                     if let Some(member) = self.members.get_mut(&node) {
                         member.stamps.note_pulled(stamp);
@@ -373,6 +404,29 @@ impl Term {
         }
     }
 
+    /// Lets this round's order to `node` continue in the background. Cancelling it would keep an honest worker on a
+    /// slow link from ever getting its orders.
+    pub(crate) fn follow_late_order(
+        &mut self,
+        node: NodeId,
+        request: OrderRequest,
+        requested_at: Instant,
+    ) {
+        let Some(member) = self.members.get_mut(&node) else { return };
+        let starts = self.ordered_starts.keys().filter(|start| start.node == node);
+        member.late_order = Some(starts.cloned().collect());
+
+        let news = self.news.clone();
+        let follow = async move {
+            // Sending cannot fail, because the term owns this future and the queue.
+            if let Some(report) = request.await {
+                let _ = news.send(News::Report { node, report, requested_at }).await;
+            }
+            let _ = news.send(News::LateOrderFinished(node)).await;
+        };
+        self.futures.spawn(follow.boxed());
+    }
+
     /// While this agent was paused, another coordinator may have acted. The reports from before would not show that.
     pub(crate) fn request_new_reports(&mut self, seen: &Membership, link: &Arc<dyn MemberLink>) {
         while self.news_queue.try_recv().is_ok() {}
@@ -380,6 +434,8 @@ impl Term {
         self.failures.clear();
 
         for (node, member) in &mut self.members {
+            // The queue may also have held the end of a late order.
+            member.late_order = None;
             member.watch.abort();
             member.watch = self
                 .futures
@@ -422,7 +478,8 @@ impl Term {
                     .or_insert_with(|| wall_clock().before(member.status_for));
             }
             if let Some(watched) = self.members.get_mut(node) {
-                if member.is_restarting {
+                // A worker could announce a restart for ever.
+                if member.is_restarting && !member.role.is_worker() {
                     watched.since = now;
                 }
                 watched.adapt_report_timeout(now, seen);
@@ -444,6 +501,7 @@ impl Term {
                         pull: None,
                         tasks: WorkerTasks::default(),
                         stopping: None,
+                        late_order: None,
                     },
                 );
             }
@@ -497,6 +555,28 @@ impl Term {
         by_app
     }
 
+    pub(crate) fn brake_input(&self, now: Moment, seen: &Membership) -> BrakeInput {
+        let order_ages =
+            self.ordered_starts.iter().map(|(start, at)| (start.clone(), now.since(*at)));
+        BrakeInput { loss_ages: seen.loss_ages(), order_ages: order_ages.collect() }
+    }
+
+    pub(crate) fn starts_in_flight(&self) -> Vec<TaskStart> {
+        let late_orders = self.members.values().filter_map(|member| member.late_order.as_ref());
+        late_orders.flatten().cloned().collect()
+    }
+
+    /// Remembers the starts among the orders of a round, and forgets all other starts.
+    pub(crate) fn note_starts(&mut self, now: Moment, orders: &[Order]) {
+        let earlier = std::mem::take(&mut self.ordered_starts);
+        for order in orders {
+            if let Some(start) = TaskStart::of(&order.app, &order.step) {
+                let first_ordered_at = earlier.get(&start).copied().unwrap_or(now);
+                self.ordered_starts.insert(start, first_ordered_at);
+            }
+        }
+    }
+
     /// Returns the orders whose preconditions hold. The next round plans the other orders again.
     pub(crate) fn due_orders(
         &mut self,
@@ -545,7 +625,7 @@ impl Term {
         for (node, watched) in &self.members {
             if let (Some((report, at)), Some(member)) = (&watched.report, seen.members.get(node)) {
                 let (name, report) = (member.name.clone(), name_member(report, &member.name));
-                let may_be_ahead = watched.stamps.may_be_ahead();
+                let may_be_ahead = watched.stamps.may_be_ahead() || watched.has_late_order();
                 reports
                     .insert(*node, KnownReport { name, report, age: now.since(*at), may_be_ahead });
             }

@@ -384,6 +384,7 @@ pub(crate) struct Member {
     pub(crate) withholds_reports: AtomicBool,
     pub(crate) is_full: AtomicBool,
     pub(crate) is_suspect: AtomicBool,
+    pub(crate) is_restarting: AtomicBool,
     is_worker: AtomicBool,
     /// What it makes of its reports.
     pub(crate) lie: Mutex<fn(&mut MemberReport)>,
@@ -441,6 +442,7 @@ impl Cluster {
             withholds_reports: AtomicBool::new(false),
             is_full: AtomicBool::new(false),
             is_suspect: AtomicBool::new(false),
+            is_restarting: AtomicBool::new(false),
             is_worker: AtomicBool::new(false),
             lie: Mutex::new(|_| {}),
             gets_images: Mutex::default(),
@@ -531,6 +533,16 @@ impl Cluster {
     pub(crate) fn kill_agent(&self, index: usize) {
         *lock(&self.members[index].agent) = None;
         self.edit(|_| {});
+    }
+
+    /// Lets a member fail and return. It then claims to be restarting, and sends no report.
+    pub(crate) async fn rejoin_without_report(self: &Arc<Self>, index: usize) {
+        self.kill_agent(index);
+        pass(1).await;
+
+        self.members[index].withholds_reports.store(true, Ordering::Relaxed);
+        self.members[index].is_restarting.store(true, Ordering::Relaxed);
+        self.start_agent(index);
     }
 
     /// Changes `apps` in the document of all members.
@@ -639,7 +651,7 @@ impl MemberLink for Cluster {
                 },
                 is_suspect,
                 status_for: Duration::ZERO,
-                is_restarting: false,
+                is_restarting: member.is_restarting.load(Ordering::Relaxed),
                 is_drained: false,
                 is_full: member.is_full.load(Ordering::Relaxed),
                 computer: member.id,

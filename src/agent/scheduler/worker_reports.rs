@@ -67,7 +67,7 @@ fn keep_own_volumes(cluster: ClusterId, record: &AppRecord, task: &mut MemberTas
 }
 
 /// The changes that give workers the slots of the tasks that `steps` start, and take back the empty ones.
-/// A silent worker keeps its slots, because its tasks may still run. So does one with a newer document.
+/// A silent worker keeps its slots, because its tasks may still run. So does a worker that may be ahead of its report.
 pub(super) fn changed_slots(
     (app, record): (&str, &AppRecord),
     steps: &[Step],

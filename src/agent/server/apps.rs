@@ -30,10 +30,11 @@ use raptor_planner::services::Step;
 use raptor_planner::services::desired::with_jobs;
 use raptor_planner::services::plan::MovePlan;
 use raptor_sys::clock::wall_clock;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::ingress::certificates::add_notes;
 use crate::peers::caller::Caller;
+use crate::scheduler::handle::COORDINATOR_WAITS;
 use crate::scheduler::membership::elect_coordinator;
 use crate::server::app_logs;
 use crate::server::context::AgentContext;
@@ -140,25 +141,45 @@ async fn watch(
     request: WatchApps,
 ) -> Result<Versioned<Vec<AppStatus>>, AgentError> {
     let deadline = Instant::now() + WATCH_TIME;
+    let app = request.app.as_deref();
     let mut reports_version = None;
     let mut may_wait_for_log = true;
     loop {
-        let records = agent.cluster().apps();
+        let records = select(&agent.cluster().apps(), app);
+        let has_changed = |apps: &AppRecords| select(apps, app) != records;
         let is_held = reports_version.is_some();
-        let asked = GetAppReports { after: reports_version.take(), omits_known: false };
+        let asked = GetAppReports {
+            app: request.app.clone(),
+            after: reports_version.take(),
+            omits_known: false,
+        };
         // Without reports all tasks would seem to be gone, which is what `drain` and `service rm` wait for.
         let reports = tokio::select! {
             reports = all_reports(&agent, asked) => reports?,
-            () = agent.cluster().view().apps_changed(&records), if is_held => continue,
+            () = agent.cluster().view().wait_for_apps(has_changed), if is_held => continue,
         };
+        reports_version = Some(reports.version);
+
+        if reports.apps.values().any(|report| report.is_outdated) {
+            if Instant::now() >= deadline {
+                return Err(AgentError::Unavailable(COORDINATOR_WAITS.to_owned()));
+            }
+            continue;
+        }
+
         let answer = Versioned::new(statuses(&agent, &records, Some(&reports.apps)));
         if may_wait_for_log && answer.apps.iter().any(lacks_failure_log) {
             may_wait_for_log = false;
         } else if request.after.as_ref() != Some(&answer.version) || Instant::now() >= deadline {
             return Ok(answer);
         }
-        reports_version = Some(reports.version);
     }
+}
+
+/// Returns the entry of `app`, or all entries if `app` is `None`.
+fn select<T: Clone>(by_app: &BTreeMap<String, T>, app: Option<&str>) -> BTreeMap<String, T> {
+    let selected = by_app.iter().filter(|(name, _)| app.is_none_or(|app| app == *name));
+    selected.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 /// The state of all apps: at once, and after each change. While no coordinator answers, they are unreachable.
@@ -190,7 +211,7 @@ async fn next_reports(
     known: Option<Versioned<Reports>>,
 ) -> Option<Versioned<Reports>> {
     let after = known.as_ref().map(|known| known.version.clone());
-    let asking = all_reports(agent, GetAppReports { after, omits_known: true });
+    let asking = all_reports(agent, GetAppReports { app: None, after, omits_known: true });
     let answer = timeout(HOLD_TIME + ANSWER_TIMEOUT, asking).await.ok()?.ok()?;
     Some(known.filter(|known| known.version == answer.version).unwrap_or(answer))
 }
@@ -205,27 +226,32 @@ async fn reports(
     agent: AgentContext,
     request: GetAppReports,
 ) -> Result<Versioned<Reports>, AgentError> {
+    let deadline = Instant::now() + HOLD_TIME;
     let mut changes = agent.scheduler().reports.subscribe();
-    let reports = Versioned::new(own_reports(&agent)?);
-    if request.after.as_ref() != Some(&reports.version) {
-        return Ok(reports);
+    loop {
+        let mut reports = Versioned::new(own_reports(&agent, request.app.as_deref())?);
+        if request.after.as_ref() != Some(&reports.version) {
+            return Ok(reports);
+        }
+
+        // The agent keeps the sender, so `changed` cannot fail.
+        if timeout_at(deadline, changes.changed()).await.is_err() {
+            if request.omits_known {
+                reports.apps.clear();
+            }
+            return Ok(reports);
+        }
     }
-    let _ = timeout(HOLD_TIME, changes.changed()).await;
-    let mut reports = Versioned::new(own_reports(&agent)?);
-    if request.omits_known && request.after.as_ref() == Some(&reports.version) {
-        reports.apps.clear();
-    }
-    Ok(reports)
 }
 
-/// What this member knows as the coordinator.
-fn own_reports(agent: &AgentContext) -> Result<Reports, AgentError> {
+/// Returns what this member knows as the coordinator about `app`, or else about all apps.
+fn own_reports(agent: &AgentContext, app: Option<&str>) -> Result<Reports, AgentError> {
     let reports = agent.scheduler().reports.borrow().clone();
     let view = agent.cluster().view().current();
     let has_no_apps = view.has_document && view.document.apps.is_empty();
     match reports {
         Some(reports) => {
-            let mut reports = Arc::unwrap_or_clone(reports);
+            let mut reports = select(&reports, app);
             if matches!(agent.caller(), Caller::Worker(_)) {
                 // What a task prints may be a secret.
                 for report in reports.values_mut() {
@@ -252,6 +278,16 @@ async fn all_reports(
         }
     })
     .await
+}
+
+/// Returns the coordinator's report of `app`, or `None` if there is no such app. Fails if the report is outdated.
+async fn current_report(agent: &AgentContext, app: &str) -> Result<Option<AppReport>, AgentError> {
+    let request = GetAppReports { app: Some(app.to_owned()), ..GetAppReports::default() };
+    let report = all_reports(agent, request).await?.apps.remove(app);
+    if report.as_ref().is_some_and(|report| report.is_outdated) {
+        return Err(AgentError::Unavailable(COORDINATOR_WAITS.to_owned()));
+    }
+    Ok(report)
 }
 
 async fn other_coordinator(agent: &AgentContext) -> Result<Option<NodeId>, AgentError> {
@@ -361,6 +397,7 @@ fn status(
                     .to_owned();
             (AppState::Unreachable, Some(error))
         }
+        _ if report.is_outdated => (AppState::Unreachable, Some(COORDINATOR_WAITS.to_owned())),
         Some(why) if record.observed.last_good.is_none() => {
             (AppState::Failed, Some(why.to_string()))
         }
@@ -383,7 +420,11 @@ fn status(
         failed_service: failure.map(|failure| failure.service.clone()),
         log: if failure.is_some() { report.log.clone() } else { Vec::new() },
         revision: report.revision.clone(),
-        services: if known.is_none() { unknown(record) } else { report.services.clone() },
+        services: if state == AppState::Unreachable {
+            unknown(record)
+        } else {
+            report.services.clone()
+        },
         volumes: report.volumes.clone(),
         problems: report
             .problems
@@ -399,7 +440,7 @@ fn unattended(app: &str, record: &AppRecord, report: &AppReport, age: Duration) 
     // An attempt that this member does not know is a newer one.
     let is_behind = report.attempt != record.intent.desired
         && (report.attempt.is_empty() || record.intent.deploys.contains_key(&report.attempt));
-    (is_behind && age > PICK_UP_TIME).then(|| {
+    (is_behind && !report.is_outdated && age > PICK_UP_TIME).then(|| {
         let message =
             format!("nobody works on the deploy of {app}: the member that plans lacks it");
         let remedy = "look for a full disk, a wrong clock or a broken link in `raptor status`";
@@ -429,7 +470,7 @@ fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
 }
 
 fn removing(app: &str, report: &AppReport) -> AppStatus {
-    AppStatus {
+    let mut status = AppStatus {
         app: app.to_owned(),
         nodes: nodes(report),
         desired: Attempt::default(),
@@ -443,7 +484,13 @@ fn removing(app: &str, report: &AppReport) -> AppStatus {
         services: report.services.clone(),
         volumes: Vec::new(),
         problems: Vec::new(),
+    };
+    if report.is_outdated {
+        status.state = AppState::Unreachable;
+        status.error = Some(COORDINATOR_WAITS.to_owned());
+        status.services.clear();
     }
+    status
 }
 
 async fn plan(agent: AgentContext, request: PlanRequest) -> Result<Vec<Step>, AgentError> {
@@ -451,7 +498,7 @@ async fn plan(agent: AgentContext, request: PlanRequest) -> Result<Vec<Step>, Ag
         if let Some(node) = other_coordinator(&agent).await? {
             return agent.api().call_within(ANSWER_TIMEOUT, node, &request).await;
         }
-        own_reports(&agent)?;
+        own_reports(&agent, Some(&request.app))?;
         let records = agent.cluster().apps();
         let seen = agent.cluster().observe().await?;
         agent.dry_run(&request.app, records.get(&request.app).map(AsRef::as_ref), &request, &seen)
@@ -474,8 +521,8 @@ async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCom
         Err(AgentError::NotFound(_)) => {}
         argv => return Ok(TaskCommand { node: agent.me(), argv: argv? }),
     }
-    let reports = all_reports(&agent, GetAppReports::default()).await?.apps;
-    let tasks = reports.get(&request.app).into_iter().flat_map(|report| &report.services);
+    let report = current_report(&agent, &request.app).await?;
+    let tasks = report.iter().flat_map(|report| &report.services);
     let tasks = tasks.flat_map(|service| &service.tasks);
     let is_meant = |task: &&TaskReport| {
         task.id.service() == request.target || task.id.to_string() == request.target
@@ -505,14 +552,14 @@ async fn logs(
     agent: AgentContext,
     query: LogsRequest,
 ) -> Result<impl Stream<Item = LogRecord>, AgentError> {
-    let (app, reports) = (&query.app, all_reports(&agent, GetAppReports::default()).await?.apps);
+    let app = &query.app;
     let unknown = || AgentError::NotFound(format!("there is no app {app:?}"));
-    let report = reports.get(app).ok_or_else(unknown)?;
+    let report = current_report(&agent, app).await?.ok_or_else(unknown)?;
     let is_known = |name: &&String| report.services.iter().any(|known| known.service == **name);
     if let Some(service) = query.service.as_ref().filter(|name| !is_known(name)) {
         return Err(AgentError::NotFound(format!("{app} has no service {service:?}")));
     }
-    let names = nodes(report);
+    let names = nodes(&report);
     let members = agent.cluster().members().await?;
     // Tasks that are gone may have run anywhere, and visitors enter anywhere.
     let grants = Arc::clone(&agent.cluster().document().grants);
@@ -621,7 +668,17 @@ mod tests {
         // The document has no app, as after `service rm`. Only the reports could show its last tasks.
         view.update(|view| view.has_document = true);
         drop(commands);
-        let answer = watch(agent, WatchApps { after: None }).await;
+        let answer = watch(agent, WatchApps::default()).await;
         assert_eq!(answer.unwrap_err(), AgentError::Stopping);
+    }
+
+    #[test]
+    fn outdated_report_makes_the_state_unknown() {
+        let report = AppReport { is_complete: true, is_outdated: true, ..AppReport::default() };
+        let reports = Reports::from([("shop".to_owned(), report)]);
+
+        let shop = status("shop", &AppRecord::default(), Some(&reports), Duration::ZERO);
+        assert!(!shop.has_known_tasks());
+        assert!(!removing("shop", &reports["shop"]).has_known_tasks());
     }
 }

@@ -230,7 +230,7 @@ async fn watch(
         count += 1;
         (count == 3).then_some(())
     };
-    let result = client.wait_until(Duration::from_millis(300), check).await;
+    let result = client.wait_until(None, Duration::from_millis(300), check).await;
     (result, agent.queries.lock().unwrap().clone())
 }
 

@@ -81,8 +81,9 @@ fn problems_of_a_service_are_also_about_the_members_that_cause_them() {
     let closed_port =
         json!({"unpublished": [{"message": "denied", "cause": cause, "members": ["c"]}]});
     let lost_task = json!({"ready": 0, "unreachable_nodes": ["c"]});
+    let unready_task = json!({"ready": 0, "tasks": [task("starting")]});
 
-    for changes in [closed_port, lost_task] {
+    for changes in [closed_port, lost_task, unready_task] {
         let problems = of_apps(&[app("degraded", &changes)]);
         assert!(problems[0].is_about_member("c"), "{problems:?}");
     }

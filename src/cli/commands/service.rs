@@ -248,7 +248,7 @@ pub async fn run(
             Ok(changer.change(globals, stop(one.target.find_service(&apps)?)))
         }
         ServiceCommand::Start(one) => {
-            Ok(changer.change(globals, start(one.target.find_service(&apps)?)))
+            Ok(changer.change(globals, start(one.target.find_service(&apps)?)?))
         }
         ServiceCommand::Scale(ScaleArguments { target: (target, count) }) => {
             Ok(changer.change(globals, scale(target.find_service(&apps)?, count)))

@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use crate::apps::deploy::follow;
 use crate::apps::unreachable::Unconfirmed;
-use crate::apps::waiting::{CHANGE_TIMEOUT, Waited, interrupted, wait_until};
+use crate::apps::waiting::{CHANGE_TIMEOUT, Waited, interrupted, wait_for_app};
 use crate::apps::{check_tasks_known, exposure, jobs};
 use crate::error::{CommandError, ErrorKind};
 use crate::interrupt::Interrupt;
@@ -138,8 +138,7 @@ impl ServiceWrite {
         let name = format!("{}/{}", self.app, self.service);
         let mut last: Option<ServiceReport> = None;
         let waited = loop {
-            let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
-                let app = apps.iter().find(|app| app.app == self.app);
+            let waiting = wait_for_app(client, &self.app, interrupt, CHANGE_TIMEOUT, |app| {
                 let now =
                     app.and_then(|app| app.services.iter().find(|now| now.service == self.service));
                 let Some(now) = now else {
@@ -244,14 +243,21 @@ pub fn stop(target @ (app, service): AppService<'_>) -> ServiceWrite {
     })
 }
 
-pub fn start(target @ (app, service): AppService<'_>) -> ServiceWrite {
-    // One with a schedule waits for its time again.
+/// Starts a stopped service, or runs a job again.
+///
+/// # Errors
+///
+/// Fails if the state of the app is unknown, because a job would then be taken for a server.
+pub fn start(target @ (app, service): AppService<'_>) -> Result<ServiceWrite, CommandError> {
+    check_tasks_known(app)?;
+
+    // A job with a schedule waits for its time again.
     if service.job.as_ref().is_some_and(|job| job.schedule.is_none()) {
-        return run_again(target);
+        return Ok(run_again(target));
     }
     let words = (["start", "started"], "");
     let change = IntentFields(&app.app).stopped().entry(&service.service).unset();
-    ServiceWrite::new(target, words, change, |now| now.wants_tasks() && now.is_ready())
+    Ok(ServiceWrite::new(target, words, change, |now| now.wants_tasks() && now.is_ready()))
 }
 
 #[derive(Debug, thiserror::Error)]

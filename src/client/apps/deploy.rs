@@ -38,7 +38,7 @@ use crate::apps::jobs::{unknown_outcomes, wait_for_jobs};
 use crate::apps::project_folder::{FileChanges, ProjectFolder};
 use crate::apps::survey::{find_data, wait_for_compose};
 use crate::apps::unreachable::Unconfirmed;
-use crate::apps::waiting::{Waited, wait_until};
+use crate::apps::waiting::{Waited, wait_for_app};
 use crate::connect::agent::Connection;
 use crate::error::{CommandError, user};
 use crate::interrupt::Interrupt;
@@ -509,8 +509,7 @@ pub async fn follow(
     interrupt: &Interrupt,
 ) -> Result<(DeployOutcome, Effects), CommandError> {
     let (mut shown, mut effects) = (BTreeMap::new(), Effects::default());
-    let waiting = wait_until(client, interrupt, Duration::MAX, |apps| {
-        let status = apps.iter().find(|known| known.app == app);
+    let waiting = wait_for_app(client, app, interrupt, Duration::MAX, |status| {
         for problem in status.iter().flat_map(|it| &it.problems).filter(|it| !it.is_warning()) {
             progress.warn(&problem.to_string());
         }
@@ -549,8 +548,7 @@ async fn confirm_taken_ports(
     if status.services.iter().any(|it| it.published.is_empty() && !it.unpublished.is_empty()) {
         return Ok(outcome);
     }
-    let waited = wait_until(client, interrupt, PATIENCE, |apps| {
-        let status = apps.iter().find(|known| known.app == status.app);
+    let waited = wait_for_app(client, &status.app, interrupt, PATIENCE, |status| {
         DeployOutcome::of(status, attempt).filter(|later| !is_taken(later))
     });
     Ok(if let Waited::Done(later) = waited.await? { later } else { outcome })

@@ -7,7 +7,7 @@ use raptor_api::deploy::{DeployOutcome, DeployResult};
 use raptor_api::{ApiClient, ServiceReport};
 use raptor_model::{AppRecord, JobState, Timestamp};
 
-use crate::apps::waiting::{Waited, interrupted, wait_until};
+use crate::apps::waiting::{Waited, interrupted, wait_for_app};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 
@@ -49,8 +49,7 @@ pub(crate) async fn wait_for_jobs(
     if jobs.is_empty() {
         return Ok(deployed);
     }
-    let waiting = wait_until(client, interrupt, Duration::MAX, |apps| {
-        let status = apps.iter().find(|status| status.app == app);
+    let waiting = wait_for_app(client, app, interrupt, Duration::MAX, |status| {
         let services = status.into_iter().flat_map(|status| &status.services);
         let asked =
             services.filter(|service| jobs.contains(&service.service) && service.wants_tasks());

@@ -7,6 +7,7 @@ use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_store::document::DRAINED;
 
 use crate::apps::change::{AppService, ServiceChanged, ServiceWrite, name_of};
+use crate::apps::check_tasks_known;
 use crate::apps::moves::DataMoves;
 use crate::change::PlannedChange;
 use crate::error::CommandError;
@@ -24,7 +25,8 @@ pub enum Relocation<'a> {
 ///
 /// # Errors
 ///
-/// Fails if the member is unknown or drained, if the service is a job, or if its data cannot move.
+/// Fails if the member is unknown or drained, if the service is a job or its state is unknown, or if its data
+/// cannot move.
 pub async fn plan<'a>(
     session: &'a Session,
     client: ApiClient,
@@ -33,6 +35,8 @@ pub async fn plan<'a>(
     interrupt: Interrupt,
 ) -> Result<Relocation<'a>, CommandError> {
     let (app, service) = target;
+    check_tasks_known(app)?;
+
     let member = client.call(&GetSshInfo { node }).await?;
     let name = name_of(target);
     if service.job.is_some() {

@@ -10,9 +10,9 @@ use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
-use crate::apps::check_app;
 use crate::apps::unreachable::{Unconfirmed, suspend_failover};
-use crate::apps::waiting::{CHANGE_TIMEOUT, Waited, interrupted, wait_until};
+use crate::apps::waiting::{CHANGE_TIMEOUT, Waited, interrupted, wait_for_app};
+use crate::apps::{check_app, check_tasks_known};
 use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::display;
@@ -67,7 +67,7 @@ pub struct AppRemoved {
 ///
 /// # Errors
 ///
-/// Fails if the agent does not respond.
+/// Fails if the agent does not respond, or if the state of the app is unknown.
 pub async fn plan_removal(
     session: &Session,
     client: ApiClient,
@@ -88,6 +88,10 @@ pub async fn plan_removal(
         (Vec::new(), OwnVolumes::Kept(own))
     };
     let before = client.apps().await?.into_iter().find(|status| status.app == app);
+    // Only the list of the tasks tells which members must confirm the removal.
+    if let Some(status) = &before {
+        check_tasks_known(status)?;
+    }
     let statuses = before.iter().flat_map(|status| status.volumes.clone());
     let copied = statuses.filter(|it| it.copied_at.is_some()).map(|it| it.volume).min();
     let mut changes = removal_changes(&app, &records(&document), &listed, wall_clock());
@@ -119,8 +123,8 @@ pub async fn plan_removal(
         let event = AuditEvent::new(EventKind::Deploy, &app, &format!("removed {app}{data}"));
         journal::write_document(session, &client, &request, Some(event)).await?;
         let mut warned = BTreeSet::new();
-        let is_gone = |apps: &[AppStatus]| {
-            let Some(left) = apps.iter().find(|known| known.app == app) else {
+        let is_gone = |status: Option<&AppStatus>| {
+            let Some(left) = status else {
                 return Some(());
             };
             for problem in left.services.iter().flat_map(|service| &service.engine_problems) {
@@ -130,7 +134,7 @@ pub async fn plan_removal(
             }
             None
         };
-        let stopped = match wait_until(&client, &interrupt, CHANGE_TIMEOUT, is_gone).await {
+        let stopped = match wait_for_app(&client, &app, &interrupt, CHANGE_TIMEOUT, is_gone).await {
             Ok(Waited::Done(())) => Ok(()),
             Ok(Waited::Interrupted) => Err(interrupted()),
             Ok(Waited::TimedOut) => {

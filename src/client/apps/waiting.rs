@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raptor_api::{ApiClient, AppStatus};
+use raptor_api::{ApiClient, AppStatus, ClientError};
 use raptor_sys::wait::announced;
 
 use crate::error::CommandError;
@@ -28,8 +28,30 @@ pub(crate) async fn wait_until<T>(
     timeout: Duration,
     mut check: impl FnMut(&[AppStatus]) -> Option<T>,
 ) -> Result<Waited<T>, CommandError> {
+    let waiting = client.wait_until(None, ABSENCE_MAX, |apps| check(&apps));
+    interruptible(waiting, interrupt, timeout).await
+}
+
+/// Like [`wait_until`], but transfers only the state of `app`. `check` gets `None` if the app does not exist.
+pub(crate) async fn wait_for_app<T>(
+    client: &ApiClient,
+    app: &str,
+    interrupt: &Interrupt,
+    timeout: Duration,
+    mut check: impl FnMut(Option<&AppStatus>) -> Option<T>,
+) -> Result<Waited<T>, CommandError> {
+    let waiting = client.wait_until(Some(app), ABSENCE_MAX, |apps| {
+        check(apps.iter().find(|status| status.app == app))
+    });
+    interruptible(waiting, interrupt, timeout).await
+}
+
+async fn interruptible<T>(
+    waiting: impl Future<Output = Result<T, ClientError>>,
+    interrupt: &Interrupt,
+    timeout: Duration,
+) -> Result<Waited<T>, CommandError> {
     let mut interrupt = interrupt.clone();
-    let waiting = client.wait_until(ABSENCE_MAX, |apps| check(&apps));
     let waiting = announced("tasks to start or stop; `raptor services` shows them", waiting);
     tokio::select! {
         done = waiting => Ok(Waited::Done(done?)),

@@ -133,3 +133,21 @@ async fn age_of_a_deploy_counts_from_its_arrival() {
         .age("shop", &cluster.record("shop").intent.desired);
     assert_eq!(age.as_secs(), 3);
 }
+
+#[tokio::test(start_paused = true)]
+async fn report_is_outdated_while_planning_waits_for_long() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", web("one"));
+    pass(30).await;
+
+    cluster.rejoin_without_report(1).await;
+    pass(2).await;
+    assert!(!report(&cluster).is_outdated);
+    pass(4).await;
+    assert!(report(&cluster).is_outdated);
+    assert!(cluster.members[0].scheduler().recent_views().is_err());
+
+    cluster.members[1].withholds_reports.store(false, Ordering::Relaxed);
+    pass(2).await;
+    assert!(!report(&cluster).is_outdated);
+}

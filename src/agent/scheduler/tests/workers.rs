@@ -1,6 +1,7 @@
 //! The second member is a worker.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use raptor_model::service::{Dependency, Placement};
 use raptor_model::{Selector, ServiceSpec, TaskExit, TaskPhase};
@@ -92,4 +93,33 @@ async fn worker_that_reports_tasks_of_others_attracts_none() {
         assert_eq!(record.observed.nodes["main"], [honest.id].into());
         assert!(record.observed.worker_slots.is_empty());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_that_restarts_for_ever_delays_no_other_app() {
+    let cluster = with_worker().await;
+    cluster.deploy("blog", on_worker("one"));
+    pass(30).await;
+    cluster.rejoin_without_report(1).await;
+
+    cluster.deploy("shop", web("two"));
+    pass(1).await;
+    assert_eq!(cluster.members[0].docker.started(), ["two"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_that_ignores_its_orders_delays_no_other_app() {
+    let cluster = with_worker().await;
+    let worker = &cluster.members[1];
+    worker.ignores_orders.store(true, Ordering::Relaxed);
+    cluster.deploy("blog", on_worker("one"));
+    pass(1).await;
+
+    cluster.deploy("shop", web("two"));
+    pass(1).await;
+    assert_eq!(cluster.members[0].docker.started(), ["two"]);
+
+    worker.ignores_orders.store(false, Ordering::Relaxed);
+    pass(10).await;
+    assert_eq!(worker.docker.started(), ["one"]);
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raptor_model::NodeId;
 
+use crate::services::plan::round::{ServiceSlot, TaskStart};
 use crate::services::plan::{AppView, ServicePlan, Step, TaskState, TaskView, Waiting};
 
 /// The brake applies if this many members were lost within [`LOSS_WINDOW`].
@@ -22,14 +23,22 @@ const START_TIME_MAX: Duration = Duration::from_secs(10);
 
 const REASON: &str = "waits for its turn, because several members have failed";
 
+/// The recent events by which the brake decides.
+#[derive(Debug, Default)]
+pub struct BrakeInput {
+    /// For how long each member whose tasks are being replaced has been unreachable.
+    pub loss_ages: Vec<Duration>,
+    /// For how long the coordinator has been repeating the order for each of these starts.
+    pub order_ages: BTreeMap<TaskStart, Duration>,
+}
+
 /// Postpones the replacements that their members have no capacity to start now. Services without any task go first.
-/// `loss_ages` tells for how long each lost member has been unreachable.
 pub fn brake_rescheduling(
     plans: &mut BTreeMap<String, ServicePlan>,
     views: &BTreeMap<String, AppView>,
-    loss_ages: &[Duration],
+    input: &BrakeInput,
 ) {
-    if loss_ages.iter().filter(|age| **age < LOSS_WINDOW).count() < LOSSES_MIN {
+    if input.loss_ages.iter().filter(|age| **age < LOSS_WINDOW).count() < LOSSES_MIN {
         return;
     }
 
@@ -44,22 +53,25 @@ pub fn brake_rescheduling(
     }
     queue.sort_by_key(|replacement| !replacement.is_urgent);
 
-    for Replacement { app, service, node, step, .. } in queue {
-        let count = starting.entry(node).or_default();
+    for Replacement { start, step, .. } in queue {
+        // A member ignores a start while it lacks a secret. Such a start must not block the others.
+        if input.order_ages.get(&start).is_some_and(|age| *age >= START_TIME_MAX) {
+            continue;
+        }
+
+        let count = starting.entry(start.node).or_default();
         if *count < CONCURRENT_STARTS_MAX {
             *count += 1;
-        } else if let Some(plan) = plans.get_mut(&app) {
+        } else if let Some(plan) = plans.get_mut(&start.slot.app) {
             plan.steps.retain(|other| *other != step);
-            plan.waiting.push(Waiting { service, reason: REASON.to_owned() });
+            plan.waiting.push(Waiting { service: start.slot.service, reason: REASON.to_owned() });
         }
     }
 }
 
 /// A start that may be postponed.
 struct Replacement {
-    app: String,
-    service: String,
-    node: NodeId,
+    start: TaskStart,
     step: Step,
     /// Whether this would be the only task of its service.
     is_urgent: bool,
@@ -73,15 +85,13 @@ fn replacements(app: &str, view: &AppView, plan: &ServicePlan) -> Vec<Replacemen
     let mut replacements = Vec::new();
 
     for step in &plan.steps {
-        let Step::Start { service, node, .. } = step else { continue };
+        let Step::Start { service, slot, node, .. } = step else { continue };
         let is_free = view.service(service).is_some_and(|target| {
             target.job.is_none() && !target.is_bound() && !target.is_stop_first
         });
         if is_free && !view.is_changed(service) {
             replacements.push(Replacement {
-                app: app.to_owned(),
-                service: service.clone(),
-                node: *node,
+                start: TaskStart { slot: ServiceSlot::new(app, service, *slot), node: *node },
                 step: step.clone(),
                 is_urgent: services_with_tasks.insert(service),
             });
@@ -98,7 +108,7 @@ fn is_starting(task: &TaskView) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::services::plan::placement::testing::members;
+    use crate::services::plan::placement::testing::{members, node};
     use crate::services::plan::plan_all;
     use crate::services::plan::tests::{ready, starting, target, update};
 
@@ -113,10 +123,17 @@ mod tests {
 
     /// Returns how many tasks of each app a lone survivor starts.
     fn start_counts(apps: &[AppView], loss_ages: &[Duration]) -> Vec<usize> {
+        start_counts_with(
+            apps,
+            &BrakeInput { loss_ages: loss_ages.to_vec(), ..BrakeInput::default() },
+        )
+    }
+
+    fn start_counts_with(apps: &[AppView], input: &BrakeInput) -> Vec<usize> {
         let views =
             apps.iter().enumerate().map(|(index, app)| (index.to_string(), app.clone())).collect();
         let mut plans = plan_all(&views, &members(1));
-        brake_rescheduling(&mut plans, &views, loss_ages);
+        brake_rescheduling(&mut plans, &views, input);
         plans.values().map(|plan| plan.steps.len()).collect()
     }
 
@@ -146,5 +163,21 @@ mod tests {
     fn deploy_is_not_limited() {
         let app = update(target(0, "1"), target(20, "2"), Vec::new());
         assert_eq!(start_counts(&[app], &TWO_LOSSES), [20]);
+    }
+
+    #[test]
+    fn ignored_starts_do_not_stop_a_lone_survivor() {
+        let apps = [deployed(20, Vec::new())];
+        let ignored_by = |member, age| {
+            let start =
+                |slot| TaskStart { slot: ServiceSlot::new("0", "web", slot), node: node(member) };
+            let order_ages = (1..=8).map(|slot| (start(slot), age)).collect();
+            BrakeInput { loss_ages: TWO_LOSSES.to_vec(), order_ages }
+        };
+        assert_eq!(start_counts_with(&apps, &ignored_by(1, Duration::ZERO)), [8]);
+        assert_eq!(start_counts_with(&apps, &ignored_by(1, START_TIME_MAX)), [16]);
+
+        // The survivor has not yet had its turn with the starts that another member ignored.
+        assert_eq!(start_counts_with(&apps, &ignored_by(2, START_TIME_MAX)), [8]);
     }
 }

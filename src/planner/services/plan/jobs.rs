@@ -240,8 +240,8 @@ pub(super) fn plan<'a>(
     }
     let earlier = runs_of(view, name).find(|(_, run)| {
         // Both halves of a split may follow a schedule.
-        let is_lost = kind == JobKind::Scheduled && !answers(job.members, run);
-        run.state.is_active() && run.trigger != trigger && !is_lost
+        let may_overlap = kind == JobKind::Scheduled && is_lost(view, job.members, run);
+        run.state.is_active() && run.trigger != trigger && !may_overlap
     });
     let (mut is_done, mut has_failed) = (true, false);
     for place in wanted {
@@ -298,6 +298,11 @@ fn answers(members: &MemberViews, run: &JobRun) -> bool {
     members.get(&run.node).is_some_and(|member| member.is_alive)
 }
 
+/// Returns whether the member of `run` is unreachable, and not just late with its first report.
+fn is_lost(view: &AppView, members: &MemberViews, run: &JobRun) -> bool {
+    !answers(members, run) && !view.outdated_reports.contains(&run.node)
+}
+
 /// Why a job of the attempt cannot succeed, and the task that shows it.
 pub(super) fn failure<'a>(
     view: &'a AppView,
@@ -307,7 +312,7 @@ pub(super) fn failure<'a>(
     let trigger = trigger(view, name)?;
     runs_of(view, name).find_map(|(slot, run)| {
         let task = task_of(view, name, slot, run);
-        let is_lost = !answers(members, run) && !view.outdated_reports.contains(&run.node);
+        let is_lost = is_lost(view, members, run);
         let why = match run.state {
             JobState::Pending | JobState::Running if is_lost => format!(
                 "the outcome of its last run is unknown: its member does not answer, and may still run it; \

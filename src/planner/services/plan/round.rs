@@ -1,7 +1,6 @@
 //! Plans one round of the coordinator, which performs the result without changing it.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use raptor_model::lease::LeaseReport;
 use raptor_model::{AppRecord, NodeId};
@@ -10,13 +9,16 @@ use crate::services::copies::keep_tasks_until_release;
 use crate::services::plan::brake::brake_rescheduling;
 use crate::services::plan::{AppView, MemberViews, ServicePlan, Step, TaskView, plan_all};
 
+pub use crate::services::plan::brake::BrakeInput;
+
 /// All that one round depends on. The maps of apps have their names as keys.
 pub struct RoundInput<'a> {
     pub views: &'a BTreeMap<String, AppView>,
     pub members: &'a MemberViews,
     pub conditions: BTreeMap<&'a str, AppConditions<'a>>,
-    /// For how long each member whose tasks are being replaced has been unreachable.
-    pub loss_ages: Vec<Duration>,
+    pub brake: BrakeInput,
+    /// The starts that were sent to a member that has not responded yet. `views` may lack their tasks.
+    pub starts_in_flight: Vec<TaskStart>,
 }
 
 /// What can keep the steps of one app from being safe now.
@@ -47,20 +49,46 @@ pub struct Order {
     /// The round's changes must be in the document, because they name the owner of a volume or the slot of a worker.
     pub needs_write: bool,
     /// The other members must know the run of this job. Otherwise the next coordinator could run the job again.
-    pub job: Option<JobSlot>,
+    pub job: Option<ServiceSlot>,
 }
 
+/// Identifies one replica of a service or job.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct JobSlot {
+pub struct ServiceSlot {
     pub app: String,
     pub service: String,
     pub slot: u32,
 }
 
+impl ServiceSlot {
+    pub fn new(app: &str, service: &str, slot: u32) -> Self {
+        Self { app: app.to_owned(), service: service.to_owned(), slot }
+    }
+}
+
+/// The place where a start puts its task.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TaskStart {
+    pub slot: ServiceSlot,
+    pub node: NodeId,
+}
+
+impl TaskStart {
+    /// Returns `None` if `step` is not a start.
+    pub fn of(app: &str, step: &Step) -> Option<Self> {
+        let Step::Start { service, slot, node, .. } = step else { return None };
+        Some(Self { slot: ServiceSlot::new(app, service, *slot), node: *node })
+    }
+
+    fn competes_with(&self, other: &Self) -> bool {
+        self.slot == other.slot && self.node != other.node
+    }
+}
+
 /// Plans all apps. A step that is not safe yet is left out, and a later round plans it again.
 pub fn plan_round(input: &RoundInput<'_>) -> Round {
     let mut plans = plan_without_suspects(input.views, input.members);
-    brake_rescheduling(&mut plans, input.views, &input.loss_ages);
+    brake_rescheduling(&mut plans, input.views, &input.brake);
 
     let mut is_changing = false;
     let mut orders = Vec::new();
@@ -69,6 +97,11 @@ pub fn plan_round(input: &RoundInput<'_>) -> Round {
         // A step that the conditions postpone counts too.
         is_changing |= is_app_changing(view, plan);
 
+        // The replica would run twice, and each task could create its own volumes.
+        plan.steps.retain(|step| {
+            let Some(start) = TaskStart::of(app, step) else { return true };
+            !input.starts_in_flight.iter().any(|other| other.competes_with(&start))
+        });
         if let Some(conditions) = input.conditions.get(app.as_str()) {
             conditions.restrict(plan);
         }
@@ -81,17 +114,27 @@ pub fn plan_round(input: &RoundInput<'_>) -> Round {
 
 /// Returns the orders that are right whatever a suspected member runs. They have no preconditions. This is for a
 /// coordinator that lacks the report of that member, which was perhaps the last coordinator.
-pub fn plan_spares(views: &BTreeMap<String, AppView>, members: &MemberViews) -> Vec<Order> {
-    let mut orders = Vec::new();
-    for (app, plan) in plan_without_suspects(views, members) {
-        let services = views[&app].services_with_spares();
-        for step in plan.steps {
-            if let Step::Start { service, node, .. } = &step
-                && services.contains(service)
-                && !is_worker(members, *node)
-            {
-                orders.push(Order { app: app.clone(), step, needs_write: false, job: None });
+pub fn plan_spares(
+    views: &BTreeMap<String, AppView>,
+    members: &MemberViews,
+    brake: &BrakeInput,
+) -> Vec<Order> {
+    let mut plans = plan_without_suspects(views, members);
+    for (app, plan) in &mut plans {
+        let services = views[app].services_with_spares();
+        plan.steps.retain(|step| match step {
+            Step::Start { service, node, .. } => {
+                services.contains(service) && !is_worker(members, *node)
             }
+            _ => false,
+        });
+    }
+    brake_rescheduling(&mut plans, views, brake);
+
+    let mut orders = Vec::new();
+    for (app, plan) in plans {
+        for step in plan.steps {
+            orders.push(Order { app: app.clone(), step, needs_write: false, job: None });
         }
     }
     orders
@@ -154,7 +197,7 @@ fn order_for(
         if plan.job_runs.contains_key(&(service.clone(), *slot)) {
             return None;
         }
-        order.job = Some(JobSlot { app: view.name.clone(), service: service.clone(), slot: *slot });
+        order.job = Some(ServiceSlot::new(&view.name, service, *slot));
     }
     Some(order)
 }
@@ -175,9 +218,12 @@ fn is_app_changing(view: &AppView, plan: &ServicePlan) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use raptor_model::Role;
 
     use super::*;
+    use crate::services::ServiceTarget;
     use crate::services::plan::placement::testing::members;
     use crate::services::plan::tests::{target, update};
 
@@ -186,6 +232,14 @@ mod tests {
     }
 
     fn round(members: &MemberViews, has_unrecorded_failure: bool) -> Round {
+        round_with(members, has_unrecorded_failure, Vec::new())
+    }
+
+    fn round_with(
+        members: &MemberViews,
+        has_unrecorded_failure: bool,
+        starts_in_flight: Vec<TaskStart>,
+    ) -> Round {
         let view = first_deploy();
         let record = AppRecord::default();
         let conditions = AppConditions {
@@ -198,8 +252,22 @@ mod tests {
             views: &[(view.name.clone(), view.clone())].into(),
             members,
             conditions: [(view.name.as_str(), conditions)].into(),
-            loss_ages: Vec::new(),
+            brake: BrakeInput::default(),
+            starts_in_flight,
         })
+    }
+
+    #[test]
+    fn replica_does_not_start_elsewhere_while_its_start_is_in_flight() {
+        let members = members(2);
+        let order = round(&members, false).orders.remove(0);
+        let start = TaskStart::of(&order.app, &order.step).unwrap();
+        assert_eq!(round_with(&members, false, vec![start.clone()]).orders, [order]);
+
+        let node = *members.keys().find(|node| **node != start.node).unwrap();
+        let postponed = round_with(&members, false, vec![TaskStart { node, ..start }]);
+        assert_eq!(postponed.orders, []);
+        assert!(postponed.is_changing);
     }
 
     #[test]
@@ -227,5 +295,16 @@ mod tests {
 
         members.get_mut(&node).unwrap().role = Role::Worker;
         assert!(needs_write(&ServicePlan::default(), &members));
+    }
+
+    #[test]
+    fn spares_obey_the_brake() {
+        let web = ServiceTarget { has_ports: true, ..target(1, "1") };
+        let lost = AppView { desired: "a".into(), ..update(web.clone(), web, Vec::new()) };
+        let views = (0..20).map(|number| (format!("app{number}"), lost.clone())).collect();
+        assert_eq!(plan_spares(&views, &members(1), &BrakeInput::default()).len(), 20);
+
+        let two_losses = BrakeInput { loss_ages: vec![Duration::ZERO; 2], ..BrakeInput::default() };
+        assert_eq!(plan_spares(&views, &members(1), &two_losses).len(), 8);
     }
 }

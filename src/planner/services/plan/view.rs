@@ -32,7 +32,8 @@ pub struct AppView {
     pub is_member_missing: bool,
     /// True if a member has not said yet whether it could run containers.
     pub awaits_engine: bool,
-    /// The reachable members whose report is on its way, or is older than the document and may lack a task.
+    /// The reachable members whose report is on its way, or may lack a task because it is older than the document
+    /// or than an order.
     pub outdated_reports: BTreeSet<NodeId>,
     /// The members whose report may predate another member's write. It may show a task that was removed before it.
     pub unconfirmed_reports: BTreeSet<NodeId>,

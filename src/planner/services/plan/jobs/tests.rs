@@ -390,3 +390,24 @@ fn ended_task_finishes_a_run_only_once_its_member_has_confirmed_it() {
     let runs = observe(&world.view, &members(3));
     assert_eq!(runs.values().map(|run| run.state).collect::<Vec<_>>(), [JobState::Succeeded]);
 }
+
+#[test]
+fn scheduled_run_waits_for_the_first_report_of_the_member_with_the_last_run() {
+    let World { mut view, mut members, .. } = World::accepted();
+    for services in view.revisions.values_mut() {
+        services.get_mut("job").unwrap().job = Some(JobKind::Scheduled);
+    }
+    let trigger = view.job_triggers.get_mut("job").unwrap();
+    trigger.at = trigger.at.after(Duration::from_secs(60));
+    trigger.is_scheduled = true;
+
+    let run = view.job_runs.values_mut().next().unwrap();
+    run.state = JobState::Running;
+    let node = run.node;
+    members.get_mut(&node).unwrap().is_alive = false;
+    view.tasks.retain(|task| task.node != node);
+    assert_eq!(crate::services::plan::plan(&view, &members).job_runs.len(), 1);
+
+    view.outdated_reports.insert(node);
+    assert_eq!(crate::services::plan::plan(&view, &members).job_runs.len(), 0);
+}
