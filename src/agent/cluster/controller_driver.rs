@@ -125,7 +125,7 @@ impl ControllerDriver {
 
             let cooldown = controller.cooldown();
             if cooldown.is_zero() {
-                // A controller that is always ready must not starve the event loop, which shares its thread.
+                // A controller that is always ready must not starve the other tasks of its thread.
                 yield_now().await;
             } else {
                 sleep(cooldown).await;

@@ -336,7 +336,8 @@ async fn status_of(globals: &GlobalOptions) -> Result<AgentReport, CommandError>
 /// starts no agent in the one that only made them.
 fn no_answer_hint(home: &Home) -> String {
     if matches!(home.identity_file().try_exists(), Ok(false)) {
-        return "this home has no agent of its own; `raptor status` asks a member of its cluster"
+        return "this home has no agent of its own; `raptor status` asks a member of its cluster, and \
+                each `local` member has a home of its own under machines/"
             .to_owned();
     }
     failing_start(home).unwrap_or_else(|| "`raptor agent start` starts it".to_owned())
@@ -361,7 +362,10 @@ fn failing_start(home: &Home) -> Option<String> {
     let log = std::fs::read(home.log_file()).unwrap_or_default();
     let end = String::from_utf8_lossy(&log[log.len().saturating_sub(LOG_END)..]).into_owned();
     let why = end.lines().rev().find_map(|line| line.strip_prefix("error: "));
-    Some(format!("its supervisor restarts it, but it fails: {}", why.unwrap_or("see its log")))
+    Some(match why {
+        Some(why) => format!("its supervisor restarts it, but it fails: {why}"),
+        None => "its supervisor is running, so the agent hangs or crashes; see its log".to_owned(),
+    })
 }
 
 /// What the command changes, for `--dry-run`; none if it changes nothing.

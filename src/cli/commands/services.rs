@@ -296,6 +296,12 @@ fn why_no_lines(
         return Some(format!("found no lines of removed tasks of {name}; they are kept for a day"));
     }
     let services = service.map_or(app.services.as_slice(), std::slice::from_ref);
+    if let Some(member) = services.iter().flat_map(|service| &service.unreachable_nodes).next() {
+        return Some(format!(
+            "found no lines of {name}; {member} may have some, but is unreachable"
+        ));
+    }
+
     services.iter().all(|it| it.tasks.is_empty()).then(|| {
         format!(
             "{name} has no task, and logs go with their task; `raptor logs {name} --previous` has the last \

@@ -14,6 +14,8 @@ pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the agent may be away, such as during its upgrade.
 const ABSENCE_MAX: Duration = Duration::from_secs(30);
 
+const CHANGE_CONTINUES: &str = "the members go on with the change: `raptor services` shows it";
+
 pub(crate) enum Waited<T> {
     Done(T),
     Interrupted,
@@ -33,6 +35,7 @@ pub(crate) async fn wait_until<T>(
 }
 
 /// Like [`wait_until`], but transfers only the state of `app`. `check` gets `None` if the app does not exist.
+/// The caller has already written its change, so the hint of an error says that the change continues.
 pub(crate) async fn wait_for_app<T>(
     client: &ApiClient,
     app: &str,
@@ -43,7 +46,8 @@ pub(crate) async fn wait_for_app<T>(
     let waiting = client.wait_until(Some(app), ABSENCE_MAX, |apps| {
         check(apps.iter().find(|status| status.app == app))
     });
-    interruptible(waiting, interrupt, timeout).await
+    let waited = interruptible(waiting, interrupt, timeout).await;
+    waited.map_err(|error| error.with_hint(CHANGE_CONTINUES))
 }
 
 async fn interruptible<T>(
@@ -62,6 +66,5 @@ async fn interruptible<T>(
 
 /// Returns the error for Ctrl-C after a change has been written.
 pub(crate) fn interrupted() -> CommandError {
-    CommandError::interrupted()
-        .with_hint("the members go on with the change: `raptor services` shows it")
+    CommandError::interrupted().with_hint(CHANGE_CONTINUES)
 }

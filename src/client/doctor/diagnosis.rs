@@ -428,7 +428,8 @@ impl<'a> Judge<'a> {
                 format!("the agent of {name} runs, but UDP does not connect it to the others");
             self.add(Verdict::Problem, Check::Udp, Some(machine), message).remedy(format!(
                 "allow UDP port{port} in both directions, also at the provider and in the router; where that \
-                 is not possible, `raptor net relay USER@MEMBER` on {name} carries the mesh through SSH"
+                 is not possible, `raptor net relay USER@MEMBER` on {name} carries the mesh through SSH. \
+                 An agent that has just started or resumed needs a few seconds to connect"
             ));
             self.firewall(Verdict::Problem, machine);
             for check in [Check::Nat, Check::Mtu] {
