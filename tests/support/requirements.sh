@@ -27,6 +27,7 @@ declare -A NEEDED_BY=(
     [moto]="e2e::moto::"
     [nomad]="e2e::hosts::orchestrators::nomad"
     [axe]="e2e::browser::accessibility::"
+    [crates]="dependencies::"
     [advisories]="dependencies::no_dependency_has_a_security_advisory"
 
     [age]="e2e::secrets::age_itself"
@@ -69,7 +70,7 @@ declare -A PACKAGE_OF=(
 )
 
 # The requirements that `set_up` provides, in the order in which they depend on each other.
-FIXTURES=(docker host-image hypervisor-image moto nomad axe advisories)
+FIXTURES=(docker host-image hypervisor-image moto nomad axe crates advisories)
 declare -A SETUP_OF=(
     [docker]="start a Docker engine until the tests finish (installs docker.io if it is missing)"
     [host-image]="build a Docker image for the test hosts (installs mmdebstrap if it is missing)"
@@ -77,6 +78,7 @@ declare -A SETUP_OF=(
     [moto]="install moto in /var/lib/raptor-tests with pip (installs python3-venv if it is missing)"
     [nomad]="install Nomad in /var/lib/raptor-tests with micromamba"
     [axe]="download axe-core to ~/.cache/raptor-tests with npm"
+    [crates]="download the crates for other platforms, which cargo-deny checks too"
     [advisories]="download the RustSec advisory database with cargo-deny"
 )
 
@@ -132,6 +134,7 @@ find_fixture() {
     moto) directory=$(tests/support/moto.sh --find) && PATH=$PATH:$directory ;;
     nomad) export_output RAPTOR_TEST_NOMAD tests/support/nomad.sh --find ;;
     axe) export_output RAPTOR_TEST_AXE tests/support/axe.sh --find ;;
+    crates) cargo fetch --locked --offline ;;
     advisories) [ "${FETCHED_ADVISORIES:-no}" = yes ] ;;
     esac 2>/dev/null
 }
@@ -150,6 +153,7 @@ set_up() {
         ;;
     nomad) as_root tests/support/nomad.sh ;;
     axe) tests/support/axe.sh ;;
+    crates) cargo fetch --locked ;;
     advisories) timeout 120 cargo deny fetch db && FETCHED_ADVISORIES=yes ;;
     esac >/dev/null
 }
