@@ -229,7 +229,7 @@ fn agent_starts_as_soon_as_its_disk_is_writable_again() {
         if refused == "agent/agent.lock" {
             wait_until(CONVERGENCE_LIMIT, "the report of a failed start", || {
                 let run = verb("status").run();
-                let is_told = run.stderr.contains("its supervisor restarts it, but it fails");
+                let is_told = run.stderr.contains("hint: its supervisor");
                 if is_told { Ok(()) } else { Err(format!("{run:?}")) }
             });
         }
