@@ -5,7 +5,7 @@ use std::time::Duration;
 use raptor_agent::bans;
 use raptor_agent::daemon::{AgentFailure, boot_firewall};
 use raptor_api::request::StopAgent;
-use raptor_api::{ApiClient, ClientError};
+use raptor_api::{AgentError, ApiClient, ClientError};
 use raptor_machines::compute::{SupervisorRecord, local};
 use raptor_machines::config::Home;
 use raptor_model::shell::hint_argument;
@@ -90,16 +90,17 @@ fn still_runs() -> CommandError {
 }
 
 /// Stops the agent of a home, and waits until it and its supervisor have ended. This also works while
-/// the agent is starting, or its supervisor is about to restart it. If none runs, there is nothing to
-/// do.
+/// the agent is starting or stopping, or its supervisor is about to restart it. If none runs, there is
+/// nothing to do.
 pub(crate) async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
     let client = ApiClient::new(&home.socket_file())?;
     let supervisor = SupervisorRecord::read(home.root());
     match client.call(&StopAgent { leave }).await {
         Ok(()) | Err(ClientError::BrokenOff { .. }) => {}
-        Err(ClientError::Unreachable { .. }) => {
+        // The supervisor of an agent that is already exiting could restart it.
+        Err(ClientError::Unreachable { .. } | ClientError::Refused(AgentError::Stopping)) => {
             let stopped = local::stop(home.root(), STOP_TIMEOUT).await;
-            return stopped.map_err(|error| CommandError::caused(ErrorKind::User, &error));
+            stopped.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
         }
         Err(error) => return Err(error.into()),
     }
