@@ -24,7 +24,8 @@ pub enum LinkHealth {
 }
 
 impl Mesh {
-    /// Judges the member at `address` by its links to this member and to the members that `is_trusted` accepts.
+    /// Returns the health of the links of the member at `address`. A link counts only if its other end is this member,
+    /// or a member that `is_trusted` accepts.
     pub fn link_health(
         &self,
         address: Ipv6Addr,

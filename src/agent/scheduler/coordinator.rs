@@ -62,7 +62,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const COOLDOWN_FACTOR: u32 = 3;
 const COOLDOWN_MAX: Duration = Duration::from_millis(500);
 
-/// How long a round waits for a worker to take its orders. A worker could respond slowly on purpose.
+/// How long a planning round waits for a worker to confirm its orders. Workers are untrusted, and a slow response
+/// would delay all apps.
 const WORKER_WAIT: Duration = Duration::from_millis(500);
 
 /// If planning has to wait for this long, the state of the apps counts as unknown.
@@ -541,7 +542,7 @@ enum Delivery {
     /// The member has responded with a report that shows the effect of the orders.
     Confirmed(Box<MemberReport>),
     Failed,
-    /// The request is still running.
+    /// A worker has not responded within [`WORKER_WAIT`]. The caller must keep polling this request.
     Late(OrderRequest),
 }
 

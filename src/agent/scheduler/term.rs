@@ -68,7 +68,7 @@ pub(crate) type OrderRequest = BoxFuture<'static, Option<Box<MemberReport>>>;
 /// The state of an elected coordinator. Dropping it cancels its background work.
 pub(crate) struct Term {
     began_at: Instant,
-    /// Since when each round has had to wait for a member instead of planning.
+    /// When planning began to wait for a member. This is `None` if the last round was able to plan.
     pub(crate) waiting_since: Option<Moment>,
     pub(crate) members: BTreeMap<NodeId, WatchedMember>,
     /// The stamps of the document on which the present round is based.
@@ -90,7 +90,8 @@ pub(crate) struct Term {
     pub(crate) busy_at: BTreeMap<String, Moment>,
     pub(crate) recoveries: Recoveries,
     pending_jobs: BTreeMap<ServiceSlot, PendingJob>,
-    /// When each start of the last round was ordered for the first time.
+    /// The tasks that the last round told members to start. Rounds repeat an order until the task exists, and the value
+    /// is the time of the first order.
     ordered_starts: BTreeMap<TaskStart, Moment>,
     /// When each unreachable member was last seen.
     pub(crate) silent_since: BTreeMap<NodeId, Timestamp>,
@@ -173,7 +174,7 @@ pub(crate) enum News {
         report: Box<MemberReport>,
         requested_at: Instant,
     },
-    /// The request of [`Term::follow_late_order`] to this member has finished.
+    /// An order that continued in the background has succeeded, failed or timed out. This member can get new orders.
     LateOrderFinished(NodeId),
     /// The records now have all that the member had when it reported this stamp.
     Pulled(NodeId, Stamp),

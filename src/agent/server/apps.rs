@@ -244,7 +244,7 @@ async fn reports(
     }
 }
 
-/// Returns what this member knows as the coordinator about `app`, or else about all apps.
+/// Returns the report of `app` from this member's own coordinator, or all reports if `app` is `None`.
 fn own_reports(agent: &AgentContext, app: Option<&str>) -> Result<Reports, AgentError> {
     let reports = agent.scheduler().reports.borrow().clone();
     let view = agent.cluster().view().current();

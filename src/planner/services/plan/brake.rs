@@ -28,7 +28,7 @@ const REASON: &str = "waits for its turn, because several members have failed";
 pub struct BrakeInput {
     /// For how long each member whose tasks are being replaced has been unreachable.
     pub loss_ages: Vec<Duration>,
-    /// For how long the coordinator has been repeating the order for each of these starts.
+    /// The time since each of these tasks was first ordered to start. A long time means that its member ignores the order.
     pub order_ages: BTreeMap<TaskStart, Duration>,
 }
 

@@ -66,7 +66,7 @@ impl ServiceSlot {
     }
 }
 
-/// The place where a start puts its task.
+/// Identifies a [`Step::Start`] across rounds, by the replica and by the member that is to run it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TaskStart {
     pub slot: ServiceSlot,
