@@ -14,6 +14,7 @@ use raptor_client::apps::relocation::{self, Relocation};
 use raptor_client::apps::removal::{
     AppRemoved, OwnVolumes, RemovalPlan, check_removable, plan_removal,
 };
+use raptor_client::apps::unreachable::Unconfirmed;
 use raptor_client::apps::{CURRENT_APP, ServiceSelector, check_app, check_tasks_known};
 use raptor_client::certificates::{renewal, root};
 use raptor_client::connect::agent;
@@ -227,10 +228,16 @@ pub async fn run(
     let apps = client.apps().await?;
     let changer = Changer { client, interrupt };
     match command {
-        ServiceCommand::Inspect(one) => inspect(&apps, &one.target),
+        ServiceCommand::Inspect(one) => {
+            let inspected = inspect(&apps, &one.target)?;
+            Unconfirmed::find_and_warn(globals, &changer.client).await?;
+            Ok(inspected)
+        }
         ServiceCommand::Tasks(one) => {
             let (app, chosen) = one.target.find(&apps)?;
             check_tasks_known(app)?;
+            Unconfirmed::find_and_warn(globals, &changer.client).await?;
+
             let services = chosen.map_or(app.services.as_slice(), std::slice::from_ref);
             let tasks: Vec<TaskReport> =
                 services.iter().flat_map(|service| service.tasks.clone()).collect();

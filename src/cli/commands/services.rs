@@ -6,7 +6,8 @@ use std::time::Duration;
 use clap::Args;
 use raptor_api::problems::CONSENT_REMEDY;
 use raptor_api::{
-    AppState, AppStatus, JobReport, LogRecord, LogsRequest, ServiceKind, ServiceReport, TaskReport,
+    AppState, AppStatus, JobReport, LogRecord, LogsRequest, ReportedState, ServiceKind,
+    ServiceReport, TaskReport,
 };
 use raptor_client::apps::unreachable::Unconfirmed;
 use raptor_client::apps::{CURRENT_APP, ServiceSelector, list_apps};
@@ -38,7 +39,10 @@ pub struct ServicesArguments {
 
 /// The apps; as JSON, one row for each service.
 #[derive(Debug)]
-struct Services(Vec<AppStatus>);
+struct Services {
+    apps: Vec<AppStatus>,
+    unconfirmed: Unconfirmed,
+}
 
 #[derive(Debug, Serialize)]
 struct ServiceRow<'a> {
@@ -57,12 +61,15 @@ struct ServiceRow<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     job: Option<&'a JobReport>,
     tasks: &'a [TaskReport],
+    /// Adds the key `unreachable`, which names the members whose tasks are missing from `tasks`.
+    #[serde(flatten)]
+    unconfirmed: &'a Unconfirmed,
 }
 
 impl Serialize for Services {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut rows = Vec::new();
-        for app in &self.0 {
+        for app in &self.apps {
             for service in &app.services {
                 rows.push(ServiceRow {
                     app: &app.app,
@@ -78,6 +85,7 @@ impl Serialize for Services {
                     note: note(app, service),
                     job: service.job.as_ref(),
                     tasks: &service.tasks,
+                    unconfirmed: &self.unconfirmed,
                 });
             }
         }
@@ -91,7 +99,7 @@ impl Report for Services {
     fn text(&self, text: &mut Text) {
         // Like `docker ps -q`, this prints only what other commands take as arguments.
         if text.is_quiet() {
-            for app in &self.0 {
+            for app in &self.apps {
                 for service in &app.services {
                     text.line(format!("{}/{}", app.app, service.service));
                 }
@@ -99,9 +107,9 @@ impl Report for Services {
             return;
         }
 
-        text.push(table(&self.0));
+        text.push(table(&self.apps));
         let mut gap = "\n";
-        for AppStatus { app, services, .. } in &self.0 {
+        for AppStatus { app, services, .. } in &self.apps {
             for ServiceReport { service, open, .. } in services {
                 for ports in open {
                     let remark = if ports.awaits_consent {
@@ -119,19 +127,19 @@ impl Report for Services {
 
 pub async fn services(globals: &GlobalOptions, arguments: ServicesArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
-    let apps = list_apps(&connection).await?;
-    if let Some(warning) = Unconfirmed::find(&connection.client).await?.warning() {
-        globals.remark(&format!("warning: {warning}"));
+    let mut apps = list_apps(&connection).await?;
+
+    if let Some(target) = arguments.target {
+        let (app, service) = target.find(&apps)?;
+        let mut chosen = app.clone();
+        if let Some(service) = service {
+            chosen.services = vec![service.clone()];
+        }
+        apps = vec![chosen];
     }
 
-    let Some(target) = arguments.target else { return Ok(Services(apps).into()) };
-
-    let (app, service) = target.find(&apps)?;
-    let mut chosen = app.clone();
-    if let Some(service) = service {
-        chosen.services = vec![service.clone()];
-    }
-    Ok(Services(vec![chosen]).into())
+    let unconfirmed = Unconfirmed::find_and_warn(globals, &connection.client).await?;
+    Ok(Services { apps, unconfirmed }.into())
 }
 
 /// The members that run a service.
@@ -140,7 +148,7 @@ fn nodes(service: &ServiceReport) -> BTreeSet<&Name> {
 }
 
 /// What is wrong. The failure of the last deploy is shown at the service that caused it, or else at the first.
-pub(crate) fn note(app: &AppStatus, service: &ServiceReport) -> String {
+fn note(app: &AppStatus, service: &ServiceReport) -> String {
     let blamed = app.blamed_service().or(app.services.first());
     let is_blamed = blamed.is_some_and(|blamed| blamed.service == service.service);
     // `raptor status` warns of the failed deploy. It is not the fault of the revision that runs.
@@ -149,7 +157,8 @@ pub(crate) fn note(app: &AppStatus, service: &ServiceReport) -> String {
     let engines: Vec<String> = service.engine_problems.iter().map(ToString::to_string).collect();
     let lately = service.tasks.iter().find(|task| task.severity.is_some()).map(|task| &task.note);
     let ports = service.unpublished.iter().map(|port| &port.message);
-    let own = std::iter::once(&service.note).chain(ports).chain(lately);
+    let old_tasks = old_tasks_note(service);
+    let own = std::iter::once(&service.note).chain(&old_tasks).chain(ports).chain(lately);
     let mut notes: Vec<&str> = Vec::new();
     for note in error.into_iter().chain(&engines).chain(own) {
         if !note.is_empty() && !notes.iter().any(|known| known.contains(note.as_str())) {
@@ -157,6 +166,23 @@ pub(crate) fn note(app: &AppStatus, service: &ServiceReport) -> String {
         }
     }
     notes.join("; ")
+}
+
+/// During a rolling update, only the new tasks count as ready. Without this note, `0/3` would look like an outage.
+fn old_tasks_note(service: &ServiceReport) -> Option<String> {
+    let counts = service.counts?;
+    if service.job.is_some() || service.is_ready() {
+        return None;
+    }
+
+    let is_serving =
+        |task: &&TaskReport| task.state == ReportedState::Ready && !task.id.is_one_off();
+    let serving_count = service.tasks.iter().filter(is_serving).count();
+    match serving_count.saturating_sub(counts.ready as usize) {
+        0 => None,
+        1 => Some("1 old task is still ready".to_owned()),
+        count => Some(format!("{count} old tasks are still ready")),
+    }
 }
 
 /// A job that has succeeded counts as ready, but `1/1` would say that it runs.
@@ -253,9 +279,8 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
     let client = agent::open(globals).await?.client;
     let apps = client.apps().await?;
     let (app, service) = arguments.target.find(&apps)?;
-    if let Some(warning) = Unconfirmed::find(&client).await?.warning() {
-        globals.remark(&format!("warning: {warning}"));
-    }
+    Unconfirmed::find_and_warn(globals, &client).await?;
+
     let request = LogsRequest {
         app: app.app.clone(),
         service: service.map(|service| service.service.clone()),
@@ -368,6 +393,28 @@ mod tests {
             let app: AppStatus = serde_json::from_value(app).unwrap();
             assert_eq!(note(&app, &app.services[0]), expected);
         }
+    }
+
+    #[test]
+    fn rolling_update_does_not_look_like_an_outage() {
+        let task = |slot: u32| {
+            let task = json!({
+                "id": format!("shop.web.{slot}.1"), "node": "a", "state": "ready", "is_container": false,
+                "revision": "a", "restarts": 0, "started_at": null, "problem": "",
+            });
+            serde_json::from_value(task).unwrap()
+        };
+        let note_with = |ready: u32| {
+            old_tasks_note(&ServiceReport {
+                counts: Some(raptor_api::TaskCounts { ready, replicas: 3 }),
+                tasks: vec![task(1), task(2), task(3)],
+                ..service(0, &json!(null))
+            })
+        };
+
+        assert_eq!(note_with(0).as_deref(), Some("3 old tasks are still ready"));
+        assert_eq!(note_with(2).as_deref(), Some("1 old task is still ready"));
+        assert_eq!(note_with(3), None);
     }
 
     #[test]

@@ -16,6 +16,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{CommandError, ExitStatus};
+use crate::session::Session;
 
 /// How long a member that has only just heard of a change may take to stop its tasks.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -148,13 +149,19 @@ impl Unconfirmed {
         }
     }
 
-    /// Like [`Self::new`], with the members as they are now.
+    /// Finds the members that are unreachable now, and warns of them. Every command that lists tasks calls this,
+    /// because the list lacks the tasks of those members.
     ///
     /// # Errors
     ///
     /// Fails if the agent is unreachable.
-    pub async fn find(client: &ApiClient) -> Result<Self, CommandError> {
-        Ok(Self::new(&client.members().await?))
+    pub async fn find_and_warn(
+        session: &Session,
+        client: &ApiClient,
+    ) -> Result<Self, CommandError> {
+        let unconfirmed = Self::new(&client.members().await?);
+        session.warn_all(unconfirmed.warning().as_slice());
+        Ok(unconfirmed)
     }
 
     /// Asks each member directly after an update of `app`. `services` are the reports that have shown its success.

@@ -1,9 +1,10 @@
 //! Commands do not claim success on behalf of a member that is unreachable.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::e2e::services::Shop;
+use crate::e2e::services::{LIMIT, Shop};
 use crate::support::load::get;
+use crate::support::wait::wait_until;
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
@@ -39,4 +40,32 @@ fn commands_report_the_member_whose_task_they_cannot_stop() {
         .run()
         .status(3)
         .stderr_contains("shop may still run on local-2");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn lists_of_tasks_name_an_unreachable_member_even_after_its_task_was_replaced() {
+    let shop = Shop::new(2);
+    let sandbox = &shop.sandbox;
+    shop.write_web("one", 1, "");
+    shop.deploy(&[]).success();
+    sandbox.raptor(["service", "move", "shop/web", "local-2"]).success();
+    assert_eq!(shop.service("web")["unreachable"], Value::Null);
+
+    // The task outlives its agent.
+    let home = sandbox.machine("local-2").display().to_string();
+    sandbox.raptor(["--home", &home, "agent", "stop"]).success();
+    let row = wait_until(LIMIT, "a replacement on the other member", || {
+        let row = shop.service("web");
+        if row["ready"] == 1 && row["nodes"] == json!(["local-1"]) { Ok(row) } else { Err(row) }
+    });
+    assert_eq!(row["unreachable"], json!(["local-2"]));
+
+    for command in ["ps", "logs", "service tasks", "service inspect"] {
+        sandbox
+            .raptor(command.split(' '))
+            .args(["shop/web", "-o", "json"])
+            .success()
+            .stderr_contains("warning: raptor cannot reach local-2");
+    }
 }
