@@ -97,7 +97,18 @@ pub enum AppState {
     Removing,
 }
 
-/// `GET /v1/apps/reports`: what the coordinator knows about an app.
+/// `GET /v1/apps/reports`: what the coordinator knows about the apps.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct AppReports {
+    /// The results of the last round that was able to plan.
+    pub by_app: BTreeMap<String, AppReport>,
+    /// True if the coordinator has been waiting for a member for some seconds. `by_app` is from before that wait.
+    pub is_outdated: bool,
+    /// The problems of the members while the coordinator waits. They concern every app.
+    pub wait_problems: Vec<Problem>,
+}
+
+/// What the coordinator knows about one app.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppReport {
@@ -109,9 +120,6 @@ pub struct AppReport {
     pub is_complete: bool,
     /// See [`raptor_planner::services::ServicePlan::is_settled`].
     pub is_settled: bool,
-    /// True if the coordinator has been waiting for a member for some seconds. The other fields are from before then.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_outdated: bool,
     /// The services.
     pub services: Vec<ServiceReport>,
     /// The last lines of the task because of which the last attempt failed.

@@ -33,9 +33,9 @@ pub mod watch;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use apps::{
-    ANY_ADDRESS, AppReport, AppState, AppStatus, BlockedPort, CertificateStatus, CommandRequest,
-    FetchOrder, FetchReport, JobReport, LogRecord, LogsRequest, MemberReport, MemberTask,
-    PlanRequest, ReportedState, RuntimeProblem, ServiceKind, ServiceReport, TaskAction,
+    ANY_ADDRESS, AppReport, AppReports, AppState, AppStatus, BlockedPort, CertificateStatus,
+    CommandRequest, FetchOrder, FetchReport, JobReport, LogRecord, LogsRequest, MemberReport,
+    MemberTask, PlanRequest, ReportedState, RuntimeProblem, ServiceKind, ServiceReport, TaskAction,
     TaskCommand, TaskCounts, TaskReport, UnpublishedPort, VolumeDriver, VolumeReport,
     VolumeRequest,
 };

@@ -44,7 +44,7 @@ use crate::snapshots::{
     SuspendFailover, TakeSnapshot, VolumesBackedUp,
 };
 use crate::{
-    AdmitRequest, AgentError, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo,
+    AdmitRequest, AgentError, AgentStatus, AppImage, AppReports, AppStatus, BootstrapInfo,
     BringImage, CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest,
     ExecEvent, ExecRequest, ExecStream, ExportImage, FindImages, FindLayers, ImageContent,
     ImageReport, IssuedTicket, JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest,
@@ -202,7 +202,7 @@ routes! {
     POST   "/v1/exec/own"                     RunProgram => JsonLines<ProgramEvent>, UNLIMITED;
     GET    "/v1/terminals/own"                OpenOwnTerminal => UpgradedStream, UNLIMITED, "raptor-terminal";
     GET    "/v1/ports/own/{port}"             OpenOwnPort => UpgradedStream, UNLIMITED;
-    GET    "/v1/apps/reports"                 GetAppReports => Versioned<BTreeMap<String, AppReport>>, QUICK;
+    GET    "/v1/apps/reports"                 GetAppReports => Versioned<AppReports>, QUICK;
     GET    "/v1/apps/member"                  GetMemberReport => MemberReport, SLOW;
     POST   "/v1/apps/member"                  PerformActions => MemberReport, SLOW;
     GET    "/v1/apps/member/log"              GetLastLines => Vec<String>, QUICK;

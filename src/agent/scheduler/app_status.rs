@@ -115,7 +115,6 @@ impl KnownApp {
                 && tasks_of(name, members)
                     .all(|(.., it)| it.report.state != ReportedState::Unknown),
             is_settled: plan.is_settled,
-            is_outdated: false,
             services: services.into_iter().map(report).collect(),
             log: Vec::new(),
             volumes: Vec::new(),

@@ -19,7 +19,7 @@ use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use raptor_api::request::PerformActions;
-use raptor_api::{AgentError, AppReport, MemberReport, TaskAction, WriteRequest};
+use raptor_api::{AgentError, AppReport, AppReports, MemberReport, TaskAction, WriteRequest};
 use raptor_model::snapshot::CopyStatus;
 use raptor_model::{AppRecords, ClusterId, HookEvent, NodeId, Status};
 use raptor_planner::services::plan::MemberViews;
@@ -183,13 +183,13 @@ impl Coordinator {
         if term.awaits_reports_after_pause(seen)
             || term.full_members(seen).any(|member| member.stamps.holds_up_plans(now))
         {
-            self.report_wait(term, seen, records);
+            self.report_wait(term, seen);
             return Ok(BUSY_INTERVAL);
         }
 
         let awaited = term.awaited_members(now, seen, records);
         if awaited.iter().any(|member| !member.is_suspect) {
-            self.report_wait(term, seen, records);
+            self.report_wait(term, seen);
             return Ok(BUSY_INTERVAL);
         }
 
@@ -202,7 +202,7 @@ impl Coordinator {
         term.read_apps(records, &self.vault, &reports);
         let (views, members) = term.views(now, seen, &reports, &self.scheduler.deploy_arrivals);
         if !awaited.is_empty() {
-            self.report_wait(term, seen, records);
+            self.report_wait(term, seen);
             self.start_spares(term, seen, &views, &members).await?;
             return Ok(BUSY_INTERVAL);
         }
@@ -419,43 +419,35 @@ impl Coordinator {
             note_unreachable_members(&mut report, &term.known[name].record, seen, members);
             reports.insert(name.clone(), report);
         }
-        self.scheduler.reports.send_if_modified(|known| {
-            let is_new = known.as_deref() != Some(&reports);
-            if is_new {
-                *known = Some(Arc::new(reports));
-            }
-            is_new
-        });
+
+        let reports = AppReports { by_app: reports, ..AppReports::default() };
+        send_if_changed(&self.scheduler.reports, &Some(Arc::new(reports)));
     }
 
     /// Adds the reasons why planning waits to the last reports, and marks those as outdated after a while.
-    fn report_wait(&self, term: &mut Term, seen: &Membership, records: &AppRecords) {
+    fn report_wait(&self, term: &mut Term, seen: &Membership) {
         let now = self.clock.now();
         let waiting_since = *term.waiting_since.get_or_insert(now);
         let is_outdated = now.since(waiting_since) >= REPORT_AGE_MAX;
-        let problems = term.member_problems(now, seen);
-        if problems.is_empty() && !is_outdated {
-            return;
-        }
+        let wait_problems = term.member_problems(now, seen);
 
-        let Some(mut reports) = self.scheduler.reports.borrow().clone() else { return };
-        let by_app = Arc::make_mut(&mut reports);
-        // An app that was deployed during the wait has no report yet.
-        for app in records.keys() {
-            by_app.entry(app.clone()).or_default();
-        }
-        for report in by_app.values_mut() {
-            report.problems.retain(|known| !problems.contains(known));
-            report.problems.extend_from_slice(&problems);
-            report.is_outdated = is_outdated;
-        }
-        send_if_changed(&self.scheduler.reports, &Some(reports));
+        self.scheduler.reports.send_if_modified(|reports| {
+            let Some(reports) = reports else { return false };
+            if reports.is_outdated == is_outdated && reports.wait_problems == wait_problems {
+                return false;
+            }
+
+            let reports = Arc::make_mut(reports);
+            reports.is_outdated = is_outdated;
+            reports.wait_problems = wait_problems;
+            true
+        });
     }
 
     /// Runs the hooks for each volume whose copy was not late in the last report.
     fn notify_late(&self, app: &str, volumes: &[CopyStatus]) {
         let last = self.scheduler.reports.borrow();
-        let last = last.as_ref().and_then(|reports| reports.get(app));
+        let last = last.as_ref().and_then(|reports| reports.by_app.get(app));
         for CopyStatus { volume, copied_at, .. } in volumes.iter().filter(|it| it.is_late) {
             if !last.is_some_and(|last| {
                 last.volumes.iter().any(|it| it.volume == *volume && it.is_late)

@@ -75,8 +75,11 @@ async fn apps_without(
     let stores = surviving_stores(agent, members, dead).await?;
 
     let reports = agent.scheduler.reports.borrow().clone().unwrap_or_default();
-    let copies =
-        reports.iter().map(|(app, report)| (app.as_str(), report.volumes.as_slice())).collect();
+    let copies = reports
+        .by_app
+        .iter()
+        .map(|(app, report)| (app.as_str(), report.volumes.as_slice()))
+        .collect();
     Ok(Outage { dead, members, views, records: &records, copies, stores: &stores }.forecast())
 }
 

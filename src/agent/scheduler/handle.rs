@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use raptor_api::one_off::{PlaceRun, RunPlace};
 use raptor_api::snapshots::PlanMoves;
-use raptor_api::{AgentError, AppReport, PlanRequest};
+use raptor_api::{AgentError, AppReports, PlanRequest};
 use raptor_model::{AppRecord, AppRecords, Attempt, JobTrigger};
 use raptor_planner::services::plan::{
     MemberViews, MovePlan, MovePlanner, forecast_drain, place_one_off, with_load,
@@ -21,12 +21,21 @@ use crate::scheduler::membership::Membership;
 use crate::secrets::Vault;
 use crate::tasks::known_app::KnownApp;
 
-/// Explains an outdated [`AppReport`] to the user.
+/// Explains outdated [`AppReports`] to the user.
 pub(crate) const COORDINATOR_WAITS: &str =
     "the coordinator is waiting for another member; `raptor doctor` checks the members";
 
-/// What the apps do, by name. `None` if another member is the coordinator, or before this one has planned.
-pub type AppReports = Option<Arc<BTreeMap<String, AppReport>>>;
+/// Keeps a caller from acting on reports that no longer show the tasks.
+///
+/// # Errors
+///
+/// Fails if the coordinator has been waiting for a member for some seconds.
+pub(crate) fn check_current(reports: &AppReports) -> Result<(), AgentError> {
+    if reports.is_outdated {
+        return Err(AgentError::Unavailable(COORDINATOR_WAITS.to_owned()));
+    }
+    Ok(())
+}
 
 /// The apps and members as the planner saw them last.
 pub(crate) type AppViews = Arc<(BTreeMap<String, AppView>, MemberViews)>;
@@ -34,7 +43,8 @@ pub(crate) type AppViews = Arc<(BTreeMap<String, AppView>, MemberViews)>;
 /// The results of the coordinator's last round. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct SchedulerHandle {
-    pub(crate) reports: Arc<watch::Sender<AppReports>>,
+    /// `None` if another member is the coordinator, or before this coordinator has planned.
+    pub(crate) reports: Arc<watch::Sender<Option<Arc<AppReports>>>>,
     pub(crate) deploy_arrivals: DeployArrivals,
     pub(crate) has_had_apps: Arc<AtomicBool>,
     pub(crate) views: Arc<watch::Sender<AppViews>>,
@@ -52,10 +62,8 @@ impl SchedulerHandle {
     ///
     /// Fails if that input is outdated, because planning has been waiting for a member.
     pub(crate) fn recent_views(&self) -> Result<AppViews, AgentError> {
-        if let Some(reports) = &*self.reports.borrow()
-            && reports.values().any(|report| report.is_outdated)
-        {
-            return Err(AgentError::Unavailable(COORDINATOR_WAITS.to_owned()));
+        if let Some(reports) = &*self.reports.borrow() {
+            check_current(reports)?;
         }
         Ok(self.views.borrow().clone())
     }

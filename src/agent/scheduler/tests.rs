@@ -248,7 +248,7 @@ async fn engine_that_hangs_or_fails_is_named_and_a_slow_one_is_not() {
     cluster.deploy("tool", process("one"));
     let problems = |app: &str| -> Vec<String> {
         let reports = member.scheduler().reports.borrow().clone().unwrap();
-        reports[app].services[0].engine_problems.iter().map(ToString::to_string).collect()
+        reports.by_app[app].services[0].engine_problems.iter().map(ToString::to_string).collect()
     };
     let hangs = ["Docker does not answer on m0: it hangs; restart it there"];
     member.docker.hang(&[Call::List]);
@@ -525,7 +525,10 @@ async fn failed_update_is_rolled_back_with_its_last_lines() {
             .collect::<Vec<_>>(),
         ["main: exited 3"]
     );
-    assert_eq!(member.scheduler().reports.borrow().as_ref().unwrap()["shop"].log, ["last words"]);
+    assert_eq!(
+        member.scheduler().reports.borrow().as_ref().unwrap().by_app["shop"].log,
+        ["last words"]
+    );
     assert_eq!(member.docker.started(), ["one", "crash", "one"]);
 }
 
@@ -571,7 +574,8 @@ async fn next_coordinator_reports_the_last_app_until_its_tasks_have_ended() {
     cluster.remove("shop");
     pass(1).await;
     cluster.kill_agent(0);
-    let reported = || second.scheduler().reports.borrow().as_ref().map(|apps| apps.len());
+    let reported =
+        || second.scheduler().reports.borrow().as_ref().map(|reports| reports.by_app.len());
     pass(1).await;
     assert_eq!(reported(), Some(1));
     second.docker.hang(&[]);

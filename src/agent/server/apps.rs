@@ -17,7 +17,7 @@ use raptor_api::request::{
 };
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{
-    AgentError, AppReport, AppState, AppStatus, CommandRequest, LogRecord, LogsRequest,
+    AgentError, AppReport, AppReports, AppState, AppStatus, CommandRequest, LogRecord, LogsRequest,
     PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskCommand, TaskReport,
 };
 use raptor_model::shell::hint_argument;
@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::ingress::certificates::add_notes;
 use crate::peers::caller::Caller;
-use crate::scheduler::handle::COORDINATOR_WAITS;
+use crate::scheduler::handle::{COORDINATOR_WAITS, check_current};
 use crate::scheduler::membership::elect_coordinator;
 use crate::server::app_logs;
 use crate::server::context::AgentContext;
@@ -61,9 +61,6 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A deploy that the coordinator does not know after this time is a problem.
 const PICK_UP_TIME: Duration = Duration::from_secs(10);
-
-/// The states of all apps by name, as the coordinator reports them.
-type Reports = BTreeMap<String, AppReport>;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
@@ -160,12 +157,10 @@ async fn watch(
         };
         reports_version = Some(reports.version);
 
-        if reports.apps.values().any(|report| report.is_outdated) {
-            if Instant::now() >= deadline {
-                return Err(AgentError::Unavailable(COORDINATOR_WAITS.to_owned()));
-            }
+        if reports.apps.is_outdated && Instant::now() < deadline {
             continue;
         }
+        check_current(&reports.apps)?;
 
         let answer = Versioned::new(statuses(&agent, &records, Some(&reports.apps)));
         if may_wait_for_log && answer.apps.iter().any(lacks_failure_log) {
@@ -208,8 +203,8 @@ pub(super) fn follow(agent: AgentContext) -> impl Stream<Item = Vec<AppStatus>> 
 /// The coordinator's reports when they differ from `known`, or after [`HOLD_TIME`]; none if it is silent.
 async fn next_reports(
     agent: &AgentContext,
-    known: Option<Versioned<Reports>>,
-) -> Option<Versioned<Reports>> {
+    known: Option<Versioned<AppReports>>,
+) -> Option<Versioned<AppReports>> {
     let after = known.as_ref().map(|known| known.version.clone());
     let asking = all_reports(agent, GetAppReports { app: None, after, omits_known: true });
     let answer = timeout(HOLD_TIME + ANSWER_TIMEOUT, asking).await.ok()?.ok()?;
@@ -225,7 +220,7 @@ fn lacks_failure_log(app: &AppStatus) -> bool {
 async fn reports(
     agent: AgentContext,
     request: GetAppReports,
-) -> Result<Versioned<Reports>, AgentError> {
+) -> Result<Versioned<AppReports>, AgentError> {
     let deadline = Instant::now() + HOLD_TIME;
     let mut changes = agent.scheduler().reports.subscribe();
     loop {
@@ -237,7 +232,7 @@ async fn reports(
         // The agent keeps the sender, so `changed` cannot fail.
         if timeout_at(deadline, changes.changed()).await.is_err() {
             if request.omits_known {
-                reports.apps.clear();
+                reports.apps.by_app.clear();
             }
             return Ok(reports);
         }
@@ -245,22 +240,26 @@ async fn reports(
 }
 
 /// Returns the report of `app` from this member's own coordinator, or all reports if `app` is `None`.
-fn own_reports(agent: &AgentContext, app: Option<&str>) -> Result<Reports, AgentError> {
+fn own_reports(agent: &AgentContext, app: Option<&str>) -> Result<AppReports, AgentError> {
     let reports = agent.scheduler().reports.borrow().clone();
     let view = agent.cluster().view().current();
     let has_no_apps = view.has_document && view.document.apps.is_empty();
     match reports {
         Some(reports) => {
-            let mut reports = select(&reports, app);
+            let mut by_app = select(&reports.by_app, app);
             if matches!(agent.caller(), Caller::Worker(_)) {
                 // What a task prints may be a secret.
-                for report in reports.values_mut() {
+                for report in by_app.values_mut() {
                     report.log.clear();
                 }
             }
-            Ok(reports)
+            Ok(AppReports {
+                by_app,
+                is_outdated: reports.is_outdated,
+                wait_problems: reports.wait_problems.clone(),
+            })
         }
-        None if has_no_apps && !agent.scheduler().has_had_apps() => Ok(Reports::new()),
+        None if has_no_apps && !agent.scheduler().has_had_apps() => Ok(AppReports::default()),
         None => Err(AgentError::Unavailable("this member does not plan the apps".to_owned())),
     }
 }
@@ -269,7 +268,7 @@ fn own_reports(agent: &AgentContext, app: Option<&str>) -> Result<Reports, Agent
 async fn all_reports(
     agent: &AgentContext,
     request: GetAppReports,
-) -> Result<Versioned<Reports>, AgentError> {
+) -> Result<Versioned<AppReports>, AgentError> {
     let limit = if request.after.is_some() { HOLD_TIME + ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
     retry_while_unavailable(|| async {
         match other_coordinator(agent).await? {
@@ -283,11 +282,9 @@ async fn all_reports(
 /// Returns the coordinator's report of `app`, or `None` if there is no such app. Fails if the report is outdated.
 async fn current_report(agent: &AgentContext, app: &str) -> Result<Option<AppReport>, AgentError> {
     let request = GetAppReports { app: Some(app.to_owned()), ..GetAppReports::default() };
-    let report = all_reports(agent, request).await?.apps.remove(app);
-    if report.as_ref().is_some_and(|report| report.is_outdated) {
-        return Err(AgentError::Unavailable(COORDINATOR_WAITS.to_owned()));
-    }
-    Ok(report)
+    let mut reports = all_reports(agent, request).await?.apps;
+    check_current(&reports)?;
+    Ok(reports.by_app.remove(app))
 }
 
 async fn other_coordinator(agent: &AgentContext) -> Result<Option<NodeId>, AgentError> {
@@ -337,18 +334,21 @@ where
 fn statuses(
     agent: &AgentContext,
     records: &AppRecords,
-    reports: Option<&Reports>,
+    reports: Option<&AppReports>,
 ) -> Vec<AppStatus> {
     let mut apps = Vec::new();
     for (app, record) in records {
         let deploy_age = agent.scheduler().deploy_arrivals.age(app, &record.intent.desired);
         apps.push(status(app, record, reports, deploy_age));
     }
-    for (app, report) in reports.into_iter().flatten() {
-        if !records.contains_key(app) {
-            apps.push(removing(app, report));
+    if let Some(reports) = reports {
+        for (app, report) in &reports.by_app {
+            if !records.contains_key(app) {
+                apps.push(removing(app, report, reports));
+            }
         }
     }
+
     add_notes(&mut apps, &agent.certificates());
     let backups = &agent.cluster().document().backups;
     for app in &mut apps {
@@ -382,11 +382,12 @@ fn nodes(report: &AppReport) -> Vec<Name> {
 fn status(
     app: &str,
     record: &AppRecord,
-    known: Option<&Reports>,
+    known: Option<&AppReports>,
     deploy_age: Duration,
 ) -> AppStatus {
     let empty = AppReport::default();
-    let report = known.and_then(|reports| reports.get(app)).unwrap_or(&empty);
+    let report = known.and_then(|reports| reports.by_app.get(app)).unwrap_or(&empty);
+    let is_outdated = known.is_some_and(|reports| reports.is_outdated);
     let is_good = record.observed.last_good.as_ref() == Some(record.intent.desired.revision());
     let failure = record.observed.failed.get(&record.intent.desired);
     let is_current = report.attempt == record.intent.desired;
@@ -397,7 +398,7 @@ fn status(
                     .to_owned();
             (AppState::Unreachable, Some(error))
         }
-        _ if report.is_outdated => (AppState::Unreachable, Some(COORDINATOR_WAITS.to_owned())),
+        _ if is_outdated => (AppState::Unreachable, Some(COORDINATOR_WAITS.to_owned())),
         Some(why) if record.observed.last_good.is_none() => {
             (AppState::Failed, Some(why.to_string()))
         }
@@ -409,6 +410,17 @@ fn status(
         None if is_good && is_current => (AppState::Degraded, None),
         None => (AppState::Deploying, None),
     };
+
+    let mut problems = report.problems.clone();
+    for problem in known.iter().flat_map(|reports| &reports.wait_problems) {
+        if !problems.contains(problem) {
+            problems.push(problem.clone());
+        }
+    }
+    if !is_outdated {
+        problems.extend(unattended(app, record, report, deploy_age));
+    }
+
     AppStatus {
         app: app.to_owned(),
         nodes: nodes(report),
@@ -426,12 +438,7 @@ fn status(
             report.services.clone()
         },
         volumes: report.volumes.clone(),
-        problems: report
-            .problems
-            .iter()
-            .cloned()
-            .chain(unattended(app, record, report, deploy_age))
-            .collect(),
+        problems,
     }
 }
 
@@ -440,7 +447,7 @@ fn unattended(app: &str, record: &AppRecord, report: &AppReport, age: Duration) 
     // An attempt that this member does not know is a newer one.
     let is_behind = report.attempt != record.intent.desired
         && (report.attempt.is_empty() || record.intent.deploys.contains_key(&report.attempt));
-    (is_behind && !report.is_outdated && age > PICK_UP_TIME).then(|| {
+    (is_behind && age > PICK_UP_TIME).then(|| {
         let message =
             format!("nobody works on the deploy of {app}: the member that plans lacks it");
         let remedy = "look for a full disk, a wrong clock or a broken link in `raptor status`";
@@ -469,7 +476,8 @@ fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
     spec.into_iter().flat_map(|spec| spec.services).map(service).collect()
 }
 
-fn removing(app: &str, report: &AppReport) -> AppStatus {
+/// Returns the status of an app that is no longer in the document, but still has a `report` among `reports`.
+fn removing(app: &str, report: &AppReport, reports: &AppReports) -> AppStatus {
     let mut status = AppStatus {
         app: app.to_owned(),
         nodes: nodes(report),
@@ -485,7 +493,7 @@ fn removing(app: &str, report: &AppReport) -> AppStatus {
         volumes: Vec::new(),
         problems: Vec::new(),
     };
-    if report.is_outdated {
+    if reports.is_outdated {
         status.state = AppState::Unreachable;
         status.error = Some(COORDINATOR_WAITS.to_owned());
         status.services.clear();
@@ -674,11 +682,21 @@ mod tests {
 
     #[test]
     fn outdated_report_makes_the_state_unknown() {
-        let report = AppReport { is_complete: true, is_outdated: true, ..AppReport::default() };
-        let reports = Reports::from([("shop".to_owned(), report)]);
+        let report = AppReport { is_complete: true, ..AppReport::default() };
+        let silent_member = raptor_api::problems::unreported_tasks(&"web".parse().unwrap());
+        let reports = AppReports {
+            by_app: [("shop".to_owned(), report.clone())].into(),
+            is_outdated: true,
+            wait_problems: vec![silent_member],
+        };
 
-        let shop = status("shop", &AppRecord::default(), Some(&reports), Duration::ZERO);
-        assert!(!shop.has_known_tasks());
-        assert!(!removing("shop", &reports["shop"]).has_known_tasks());
+        // The second app was deployed during the wait, so it has no report.
+        for app in ["shop", "blog"] {
+            let status = status(app, &AppRecord::default(), Some(&reports), Duration::ZERO);
+            assert!(!status.has_known_tasks());
+            assert_eq!(status.problems, reports.wait_problems);
+        }
+        assert!(!removing("shop", &report, &reports).has_known_tasks());
+        assert!(check_current(&reports).is_err());
     }
 }

@@ -10,7 +10,7 @@ use crate::scheduler::tests::{NONE, db, running, web};
 
 fn report(cluster: &Cluster) -> AppReport {
     let reports = cluster.members[0].scheduler().reports.borrow().clone().unwrap();
-    reports["shop"].clone()
+    reports.by_app["shop"].clone()
 }
 
 #[tokio::test(start_paused = true)]
@@ -140,14 +140,16 @@ async fn report_is_outdated_while_planning_waits_for_long() {
     cluster.deploy("shop", web("one"));
     pass(30).await;
 
+    let is_outdated =
+        || cluster.members[0].scheduler().reports.borrow().as_ref().unwrap().is_outdated;
     cluster.rejoin_without_report(1).await;
     pass(2).await;
-    assert!(!report(&cluster).is_outdated);
+    assert!(!is_outdated());
     pass(4).await;
-    assert!(report(&cluster).is_outdated);
+    assert!(is_outdated());
     assert!(cluster.members[0].scheduler().recent_views().is_err());
 
     cluster.members[1].withholds_reports.store(false, Ordering::Relaxed);
     pass(2).await;
-    assert!(!report(&cluster).is_outdated);
+    assert!(!is_outdated());
 }
