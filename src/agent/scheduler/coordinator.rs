@@ -290,7 +290,7 @@ impl Coordinator {
         // No round waits for this: a worker could answer slowly on purpose.
         if !strays.is_empty()
             && !member.stamps.may_be_ahead()
-            && member.stopping.as_ref().is_none_or(AbortHandle::is_finished)
+            && member.stray_stop.as_ref().is_none_or(AbortHandle::is_finished)
         {
             let actions = strays.into_iter().map(|task| TaskAction::Stop { task }).collect();
             let request =
@@ -298,7 +298,7 @@ impl Coordinator {
             let link = Arc::clone(&self.link);
             let order =
                 async move { drop(timeout(ANSWER_TIMEOUT, link.order(node, request)).await) };
-            member.stopping = Some(term.futures.spawn(order.boxed()));
+            member.stray_stop = Some(term.futures.spawn(order.boxed()));
         }
     }
 
@@ -514,7 +514,9 @@ impl Coordinator {
                     term.note_report(self.clock.now(), node, *report, requested_at);
                 }
                 Delivery::Failed => {}
-                Delivery::Late(request) => term.follow_late_order(node, request, requested_at),
+                Delivery::Late(request) => {
+                    term.follow_late_order(node, orders, request, requested_at);
+                }
             }
         }
     }

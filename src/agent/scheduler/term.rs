@@ -128,8 +128,9 @@ pub(crate) struct WatchedMember {
     pull: Option<AbortHandle>,
     /// Only used if it is a worker.
     pub(crate) tasks: WorkerTasks,
-    /// The order to stop the tasks that do not count, while it is on its way.
-    pub(crate) stopping: Option<AbortHandle>,
+    /// The last request to stop the tasks that this worker may not run. Unlike a late order, the request does not block
+    /// other orders, because a stray task that never stops would otherwise block them for ever.
+    pub(crate) stray_stop: Option<AbortHandle>,
     /// The starts of an order that an earlier round has left unconfirmed. `report` may lack the effects of that order.
     late_order: Option<Vec<TaskStart>>,
 }
@@ -405,17 +406,18 @@ impl Term {
         }
     }
 
-    /// Lets this round's order to `node` continue in the background. Cancelling it would keep an honest worker on a
-    /// slow link from ever getting its orders.
+    /// Lets the `request` that sends `node` its part of `orders` continue in the background. Cancelling the request
+    /// would keep an honest worker on a slow link from ever getting its orders.
     pub(crate) fn follow_late_order(
         &mut self,
         node: NodeId,
+        orders: &[Order],
         request: OrderRequest,
         requested_at: Instant,
     ) {
         let Some(member) = self.members.get_mut(&node) else { return };
-        let starts = self.ordered_starts.keys().filter(|start| start.node == node);
-        member.late_order = Some(starts.cloned().collect());
+        let starts = orders.iter().filter_map(|order| TaskStart::of(&order.app, &order.step));
+        member.late_order = Some(starts.filter(|start| start.node == node).collect());
 
         let news = self.news.clone();
         let follow = async move {
@@ -501,7 +503,7 @@ impl Term {
                         stamps: MemberStamps::default(),
                         pull: None,
                         tasks: WorkerTasks::default(),
-                        stopping: None,
+                        stray_stop: None,
                         late_order: None,
                     },
                 );

@@ -19,6 +19,7 @@ mod spares;
 mod stand_ins;
 mod standbys;
 mod task_index;
+mod task_start;
 mod view;
 
 use std::borrow::Cow;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raptor_model::NodeId;
 
-use crate::services::plan::round::{ServiceSlot, TaskStart};
+use crate::services::plan::task_start::TaskStart;
 use crate::services::plan::{AppView, ServicePlan, Step, TaskState, TaskView, Waiting};
 
 /// The brake applies if this many members were lost within [`LOSS_WINDOW`].
@@ -80,21 +80,19 @@ struct Replacement {
 /// Leaves out the starts that a deploy asks for. Jobs and tasks with data are left out too, because the plan records
 /// their member in the document. So are services that stop first, because their old task may just have made way.
 fn replacements(app: &str, view: &AppView, plan: &ServicePlan) -> Vec<Replacement> {
-    let mut services_with_tasks: BTreeSet<&String> =
-        view.tasks.iter().map(|task| &task.service).collect();
+    let mut services_with_tasks: BTreeSet<String> =
+        view.tasks.iter().map(|task| task.service.clone()).collect();
     let mut replacements = Vec::new();
 
     for step in &plan.steps {
-        let Step::Start { service, slot, node, .. } = step else { continue };
+        let Some(start) = TaskStart::of(app, step) else { continue };
+        let service = &start.slot.service;
         let is_free = view.service(service).is_some_and(|target| {
             target.job.is_none() && !target.is_bound() && !target.is_stop_first
         });
         if is_free && !view.is_changed(service) {
-            replacements.push(Replacement {
-                start: TaskStart { slot: ServiceSlot::new(app, service, *slot), node: *node },
-                step: step.clone(),
-                is_urgent: services_with_tasks.insert(service),
-            });
+            let is_urgent = services_with_tasks.insert(service.clone());
+            replacements.push(Replacement { start, step: step.clone(), is_urgent });
         }
     }
     replacements
@@ -110,6 +108,7 @@ mod tests {
     use super::*;
     use crate::services::plan::placement::testing::{members, node};
     use crate::services::plan::plan_all;
+    use crate::services::plan::task_start::ServiceSlot;
     use crate::services::plan::tests::{ready, starting, target, update};
 
     const TWO_LOSSES: [Duration; 2] = [Duration::ZERO; 2];

@@ -10,6 +10,7 @@ use crate::services::plan::brake::brake_rescheduling;
 use crate::services::plan::{AppView, MemberViews, ServicePlan, Step, TaskView, plan_all};
 
 pub use crate::services::plan::brake::BrakeInput;
+pub use crate::services::plan::task_start::{ServiceSlot, TaskStart};
 
 /// All that one round depends on. The maps of apps have their names as keys.
 pub struct RoundInput<'a> {
@@ -50,39 +51,6 @@ pub struct Order {
     pub needs_write: bool,
     /// The other members must know the run of this job. Otherwise the next coordinator could run the job again.
     pub job: Option<ServiceSlot>,
-}
-
-/// Identifies one replica of a service or job.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ServiceSlot {
-    pub app: String,
-    pub service: String,
-    pub slot: u32,
-}
-
-impl ServiceSlot {
-    pub fn new(app: &str, service: &str, slot: u32) -> Self {
-        Self { app: app.to_owned(), service: service.to_owned(), slot }
-    }
-}
-
-/// Identifies a [`Step::Start`] across rounds, by the replica and by the member that is to run it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TaskStart {
-    pub slot: ServiceSlot,
-    pub node: NodeId,
-}
-
-impl TaskStart {
-    /// Returns `None` if `step` is not a start.
-    pub fn of(app: &str, step: &Step) -> Option<Self> {
-        let Step::Start { service, slot, node, .. } = step else { return None };
-        Some(Self { slot: ServiceSlot::new(app, service, *slot), node: *node })
-    }
-
-    fn competes_with(&self, other: &Self) -> bool {
-        self.slot == other.slot && self.node != other.node
-    }
 }
 
 /// Plans all apps. A step that is not safe yet is left out, and a later round plans it again.

@@ -1,0 +1,39 @@
+//! Identifies replicas and their starts across planning rounds.
+
+use raptor_model::NodeId;
+
+use crate::services::plan::Step;
+
+/// Identifies one replica of a service or job.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ServiceSlot {
+    pub app: String,
+    pub service: String,
+    pub slot: u32,
+}
+
+impl ServiceSlot {
+    pub fn new(app: &str, service: &str, slot: u32) -> Self {
+        Self { app: app.to_owned(), service: service.to_owned(), slot }
+    }
+}
+
+/// Identifies a [`Step::Start`] across rounds, by the replica and by the member that is to run it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TaskStart {
+    pub slot: ServiceSlot,
+    pub node: NodeId,
+}
+
+impl TaskStart {
+    /// Returns `None` if `step` is not a start.
+    pub fn of(app: &str, step: &Step) -> Option<Self> {
+        let Step::Start { service, slot, node, .. } = step else { return None };
+        Some(Self { slot: ServiceSlot::new(app, service, *slot), node: *node })
+    }
+
+    /// Returns true if both would start the same replica, but on different members.
+    pub(super) fn competes_with(&self, other: &Self) -> bool {
+        self.slot == other.slot && self.node != other.node
+    }
+}
