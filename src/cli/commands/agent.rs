@@ -354,18 +354,25 @@ fn refused(error: &HomeError) -> CommandError {
     }
 }
 
-/// Why an agent does not run although its supervisor does: the last error in its log.
+/// Explains why an agent does not respond although its supervisor is running.
 fn failing_start(home: &Home) -> Option<String> {
     if !local::is_running(home.root()) {
         return None;
     }
-    let log = std::fs::read(home.log_file()).unwrap_or_default();
-    let end = String::from_utf8_lossy(&log[log.len().saturating_sub(LOG_END)..]).into_owned();
-    let why = end.lines().rev().find_map(|line| line.strip_prefix("error: "));
-    Some(match why {
-        Some(why) => format!("its supervisor restarts it, but it fails: {why}"),
-        None => "its supervisor is running, so the agent hangs or crashes; see its log".to_owned(),
-    })
+
+    let path = home.log_file();
+    let hint = format!(
+        "its supervisor is running, so the agent hangs or keeps failing; see {}",
+        path.display()
+    );
+
+    // The error may be from an earlier start, so the hint does not call it the cause.
+    let log = std::fs::read(&path).unwrap_or_default();
+    let end = String::from_utf8_lossy(&log[log.len().saturating_sub(LOG_END)..]);
+    match end.lines().rev().find_map(|line| line.strip_prefix("error: ")) {
+        Some(error) => Some(format!("{hint}, whose last error is: {error}")),
+        None => Some(hint),
+    }
 }
 
 /// What the command changes, for `--dry-run`; none if it changes nothing.

@@ -213,7 +213,7 @@ impl<'g> Lockout<'g> {
             let Connection { status, .. } = &self.connection;
             if finding.remedy == Remedy::Evict(status.node) {
                 finding.summary = format!(
-                    "check the member {}, which it admitted and this command uses",
+                    "check the member {}, which a stolen member admitted and this command uses",
                     status.name
                 );
                 finding.remedy = Remedy::Check;

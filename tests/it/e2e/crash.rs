@@ -227,9 +227,11 @@ fn agent_starts_as_soon_as_its_disk_is_writable_again() {
             if supervisor.is_running() { Ok(()) } else { Err("it ended") }
         });
         if refused == "agent/agent.lock" {
+            let log = home.join("agent/agent.log");
+            let hint = format!("the agent hangs or keeps failing; see {}", log.display());
             wait_until(CONVERGENCE_LIMIT, "the report of a failed start", || {
                 let run = verb("status").run();
-                let is_told = run.stderr.contains("hint: its supervisor");
+                let is_told = run.stderr.contains(&hint);
                 if is_told { Ok(()) } else { Err(format!("{run:?}")) }
             });
         }

@@ -176,9 +176,11 @@ impl Review<'_> {
 
         let subject = self.subject(record, &path);
         let mut summary = match remedy {
-            Remedy::Evict(_) => format!("evict {subject}, which it admitted, as stolen"),
+            Remedy::Evict(_) => {
+                format!("evict {subject}, which a stolen member admitted, as stolen")
+            }
             Remedy::Remove => format!("remove {subject}"),
-            Remedy::Check if exists => format!("check {subject}, which it changed"),
+            Remedy::Check if exists => format!("check {subject}, which a stolen member changed"),
             Remedy::Check => format!("review the removal of {subject}"),
         };
 
@@ -242,7 +244,7 @@ impl Review<'_> {
             [MACHINES, id] => format!("the machine {}", name(MACHINES, id)),
             [MACHINES, id, field] => format!("`{field}` of the machine {}", name(MACHINES, id)),
             [VOLUMES, app, "histories", key, "checks", _] => format!(
-                "its claim that an old copy of {key} of {app} has no unsaved writes (a forgotten fork may return)"
+                "a stolen member's claim that an old copy of {key} of {app} has no unsaved writes (a forgotten fork may return)"
             ),
             _ => path.to_string(),
         }
@@ -306,18 +308,22 @@ mod tests {
     #[test]
     fn readable_generation_is_removed_only_if_no_recovery_could_beat_it() {
         let of = |id| summary(&format!("volumes.a.histories.db.generations.{id}.epoch"), false);
-        assert_eq!(of("real"), "check the app a, which it changed");
+        assert_eq!(of("real"), "check the app a, which a stolen member changed");
         assert_eq!(of("forged"), "remove volumes.a.histories.db.generations.forged");
     }
 
     #[test]
     fn other_writes_of_a_thief_are_only_listed() {
         for (path, is_removal, expected) in [
-            ("apps.a.field", false, "check the app a, which it changed"),
+            ("apps.a.field", false, "check the app a, which a stolen member changed"),
             ("apps.b", true, "review the removal of the app b"),
-            ("config.user.a.field", false, "check config.user.a, which it changed"),
-            ("config.backup.every_ms", false, "check config.backup.every_ms, which it changed"),
-            ("config.hooks.a", true, "check config.hooks.a, which it changed"),
+            ("config.user.a.field", false, "check config.user.a, which a stolen member changed"),
+            (
+                "config.backup.every_ms",
+                false,
+                "check config.backup.every_ms, which a stolen member changed",
+            ),
+            ("config.hooks.a", true, "check config.hooks.a, which a stolen member changed"),
             ("config.hooks.b", true, "review the removal of config.hooks.b"),
         ] {
             assert_eq!(summary(path, is_removal), expected);
@@ -330,15 +336,21 @@ mod tests {
         assert_eq!(summary(&format!("{path}.field"), false), format!("remove {path}"));
 
         let check = summary("volumes.a.histories.db.checks.a.field", false);
-        assert!(check.starts_with("remove its claim that an old copy of db of a "), "{check}");
+        assert!(
+            check.starts_with("remove a stolen member's claim that an old copy of db of a "),
+            "{check}"
+        );
     }
 
     #[test]
     fn forged_note_hides_no_changed_secret() {
-        assert_eq!(summary("secrets.tls-key", false), "check the secret tls-key, which it changed");
+        assert_eq!(
+            summary("secrets.tls-key", false),
+            "check the secret tls-key, which a stolen member changed"
+        );
         assert_eq!(
             summary("secrets.password", false),
-            "check the app a, which it changed, and these secrets: password"
+            "check the app a, which a stolen member changed, and these secrets: password"
         );
     }
 }

@@ -163,7 +163,7 @@ fn thief_loses_every_way_back_in_that_was_planted() {
 
     plant(&shop, more);
     let plan = owner(&["evict", "--stolen", "local-2", "--dry-run"]).success();
-    plan.stdout_contains(", which it admitted").stdout_contains("check the app door");
+    plan.stdout_contains(", which a stolen member admitted").stdout_contains("check the app door");
     let acknowledge = ["evict", "--stolen", "local-2", "--acknowledge", "--yes"];
     owner(&acknowledge).run().status(1).stderr_contains("not evicted as stolen yet");
     owner(&["evict", "--stolen", "local-2", "--yes"])
