@@ -136,3 +136,36 @@ pub fn release(session: &Session) -> Result<(), CommandError> {
         Err(error) => Err(CommandError::caused(ErrorKind::User, &error)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use axum::{Json, Router};
+    use tokio::net::UnixListener;
+    use tokio::sync::Notify;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn agent_that_is_already_stopping_counts_as_stopped_once_it_has_exited() {
+        let directory = tempfile::tempdir().unwrap();
+        let home = Home::new(directory.path());
+        std::fs::create_dir(home.agent_folder()).unwrap();
+        let listener = UnixListener::bind(home.socket_file()).unwrap();
+
+        // This agent rejects the first request, and then exits.
+        let has_rejected = Arc::new(Notify::new());
+        let exit = Arc::clone(&has_rejected);
+        let router = Router::new().fallback(move || async move {
+            has_rejected.notify_one();
+            (AgentError::Stopping.status(), Json(AgentError::Stopping))
+        });
+        let agent = axum::serve(listener, router)
+            .with_graceful_shutdown(async move { exit.notified().await });
+
+        let (stopped, served) = tokio::join!(stop(&home, false), agent.into_future());
+        stopped.unwrap();
+        served.unwrap();
+    }
+}
