@@ -18,7 +18,8 @@ use raptor_machines::compute::SecretLookup;
 use raptor_machines::recovery_key;
 use raptor_model::secret::{OWN_KEYS, SecretRefusal, refusal};
 use raptor_model::{
-    AppSpec, FieldChange, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp,
+    AppSpec, FieldChange, Name, NodeId, SecretExposure, SecretOwner, SecretRecord, SecretRecords,
+    Timestamp,
 };
 use raptor_planner::machines::Rewrap;
 pub use raptor_store::secrets::VaultError;
@@ -179,7 +180,8 @@ impl Vault {
     }
 }
 
-/// The change to `document` for a new value of the secret `name`. `public` is stored beside it in the clear.
+/// Returns the change that stores a new value of `name`, a secret that the members manage. `public` is stored beside
+/// the value in the clear.
 pub fn change(
     document: &Value,
     name: &str,
@@ -198,7 +200,12 @@ pub fn change(
         secret.values().entry(&id).set(&value)
     } else {
         let values = [(id, value)].into();
-        let record = SecretRecord { note: note.to_owned(), values, ..SecretRecord::default() };
+        let record = SecretRecord {
+            owner: SecretOwner::Members,
+            note: note.to_owned(),
+            values,
+            ..SecretRecord::default()
+        };
         secret.set(&record)
     })
 }
@@ -397,6 +404,7 @@ mod tests {
         let FieldChange::Set { path, value } = made else { panic!("nothing is set") };
         assert_eq!(path.to_string(), "secrets.tls-a");
         let record: SecretRecord = serde_json::from_value(value.clone()).unwrap();
+        assert!(record.is_managed("tls-a"));
         let (_, current) = record.current().unwrap();
         assert_eq!(current.public.as_deref(), Some("chain"));
         assert_eq!(Decryptor::member(&full).open(current).unwrap().as_str(), "key");

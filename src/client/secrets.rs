@@ -14,10 +14,9 @@ use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Home, identity_file};
 use raptor_machines::executor::proof_of;
 use raptor_machines::recovery_key;
-use raptor_model::secret::APP_NOTE;
 use raptor_model::{
     AppRecord, ClusterId, EventKind, FieldChange, FieldPath, Member, Name, NodeId, Problem, Reason,
-    SecretRecord, SecretRecords, Selector, Subject, SubjectKind,
+    SecretOwner, SecretRecord, SecretRecords, Selector, Subject, SubjectKind,
 };
 use raptor_planner::machines::RecipientCandidate;
 use raptor_store::document::CONFIG;
@@ -130,12 +129,12 @@ pub fn users_of(document: &Value, name: &Name) -> Vec<String> {
 
 /// The secrets that deploys of `app` have stored, and that nothing else needs.
 pub(crate) fn only_of_app(document: &Value, app: &str) -> Vec<Name> {
-    let note = format!("{APP_NOTE}{app}");
+    let owner = SecretOwner::App(app.to_owned());
     let user = format!("the app {app}");
 
     let mut names = fields::secrets().keys(document);
     names.retain(|name| {
-        fields::secret(name.as_str()).note().get(document).as_ref() == Some(&note)
+        fields::secret(name.as_str()).owner().get(document).as_ref() == Some(&owner)
             && users_of(document, name).iter().all(|other| *other == user)
     });
     names

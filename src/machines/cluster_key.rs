@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use raptor_api::fields;
-use raptor_model::{EncryptedValue, FieldChange, NodeId, Role, SecretRecord, SshKey, Timestamp};
+use raptor_model::{
+    EncryptedValue, FieldChange, NodeId, Role, SecretOwner, SecretRecord, SshKey, Timestamp,
+};
 use raptor_store::secrets::{AgeRecipient, SealError, seal};
 use raptor_sys::clock::{self, RandomError};
 use serde_json::Value;
@@ -45,7 +47,12 @@ pub fn draw(
 
 pub fn record((id, value): (String, EncryptedValue)) -> SecretRecord {
     let values = [(id, value)].into();
-    SecretRecord { note: NOTE.to_owned(), values, ..SecretRecord::default() }
+    SecretRecord {
+        owner: SecretOwner::Members,
+        note: NOTE.to_owned(),
+        values,
+        ..SecretRecord::default()
+    }
 }
 
 /// True if the cluster needs a new key: there is none, or an evicted member knows a key that is old enough.

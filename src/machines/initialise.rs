@@ -101,9 +101,12 @@ fn load_machine_file(home: &Home) -> Result<Option<MachineFile>, HomeError> {
     }
     let text = raptor_sys::files::read_bounded(&path, FILE_BYTES_MAX)?;
     let value: Value = serde_json::from_slice(&text).map_err(|error| malformed(home, &error))?;
-    if let Some(version) = value["version"].as_u64().filter(|it| *it > MACHINE_FILE_VERSION.into())
+    let supported = u64::from(MACHINE_FILE_VERSION);
+    if let Some(version) = value["version"].as_u64()
+        && version != supported
     {
-        let why = format!("a newer version of raptor wrote it (format version {version})");
+        let writer = if version > supported { "a newer" } else { "an older" };
+        let why = format!("{writer} version of raptor wrote it (format version {version})");
         return Err(HomeError::Malformed { path: path.display().to_string(), why });
     }
     serde_json::from_value(value).map(Some).map_err(|error| malformed(home, &error))

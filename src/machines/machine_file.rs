@@ -7,7 +7,8 @@ use raptor_model::{Challenge, Genesis, Labels, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-pub(crate) const MACHINE_FILE_VERSION: u32 = 1;
+/// The format version of a member's state, including the meaning of its document.
+pub(crate) const MACHINE_FILE_VERSION: u32 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineDescription {

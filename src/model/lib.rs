@@ -77,7 +77,7 @@ pub use problem::{Failure, Problem, ProblemKind, Reason, Severity, Subject, Subj
 pub use progress::{AnnotatedProgress, NoProgress, Progress};
 pub use scaling_rule::{DEFAULT_RULE, FleetLimits, ScalingRule, ScalingRules, UNSELECTABLE_WORDS};
 pub use schedule::Schedule;
-pub use secret::{EncryptedValue, SecretExposure, SecretRecord, SecretRecords};
+pub use secret::{EncryptedValue, SecretExposure, SecretOwner, SecretRecord, SecretRecords};
 pub use service::{AppSpec, ServiceSpec};
 pub use ssh::{JumpHosts, SshDestination, SshDestinationError, SshKey};
 pub use task::{

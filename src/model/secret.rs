@@ -36,6 +36,8 @@ pub struct SecretRecord {
     /// Which full members may read it; empty: all.
     #[serde(default)]
     pub select: Selector,
+    #[serde(default, skip_serializing_if = "SecretOwner::is_user")]
+    pub owner: SecretOwner,
     /// What it is for, for people.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub note: String,
@@ -51,6 +53,25 @@ pub struct SecretRecord {
     pub stolen_by: Option<Name>,
     #[serde(flatten)]
     pub rest: Map<String, Value>,
+}
+
+/// Who creates, replaces and deletes a secret.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SecretOwner {
+    /// Only a command of the user replaces or deletes the secret.
+    #[default]
+    User,
+    /// A deploy of this app has stored the secret. No other app may use the secret.
+    App(String),
+    /// The members create and replace the secret themselves.
+    Members,
+}
+
+impl SecretOwner {
+    fn is_user(&self) -> bool {
+        *self == Self::User
+    }
 }
 
 /// Leaves out the rest of a value that one member has replaced while another one added a key to it. Fails if
@@ -108,11 +129,6 @@ pub struct SecretExposure {
 
 pub type SecretRecords = BTreeMap<Name, Arc<SecretRecord>>;
 
-/// Begins the note of a secret that a deploy has stored. The app's name follows.
-pub const APP_NOTE: &str = "of the app ";
-/// Ends the note of a secret that the members make and replace themselves.
-pub const MANAGED_NOTE: &str = "; managed by the members";
-
 /// The reason of an exposure that counts as a theft without the member's record, as in a restored cluster.
 pub const STOLEN_REASON: &str = "it was stolen";
 
@@ -138,10 +154,10 @@ pub fn is_stolen(secrets: &SecretRecords, name: &str) -> bool {
 
 /// Whether the members create and replace the secret `name` themselves.
 ///
-/// The note alone is not enough: a stolen member could add it to a user's secret to hide that it changed the value.
-pub fn is_managed(name: &str, note: &str) -> bool {
+/// The owner alone is not enough: a stolen member could forge the owner of a user's secret to hide a changed value.
+pub fn is_managed(name: &str, owner: &SecretOwner) -> bool {
     let is_own_name = OWN_KEYS.contains(&name) || name.starts_with(TLS_PREFIX);
-    is_own_name && note.ends_with(MANAGED_NOTE)
+    is_own_name && *owner == SecretOwner::Members
 }
 
 /// Why `app` may not use the secret `name`; none if it may.
@@ -166,12 +182,15 @@ pub enum SecretRefusal {
 impl SecretRecord {
     /// The app that owns it; none for a secret of a person, or of raptor.
     pub fn app(&self) -> Option<&str> {
-        self.note.strip_prefix(APP_NOTE)
+        match &self.owner {
+            SecretOwner::App(app) => Some(app),
+            SecretOwner::User | SecretOwner::Members => None,
+        }
     }
 
     /// Applies [`is_managed`] to this record, which is stored as `name`.
     pub fn is_managed(&self, name: &str) -> bool {
-        is_managed(name, &self.note)
+        is_managed(name, &self.owner)
     }
 
     pub fn current(&self) -> Option<(&str, &EncryptedValue)> {
@@ -194,12 +213,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn note_alone_does_not_make_a_secret_managed() {
-        let note = format!("a key{MANAGED_NOTE}");
-        assert!(is_managed(CLUSTER_KEY, &note));
-        assert!(is_managed(&crate::certificate::secret_name("shop.example.org"), &note));
-        assert!(!is_managed("db-password", &note));
-        assert!(!is_managed("tls-key", "uploaded by hand"));
+    fn owner_alone_does_not_make_a_secret_managed() {
+        let certificate_key = crate::certificate::secret_name("shop.example.org");
+        assert!(is_managed(CLUSTER_KEY, &SecretOwner::Members));
+        assert!(is_managed(&certificate_key, &SecretOwner::Members));
+        assert!(!is_managed("db-password", &SecretOwner::Members));
+        assert!(!is_managed("tls-key", &SecretOwner::User));
+    }
+
+    #[test]
+    fn note_does_not_decide_the_owner() {
+        let record = |json| from_value::<SecretRecord>(json).unwrap();
+        assert_eq!(record(json!({"owner": {"app": "shop"}})).app(), Some("shop"));
+        assert_eq!(record(json!({"note": "of the app shop"})).app(), None);
+        assert!(!record(json!({"note": "a key; managed by the members"})).is_managed("tls-key"));
     }
 
     #[test]

@@ -16,7 +16,7 @@ pub use store::{BackupLocation, Credentials, StoreAccess};
 pub enum ArchiveError {
     #[error("it is not a raptor backup, or its beginning was changed")]
     NotAnArchive,
-    #[error("it has format version {0}; this build reads versions 1 and 2")]
+    #[error("it has format version {0}; this build reads version 3")]
     Version(u32),
     #[error("this recovery key does not decrypt it: it was encrypted for another key, or changed")]
     WrongKey,

@@ -14,9 +14,11 @@ use raptor_machines::cluster_key::full_members;
 use raptor_model::gateway::{PrivateKeyPem, TlsCertificate};
 use raptor_model::route_options::BasicAuth;
 use raptor_model::sealed::SealedValues;
-use raptor_model::secret::{APP_NOTE, refusal};
+use raptor_model::secret::refusal;
 use raptor_model::service::{HttpRoute, Placement};
-use raptor_model::{AppSpec, FieldChange, Name, SecretRecord, SecretRecords, ServiceSpec};
+use raptor_model::{
+    AppSpec, FieldChange, Name, SecretOwner, SecretRecord, SecretRecords, ServiceSpec,
+};
 use raptor_store::secrets::AppKey;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
@@ -208,7 +210,8 @@ impl AppSecrets {
         for (name, text) in self.new.iter().filter(|(name, _)| needed.contains(name.as_str())) {
             if self.stored.get(name.as_str()) != Some(text) {
                 let record = SecretRecord {
-                    note: format!("{APP_NOTE}{}", self.app),
+                    owner: SecretOwner::App(self.app.clone()),
+                    note: format!("of the app {}", self.app),
                     ..SecretRecord::default()
                 };
                 let value = || Ok(text.clone());

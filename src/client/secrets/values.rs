@@ -3,7 +3,7 @@
 use raptor_api::request::GetAppSecrets;
 use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::cluster_key::{self, CLUSTER_KEY};
-use raptor_model::secret::{APP_NOTE, MANAGED_NOTE, POOL_KEY};
+use raptor_model::secret::POOL_KEY;
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp};
 use raptor_store::document::{APPS, CONFIG, MEMBERS, RECOVERY, SECRETS, VOLUMES};
@@ -118,8 +118,7 @@ pub async fn get(
 ///
 /// # Errors
 ///
-/// Fails if raptor or a deploy manages the secret, if the note is reserved, or if the selector uses the status
-/// of members.
+/// Fails if raptor or a deploy manages the secret, or if the selector uses the status of members.
 pub async fn set(
     session: &Session,
     connection: Connection,
@@ -128,7 +127,6 @@ pub async fn set(
     ask: AskValue,
 ) -> Result<PlannedChange<'_, SetPlan, SecretChanged>, CommandError> {
     check_settable(&name)?;
-    check_note(&record.note)?;
     let document = connection.client.sections(&SECTIONS).await?;
     if secrets::is_of_revision(&document, &name) {
         let error =
@@ -179,6 +177,7 @@ pub async fn rotate(
     }
     let record = SecretRecord {
         select: known.select.clone(),
+        owner: known.owner.clone(),
         note: known.note.clone(),
         rest: known.rest.clone(),
         ..SecretRecord::default()
@@ -254,19 +253,6 @@ fn check_settable(name: &Name) -> Result<(), CommandError> {
         _ => return Ok(()),
     };
     Err(CommandError::user(format!("raptor itself creates the secret {name}")).with_hint(hint))
-}
-
-/// Rejects the notes that mark a secret as owned by an app or by the members. raptor deletes such secrets when their
-/// owner no longer needs them.
-fn check_note(note: &str) -> Result<(), CommandError> {
-    let message = if note.starts_with(APP_NOTE) {
-        format!("notes that start with {APP_NOTE:?} are reserved for secrets that a deploy stores")
-    } else if note.ends_with(MANAGED_NOTE) {
-        format!("notes that end with {MANAGED_NOTE:?} are reserved for raptor's own keys")
-    } else {
-        return Ok(());
-    };
-    Err(CommandError::user(message).with_hint("reword the note"))
 }
 
 /// Asks for a new value, encrypts it, and replaces the old ones with it.
@@ -364,17 +350,4 @@ fn rows(records: &SecretRecords, document: &Value) -> Vec<SecretRow> {
         });
     }
     rows
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn notes_that_mark_ownership_are_rejected() {
-        assert!(check_note("of the app shop").is_err());
-        assert!(check_note("a token; managed by the members").is_err());
-        assert!(check_note("password of the app shop").is_ok());
-        assert!(check_note("").is_ok());
-    }
 }

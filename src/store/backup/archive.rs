@@ -3,7 +3,6 @@
 //! `raptBKUP`, version u32, length of the header u32 (little-endian), header (unencrypted JSON), then an age
 //! file for the recovery keys. The age file contains: the SHA-256 of everything before it, which protects the
 //! header; a proof (`secrets/backup_mac.rs`) of that hash and the content, or zeros; and the content (JSON).
-//! Version 1 has no proof.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +15,7 @@ use crate::backup::ArchiveError;
 use crate::secrets::{AgeIdentity, AgeRecipient, BackupMacKey, PROOF_SIZE, SealError, age};
 
 const MAGIC: &[u8; 8] = b"raptBKUP";
-const VERSION: u32 = 2;
-
-/// The version without proofs.
-const VERSION_UNPROVEN: u32 = 1;
+const VERSION: u32 = 3;
 const HEAD_SIZE_MAX: usize = 64 * 1024;
 const HASH: usize = 32;
 
@@ -86,7 +82,7 @@ impl Archive {
 
     /// Decrypts an archive. Also returns whether it has a valid proof of a trusted member.
     pub fn open(bytes: &[u8], key: &AgeIdentity) -> Result<(Self, bool), ArchiveError> {
-        let ArchiveParts { version, head, before, sealed } = split(bytes)?;
+        let ArchiveParts { head, before, sealed } = split(bytes)?;
         let text = age::open(sealed, std::slice::from_ref(key)).map_err(|error| match error {
             SealError::WrongKey => ArchiveError::WrongKey,
             _ => ArchiveError::Altered,
@@ -95,10 +91,7 @@ impl Archive {
         if hash != Sha256::digest(before).as_slice() {
             return Err(ArchiveError::Altered);
         }
-        let (proof, content) = match version {
-            VERSION_UNPROVEN => ([0; PROOF_SIZE].as_slice(), content),
-            _ => content.split_at_checked(PROOF_SIZE).ok_or(ArchiveError::Altered)?,
-        };
+        let (proof, content) = content.split_at_checked(PROOF_SIZE).ok_or(ArchiveError::Altered)?;
         let is_proven = BackupMacKey::of(key).proves(&[hash, content].concat(), proof);
         let content: ArchiveContent = serde_json::from_slice(content)
             .map_err(|error| ArchiveError::Content(error.to_string()))?;
@@ -118,7 +111,6 @@ impl ArchiveHeader {
 
 /// The parts of an archive; `before` is everything before the `sealed` one.
 struct ArchiveParts<'a> {
-    version: u32,
     head: ArchiveHeader,
     before: &'a [u8],
     sealed: &'a [u8],
@@ -128,7 +120,7 @@ fn split(bytes: &[u8]) -> Result<ArchiveParts<'_>, ArchiveError> {
     let fixed = MAGIC.len() + 8;
     let rest = bytes.strip_prefix(MAGIC).ok_or(ArchiveError::NotAnArchive)?;
     let (version, rest) = number(rest)?;
-    if !(VERSION_UNPROVEN..=VERSION).contains(&version) {
+    if version != VERSION {
         return Err(ArchiveError::Version(version));
     }
     let (length, rest) = number(rest)?;
@@ -139,7 +131,7 @@ fn split(bytes: &[u8]) -> Result<ArchiveParts<'_>, ArchiveError> {
     let (head, sealed) = rest.split_at_checked(length).ok_or(ArchiveError::NotAnArchive)?;
     let head = serde_json::from_slice(head).map_err(|_| ArchiveError::NotAnArchive)?;
     let before = bytes.get(..fixed + length).ok_or(ArchiveError::NotAnArchive)?;
-    Ok(ArchiveParts { version, head, before, sealed })
+    Ok(ArchiveParts { head, before, sealed })
 }
 
 fn number(bytes: &[u8]) -> Result<(u32, &[u8]), ArchiveError> {
@@ -198,9 +190,9 @@ mod tests {
     #[test]
     fn unsupported_backup_version_and_other_files_are_refused() {
         let (identity, mut bytes) = sealed();
-        bytes[8] = 0;
+        bytes[8] = 2;
         let older = Archive::open(&bytes, &identity).unwrap_err();
-        assert_eq!(older.to_string(), "it has format version 0; this build reads versions 1 and 2");
+        assert_eq!(older.to_string(), "it has format version 2; this build reads version 3");
         for nonsense in [b"".as_slice(), b"raptBKUP", b"PK\x03\x04", &[0xff; 100]] {
             assert_eq!(Archive::open(nonsense, &identity), Err(ArchiveError::NotAnArchive));
         }
@@ -214,20 +206,6 @@ mod tests {
             let forged = archive().seal(&[identity.recipient()], proof, &[2; 32]).unwrap();
             assert_eq!(Archive::open(&forged, &identity).unwrap(), (archive(), false));
         }
-    }
-
-    #[test]
-    fn backup_of_format_version_1_is_read_as_unverified() {
-        let identity = AgeIdentity::from_seed(&[1; 32]);
-        let made = archive();
-        let head = serde_json::to_vec(&made.head).unwrap();
-        let length = u32::try_from(head.len()).unwrap();
-        let mut bytes =
-            [MAGIC.as_slice(), &1u32.to_le_bytes(), &length.to_le_bytes(), &head].concat();
-        let mut text = Sha256::digest(&bytes).to_vec();
-        serde_json::to_writer(&mut text, &made.content).unwrap();
-        bytes.extend(age::seal(&text, &[identity.recipient()], &[2; 32]).unwrap());
-        assert_eq!(Archive::open(&bytes, &identity).unwrap(), (made, false));
     }
 
     #[test]

@@ -113,14 +113,16 @@ fn agent_starts_from_the_files_of_all_releases_and_would_keep_their_tasks() {
 
         let file = sandbox.home().join("agent/agent.json");
         let own = fs::read_to_string(&file).unwrap();
-        let newer = own.replace("\"version\": 1,", "\"version\": 99,");
-        fs::write(&file, &newer).unwrap();
-        sandbox
-            .raptor(["agent", "run"])
-            .run()
-            .status(1)
-            .stderr_contains("a newer version of raptor wrote it");
-        assert_eq!(fs::read_to_string(&file).unwrap(), newer);
+        for (version, writer) in [(1, "an older"), (99, "a newer")] {
+            let foreign = own.replace("\"version\": 2,", &format!("\"version\": {version},"));
+            fs::write(&file, &foreign).unwrap();
+            sandbox
+                .raptor(["agent", "run"])
+                .run()
+                .status(1)
+                .stderr_contains(&format!("{writer} version of raptor wrote it"));
+            assert_eq!(fs::read_to_string(&file).unwrap(), foreign);
+        }
         fs::write(&file, own).unwrap();
 
         let _agent = sandbox.raptor(["agent", "run"]).start();

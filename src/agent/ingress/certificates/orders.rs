@@ -10,7 +10,7 @@ use raptor_api::{AgentError, WriteRequest, fields};
 use raptor_machines::cluster_key::ClusterKeyError;
 use raptor_machines::config::{CertificateIssuer, CertificatesConfig, Home};
 use raptor_model::certificate::secret_name;
-use raptor_model::secret::{MANAGED_NOTE, PROOF_SECRET, TLS_PREFIX, is_stolen};
+use raptor_model::secret::{PROOF_SECRET, TLS_PREFIX, is_stolen};
 use raptor_model::{
     CertificateRecord, FieldChange, Member, Role, SecretRecords, Status, Timestamp,
 };
@@ -381,7 +381,7 @@ impl Orders {
         now: Timestamp,
     ) -> Result<FieldChange, OrderError> {
         let document = self.cluster.export_document().await?;
-        let note = format!("{note}{MANAGED_NOTE}");
+        let note = format!("{note}; managed by the members");
         Ok(secrets::change(&document, name, &note, key, public, now)?)
     }
 

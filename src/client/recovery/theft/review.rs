@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::certificate::secret_name;
-use raptor_model::secret::{APP_NOTE, OWN_KEYS, is_managed};
+use raptor_model::secret::{OWN_KEYS, is_managed};
 use raptor_model::volume_history::Generation;
-use raptor_model::{FieldPath, NodeId, Timestamp};
+use raptor_model::{FieldPath, NodeId, SecretOwner, Timestamp};
 use raptor_store::document::{
     APPS, AuthoredChange, Authorship, CERTIFICATES, CONFIG, MACHINES, MEMBERS, RECOVERY, SECRETS,
     SSH_KEYS, TICKETS, UPGRADES, VOLUMES,
 };
-use serde::Serialize;
+use serde::{Deserialize as _, Serialize};
 use serde_json::Value;
 
 /// The fields of a machine's record that make the members destroy it.
@@ -129,13 +129,15 @@ impl Review<'_> {
                 return None;
             }
             [SECRETS, name, ..] => {
-                let note = self.document[SECRETS][name]["note"].as_str().unwrap_or_default();
+                let owner = &self.document[SECRETS][name]["owner"];
+                // An unreadable owner must not hide the change, so it counts as the user.
+                let parsed = SecretOwner::deserialize(owner).unwrap_or_default();
                 if OWN_KEYS.contains(&name)
-                    || (is_managed(name, note) && self.is_certificate_key(name))
+                    || (is_managed(name, &parsed) && self.is_certificate_key(name))
                 {
                     return None;
                 }
-                if let Some(app) = note.strip_prefix(APP_NOTE) {
+                if let Some(app) = owner["app"].as_str() {
                     return Some(vec![APPS, app]);
                 }
                 2
@@ -184,7 +186,7 @@ impl Review<'_> {
             Remedy::Check => format!("review the removal of {subject}"),
         };
 
-        // Only its note assigns a secret to an app, and the thief could have written that note.
+        // The thief could have assigned any secret to this app.
         let secrets = changed_secrets(changes);
         if record.starts_with(&[APPS]) && !secrets.is_empty() {
             summary = format!("{summary}, and these secrets: {}", secrets.join(", "));
@@ -254,7 +256,6 @@ impl Review<'_> {
 #[cfg(test)]
 mod tests {
     use raptor_model::identity::testing::key;
-    use raptor_model::secret::MANAGED_NOTE;
     use serde_json::json;
 
     use super::*;
@@ -268,7 +269,7 @@ mod tests {
         };
         let document = json!({
             APPS: entry,
-            SECRETS: {"password": {"note": "of the app a"}, "tls-key": {"note": MANAGED_NOTE}},
+            SECRETS: {"password": {"owner": {"app": "a"}}, "tls-key": {"owner": "members"}},
             VOLUMES: {"a": {"histories": {"db": {"checks": entry, "generations": {
                 "real": generation(1), "forged": generation(u64::MAX), "malformed": {"epoch": 1},
             }}}}},
@@ -343,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn forged_note_hides_no_changed_secret() {
+    fn forged_owner_hides_no_changed_secret() {
         assert_eq!(
             summary("secrets.tls-key", false),
             "check the secret tls-key, which a stolen member changed"

@@ -3,7 +3,7 @@
 use data_encoding::HEXLOWER;
 use raptor_api::fields;
 use raptor_model::secret::POOL_KEY;
-use raptor_model::{ClusterId, FieldChange, SecretRecord, SshKey};
+use raptor_model::{ClusterId, FieldChange, SecretOwner, SecretRecord, SshKey};
 use raptor_store::secrets::seal;
 use raptor_sys::clock::{self, RandomError, wall_clock};
 use serde_json::Value;
@@ -95,7 +95,12 @@ impl Keyring {
         let mut value = seal(&text, full_members(document), &recovery, wall_clock(), &randomness)?;
         value.public = Some(self.public_key());
         let values = [(clock::value_id()?, value)].into();
-        let record = SecretRecord { note: NOTE.to_owned(), values, ..SecretRecord::default() };
+        let record = SecretRecord {
+            owner: SecretOwner::Members,
+            note: NOTE.to_owned(),
+            values,
+            ..SecretRecord::default()
+        };
 
         // The old values are removed, because one that a thief has dated ahead would stay the current one.
         let secret = fields::secret(POOL_KEY);
