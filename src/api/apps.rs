@@ -104,7 +104,8 @@ pub struct AppReports {
     pub by_app: BTreeMap<String, AppReport>,
     /// True if the coordinator has been waiting for a member for some seconds. `by_app` is from before that wait.
     pub is_outdated: bool,
-    /// The problems of the members while the coordinator waits. They concern every app.
+    /// While the coordinator waits, this lists the members that send no report or take no orders. The status of every
+    /// app includes these problems.
     pub wait_problems: Vec<Problem>,
 }
 

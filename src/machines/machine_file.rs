@@ -7,7 +7,8 @@ use raptor_model::{Challenge, Genesis, Labels, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// The format version of a member's state, including the meaning of its document.
+/// The format version of `agent.json`. raptor rejects a home with any other version, so a change that would misread
+/// an existing document must increase this number too.
 pub(crate) const MACHINE_FILE_VERSION: u32 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -154,7 +154,8 @@ pub fn is_stolen(secrets: &SecretRecords, name: &str) -> bool {
 
 /// Whether the members create and replace the secret `name` themselves.
 ///
-/// The owner alone is not enough: a stolen member could forge the owner of a user's secret to hide a changed value.
+/// The name must be one of raptor's own, because `owner` can be forged. Otherwise a stolen member could mark a user's
+/// secret as managed, and `evict --stolen` would not list the changes of that secret.
 pub fn is_managed(name: &str, owner: &SecretOwner) -> bool {
     let is_own_name = OWN_KEYS.contains(&name) || name.starts_with(TLS_PREFIX);
     is_own_name && *owner == SecretOwner::Members

@@ -21,7 +21,7 @@ use crate::scheduler::membership::Membership;
 use crate::secrets::Vault;
 use crate::tasks::known_app::KnownApp;
 
-/// Explains outdated [`AppReports`] to the user.
+/// The error message that users see while [`AppReports::is_outdated`] is true.
 pub(crate) const COORDINATOR_WAITS: &str =
     "the coordinator is waiting for another member; `raptor doctor` checks the members";
 

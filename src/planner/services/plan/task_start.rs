@@ -32,7 +32,7 @@ impl TaskStart {
         Some(Self { slot: ServiceSlot::new(app, service, *slot), node: *node })
     }
 
-    /// Returns true if both would start the same replica, but on different members.
+    /// Returns true if `self` and `other` would start the same replica on different members.
     pub(super) fn competes_with(&self, other: &Self) -> bool {
         self.slot == other.slot && self.node != other.node
     }
