@@ -36,7 +36,7 @@ pub struct SecretRecord {
     /// Which full members may read it; empty: all.
     #[serde(default)]
     pub select: Selector,
-    #[serde(default, skip_serializing_if = "SecretOwner::is_user")]
+    #[serde(default = "SecretOwner::unknown", skip_serializing_if = "SecretOwner::is_unknown")]
     pub owner: SecretOwner,
     /// What it is for, for people.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -66,11 +66,18 @@ pub enum SecretOwner {
     App(String),
     /// The members create and replace the secret themselves.
     Members,
+    /// The record has no `owner`, for example because an incompatible build wrote it. The value could be a key of the
+    /// members or of any app, so no app may use the secret.
+    Unknown,
 }
 
 impl SecretOwner {
-    fn is_user(&self) -> bool {
-        *self == Self::User
+    fn unknown() -> Self {
+        Self::Unknown
+    }
+
+    fn is_unknown(&self) -> bool {
+        *self == Self::Unknown
     }
 }
 
@@ -167,8 +174,14 @@ pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<SecretR
     if OWN_KEYS.contains(&name) || record.is_some_and(|record| record.is_managed(name)) {
         return Some(SecretRefusal::OwnKey { name: name.to_owned() });
     }
-    let owner = record?.app().filter(|owner| *owner != app)?;
-    Some(SecretRefusal::OtherApp { name: name.to_owned(), owner: owner.to_owned() })
+
+    match &record?.owner {
+        SecretOwner::App(owner) if owner != app => {
+            Some(SecretRefusal::OtherApp { name: name.to_owned(), owner: owner.clone() })
+        }
+        SecretOwner::Unknown => Some(SecretRefusal::UnknownOwner { name: name.to_owned() }),
+        SecretOwner::App(_) | SecretOwner::User | SecretOwner::Members => None,
+    }
 }
 
 /// Why an app may not have a secret.
@@ -178,6 +191,10 @@ pub enum SecretRefusal {
     OwnKey { name: String },
     #[error("the secret {name} belongs to the app {owner}")]
     OtherApp { name: String, owner: String },
+    #[error(
+        "the owner of the secret {name} is unknown; run `raptor secret rm {name}`, and store the secret again"
+    )]
+    UnknownOwner { name: String },
 }
 
 impl SecretRecord {
@@ -185,7 +202,7 @@ impl SecretRecord {
     pub fn app(&self) -> Option<&str> {
         match &self.owner {
             SecretOwner::App(app) => Some(app),
-            SecretOwner::User | SecretOwner::Members => None,
+            SecretOwner::User | SecretOwner::Members | SecretOwner::Unknown => None,
         }
     }
 
@@ -228,6 +245,24 @@ mod tests {
         assert_eq!(record(json!({"owner": {"app": "shop"}})).app(), Some("shop"));
         assert_eq!(record(json!({"note": "of the app shop"})).app(), None);
         assert!(!record(json!({"note": "a key; managed by the members"})).is_managed("tls-key"));
+    }
+
+    #[test]
+    fn no_app_may_use_a_secret_without_an_owner() {
+        let refusal_of = |json: Value| {
+            let record: SecretRecord = from_value(json).unwrap();
+            refusal(&[("token".parse().unwrap(), Arc::new(record))].into(), "token", "blog")
+        };
+        let unknown = Some(SecretRefusal::UnknownOwner { name: "token".to_owned() });
+
+        let ownerless = json!({"note": "of the app shop"});
+        assert_eq!(refusal_of(ownerless.clone()), unknown);
+
+        // A backup or a rotation writes the record again, and must not give it an owner.
+        let copied = json!(from_value::<SecretRecord>(ownerless).unwrap());
+        assert_eq!(refusal_of(copied), unknown);
+
+        assert_eq!(refusal_of(json!(SecretRecord::default())), None);
     }
 
     #[test]

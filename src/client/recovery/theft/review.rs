@@ -130,13 +130,13 @@ impl Review<'_> {
             }
             [SECRETS, name, ..] => {
                 let owner = &self.document[SECRETS][name]["owner"];
-                // An unreadable owner must not hide the change, so it counts as the user.
-                let parsed = SecretOwner::deserialize(owner).unwrap_or_default();
+                let parsed = SecretOwner::deserialize(owner).unwrap_or(SecretOwner::Unknown);
                 if OWN_KEYS.contains(&name)
                     || (is_managed(name, &parsed) && self.is_certificate_key(name))
                 {
                     return None;
                 }
+                // The result borrows the app's name from the document, so it cannot come from `parsed`.
                 if let Some(app) = owner["app"].as_str() {
                     return Some(vec![APPS, app]);
                 }
