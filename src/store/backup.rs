@@ -16,7 +16,9 @@ pub use store::{BackupLocation, Credentials, StoreAccess};
 pub enum ArchiveError {
     #[error("it is not a raptor backup, or its beginning was changed")]
     NotAnArchive,
-    #[error("it has format version {0}; this build reads version 3")]
+    #[error(
+        "it has format version {0}; this build reads version 3, so use the raptor version that wrote the backup"
+    )]
     Version(u32),
     #[error("this recovery key does not decrypt it: it was encrypted for another key, or changed")]
     WrongKey,
