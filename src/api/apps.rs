@@ -228,6 +228,13 @@ impl ServiceReport {
     pub fn is_ready(&self) -> bool {
         self.counts.is_some_and(|counts| counts.ready >= counts.replicas)
     }
+
+    /// Counts the ready replicas of all revisions. [`TaskCounts::ready`] leaves out the tasks that are being replaced.
+    pub fn serving_count(&self) -> usize {
+        let is_serving =
+            |task: &&TaskReport| task.state == ReportedState::Ready && !task.id.is_one_off();
+        self.tasks.iter().filter(is_serving).count()
+    }
 }
 
 /// How many tasks of a service are ready, and how many it must have.

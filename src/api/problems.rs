@@ -258,8 +258,7 @@ fn readiness_problem(
         return None;
     }
 
-    // `ready` leaves out the tasks that are being replaced, although they serve.
-    let serving = tasks.iter().filter(|task| task.state == ReportedState::Ready).count();
+    let serving = service.serving_count();
     let is_deploying = app.state == AppState::Deploying;
     let is_harmless = serving >= replicas as usize || (is_deploying && serving > 0);
 

@@ -6,8 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use raptor_api::problems::CONSENT_REMEDY;
 use raptor_api::{
-    AppState, AppStatus, JobReport, LogRecord, LogsRequest, ReportedState, ServiceKind,
-    ServiceReport, TaskReport,
+    AppState, AppStatus, JobReport, LogRecord, LogsRequest, ServiceKind, ServiceReport, TaskReport,
 };
 use raptor_client::apps::unreachable::Unconfirmed;
 use raptor_client::apps::{CURRENT_APP, ServiceSelector, list_apps};
@@ -175,10 +174,7 @@ fn old_tasks_note(service: &ServiceReport) -> Option<String> {
         return None;
     }
 
-    let is_serving =
-        |task: &&TaskReport| task.state == ReportedState::Ready && !task.id.is_one_off();
-    let serving_count = service.tasks.iter().filter(is_serving).count();
-    match serving_count.saturating_sub(counts.ready as usize) {
+    match service.serving_count().saturating_sub(counts.ready as usize) {
         0 => None,
         1 => Some("1 old task is still ready".to_owned()),
         count => Some(format!("{count} old tasks are still ready")),

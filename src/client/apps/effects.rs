@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_api::{AppStatus, ReportedState, ServiceKind, TaskReport};
+use raptor_api::{AppStatus, ServiceKind, TaskReport};
 use raptor_model::Revision;
 use tokio::time::Instant;
 
@@ -31,7 +31,7 @@ impl Effects {
             }
             // The first state may already show the old task on its way out.
             let is_old = |task: &TaskReport| task.revision != *revision;
-            let is_up = service.tasks.iter().any(|task| task.state == ReportedState::Ready);
+            let is_up = service.serving_count() > 0;
             if !is_up && !self.down_since.contains_key(name) && !service.tasks.iter().any(is_old) {
                 continue;
             }
