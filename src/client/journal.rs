@@ -1,9 +1,11 @@
-//! Writes to the journal what a person says and does.
+//! Records in the journal what a user says and does, and reads those events.
 //!
 //! What was done is recorded by the command line, because only it knows the person, and can tell their
 //! programs from raptor's own. A command never fails because its event cannot be written: a full disk must
 //! not lock out those who could repair it.
 
+pub mod chat;
+pub mod feed;
 pub mod notes;
 
 use std::time::Duration;

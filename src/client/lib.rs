@@ -10,6 +10,7 @@ pub mod change;
 pub mod configuration;
 pub mod confirm;
 pub mod connect;
+pub mod copy;
 pub mod display;
 pub mod doctor;
 pub mod error;
@@ -25,6 +26,7 @@ pub mod remote_program;
 pub mod secrets;
 pub mod session;
 pub mod settings;
+pub mod ssh;
 pub mod status;
 #[doc(hidden)]
 #[allow(clippy::unwrap_used)]

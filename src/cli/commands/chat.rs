@@ -3,21 +3,19 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IsTerminal as _};
-use std::time::Duration;
 
 use clap::Args;
-use raptor_api::request::ListEvents;
-use raptor_api::{ApiClient, ClientError, Presence, Update, WatchRequest};
+use raptor_api::{Presence, Update};
 use raptor_client::connect::agent;
 use raptor_client::connect::cluster_watch::{ClusterWatch, WatchItem};
 use raptor_client::display::printable;
 use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::journal::chat::{self, JoinedChat, NoteSender};
 use raptor_client::journal::notes::{ShownNotes, note_line};
-use raptor_client::journal::{TEXT_SIZE_MAX, new_note, operator};
+use raptor_client::journal::{TEXT_SIZE_MAX, new_note};
 use raptor_model::{Event, EventKind, NewEvent};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep};
+use tokio::sync::mpsc;
 
 use crate::cli::commands::events;
 use crate::cli::global_options::GlobalOptions;
@@ -26,18 +24,11 @@ use crate::cli::output::{print, print_line, print_message, print_raw};
 use crate::cli::terminal::line_editor::{CLEAR_ROW, Input, LineEditor};
 use crate::cli::terminal::{self, TerminalModeGuard};
 
-/// Number of notes that are shown at the start.
-const HISTORY: usize = 100;
-
 /// The history, the watch and the answer to a write may each bring the same note. So many ids are kept.
 const IDS_KEPT: usize = 1_000;
 
 /// Limit of notes that wait to be sent.
 const QUEUE: usize = 256;
-
-/// How long a note waits for a member that answers.
-const OUTAGE_MAX: Duration = Duration::from_secs(60);
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Talk to the others who work on the cluster
 ///
@@ -61,29 +52,21 @@ pub async fn run(globals: &GlobalOptions, arguments: ChatArguments) -> CommandRe
         return events::send(globals, new_note(&arguments.text.join(" "))?).await;
     }
     let connection = agent::open(globals).await?;
-    events::warn_if_incomplete(globals, &connection.status);
-    let request = ListEvents { kind: Some(EventKind::Note), since: None, limit: Some(HISTORY) };
-    let history = connection.client.call(&request).await?;
+    let shown = ShownNotes::of(globals, &connection);
+    let JoinedChat { history, watch, sender } = chat::join(globals, connection).await?;
+
     let has_editor =
         io::stdin().is_terminal() && io::stdout().is_terminal() && !globals.format.is_json();
     let chat = Chat {
         globals,
         editor: has_editor.then(RefCell::default),
-        client: watch::Sender::new(connection.client.clone()),
-        shown: ShownNotes::of(globals, &connection),
+        sender,
+        shown,
         ids: RefCell::default(),
         accepted: Cell::new(0),
         written: Cell::new(0),
         refused: Cell::new(0),
     };
-    let request = WatchRequest {
-        events: Some(HISTORY),
-        presence: true,
-        operator: Some(operator()),
-        activity: Some("chat".to_owned()),
-        ..WatchRequest::default()
-    };
-    let watch = ClusterWatch::new(globals, connection, request);
     chat.run(history, watch).await.map(Outcome::Ended)
 }
 
@@ -91,8 +74,7 @@ struct Chat<'a> {
     globals: &'a GlobalOptions,
     /// None without a terminal.
     editor: Option<RefCell<LineEditor>>,
-    /// The member that answers.
-    client: watch::Sender<ApiClient>,
+    sender: NoteSender,
     shown: ShownNotes,
     /// The latest notes that were printed.
     ids: RefCell<VecDeque<String>>,
@@ -147,7 +129,7 @@ impl Chat<'_> {
                 WatchItem::Update(_) => {}
                 WatchItem::Connected(connection) => {
                     if std::mem::take(&mut is_lost) {
-                        self.client.send_replace(connection.client.clone());
+                        self.sender.switch_to(connection.client.clone());
                         self.remark(&format!("connected to {}", connection.status.name))?;
                     }
                 }
@@ -243,7 +225,7 @@ impl Chat<'_> {
     /// Sends one note after the other, so that they keep their order.
     async fn send_all(&self, mut queued: mpsc::Receiver<NewEvent>) -> Result<(), CommandError> {
         while let Some(note) = queued.recv().await {
-            match self.send(&note).await {
+            match self.sender.send(&note).await {
                 Ok(event) => {
                     self.written.update(|count| count + 1);
                     self.show(vec![event])?;
@@ -258,29 +240,6 @@ impl Chat<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Sends the note again until a member answers. It counts once, because of its id.
-    async fn send(&self, note: &NewEvent) -> Result<Event, ClientError> {
-        let (mut clients, began) = (self.client.subscribe(), Instant::now());
-        loop {
-            let client = clients.borrow_and_update().clone();
-            let attempt = async {
-                let written = client.call(note).await;
-                if written.as_ref().is_err_and(ClientError::is_agent_gone)
-                    && began.elapsed() < OUTAGE_MAX
-                {
-                    sleep(RETRY_INTERVAL).await;
-                    return None;
-                }
-                Some(written)
-            };
-            tokio::select! {
-                written = attempt => if let Some(written) = written { return written },
-                // The watch notices a member that hangs sooner than the request does.
-                _ = clients.changed() => {}
-            }
-        }
     }
 
     fn show(&self, mut events: Vec<Event>) -> Result<(), CommandError> {

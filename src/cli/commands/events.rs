@@ -1,22 +1,20 @@
 //! `raptor events`
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use raptor_api::request::ListEvents;
-use raptor_api::{AgentStatus, AppStatus, Update, WatchRequest};
 use raptor_client::connect::agent::{self, Connection};
-use raptor_client::connect::cluster_watch::{ClusterWatch, WatchItem};
 use raptor_client::connect::reconnect_members::warn_if_cut_off;
 use raptor_client::display::printable;
 use raptor_client::error::CommandError;
 use raptor_client::journal;
-use raptor_model::{Event, EventKind, Member, Name, NewEvent, Timestamp};
+use raptor_client::journal::feed::{self, EventFeed, FeedUpdate, StateChange};
+use raptor_model::{Event, EventKind, Name, NewEvent, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
@@ -26,9 +24,6 @@ const KINDS: [&str; 11] = [
     "note", "user", "machine", "deploy", "rollback", "secret", "exec", "ssh", "ban", "upgrade",
     "volume",
 ];
-
-/// The watch begins with so many events, to cover the time since the list was read.
-const OVERLAP: usize = 500;
 
 /// Show who did what: machines, deploys, secrets, exec, ssh and notes
 ///
@@ -121,23 +116,11 @@ pub async fn run(globals: &GlobalOptions, arguments: EventsArguments) -> Command
         let payload = payload.unwrap_or_default();
         return send(globals, journal::new_event(EventKind::User, name.as_str(), &payload)?).await;
     }
+
     let connection = agent::open(globals).await?;
-    warn_if_incomplete(globals, &connection.status);
     let filter = ListEvents { kind, since, limit: None };
-    let events = connection.client.call(&filter).await?;
-    if follows { follow(globals, connection, &filter, events).await } else { Ok(events.into()) }
-}
-
-pub(super) fn warn_if_incomplete(globals: &GlobalOptions, status: &AgentStatus) {
-    if let Some(warning) = incomplete_warning(status) {
-        globals.note(&warning);
-    }
-}
-
-fn incomplete_warning(status: &AgentStatus) -> Option<String> {
-    status.is_journal_incomplete.then(|| {
-        format!("warning: the journal of {} may lack events; see `raptor status`", status.name)
-    })
+    let events = feed::list(globals, &connection, &filter).await?;
+    if follows { follow(globals, connection, filter, events).await } else { Ok(events.into()) }
 }
 
 impl Report for NewEvent {
@@ -169,123 +152,39 @@ pub(super) async fn send(globals: &GlobalOptions, event: NewEvent) -> CommandRes
     }))
 }
 
-async fn follow<'a>(
+async fn follow(
     globals: &GlobalOptions,
     connection: Connection,
-    filter: &ListEvents,
+    filter: ListEvents,
     history: Vec<Event>,
-) -> CommandResult<'a> {
+) -> CommandResult<'_> {
     let style = globals.style();
     history.iter().try_for_each(|event| print_line(event, style))?;
-    let printed: BTreeSet<String> = history.into_iter().map(|event| event.content.id).collect();
-    let is_wanted = |event: &&Event| {
-        !printed.contains(&event.content.id)
-            && filter.kind.is_none_or(|kind| kind == event.content.kind)
-            && filter.since.is_none_or(|since| since <= event.time)
-    };
-    let observes = globals.format.is_json() && filter.kind.is_none();
-    let request = WatchRequest {
-        members: observes,
-        apps: observes,
-        events: Some(OVERLAP),
-        ..WatchRequest::default()
-    };
-    let mut watch = ClusterWatch::new(globals, connection, request);
-    let (mut members, mut services, mut is_lost) = (None, None, false);
+
+    let includes_changes = globals.format.is_json() && filter.kind.is_none();
+    let mut feed = EventFeed::new(globals, connection, filter, history, includes_changes);
     loop {
-        let mut changes = Vec::new();
-        match watch.next().await {
-            WatchItem::Update(Update::Events(events)) => {
-                events.iter().filter(is_wanted).try_for_each(|event| print_line(event, style))?;
+        match feed.next().await {
+            FeedUpdate::Events(events) => {
+                events.iter().try_for_each(|event| print_line(event, style))?
             }
-            WatchItem::Update(Update::Members(now)) => {
-                changes = compare("member", &mut members, member_states(&now), wall_clock());
+            FeedUpdate::Changes(changes) => {
+                changes.iter().try_for_each(|change| print_line(change, style))?
             }
-            WatchItem::Update(Update::Apps(now)) => {
-                changes = compare("service", &mut services, service_states(&now), wall_clock());
-            }
-            WatchItem::Connected(connection) if is_lost => {
-                globals.note(&format!("connected to {}", connection.status.name));
-                warn_if_incomplete(globals, &connection.status);
-            }
-            WatchItem::Lost(error) => {
-                is_lost = true;
-                globals.note(&printable(&format!("{}; trying again", error.message())));
-            }
-            WatchItem::Update(_) | WatchItem::Connected(_) => {}
         }
-        changes.iter().try_for_each(|change| print_line(change, style))?;
     }
 }
 
-/// What this command has observed. It is not in the journal. Programs rely on the keys.
-#[derive(Debug, Serialize)]
-struct Change {
-    time: Timestamp,
-    /// `member` or `service`; no event has these kinds.
-    kind: &'static str,
-    subject: String,
-    /// Null while the subject does not exist.
-    before: Option<Value>,
-    after: Option<Value>,
-}
-
-impl Report for Change {
+/// Changes are only printed as JSON.
+impl Report for StateChange {
     fn text(&self, _: &mut Text) {}
-}
-
-type States = BTreeMap<String, Value>;
-
-fn member_states(members: &[Member]) -> States {
-    let state = |it: &Member| (it.name.to_string(), json!({"id": it.id, "status": it.status}));
-    members.iter().map(state).collect()
-}
-
-fn service_states(apps: &[AppStatus]) -> States {
-    let mut states = States::new();
-    for app in apps {
-        for service in &app.services {
-            let state = json!({
-                "state": app.state,
-                "revision": app.revision,
-                "ready": service.counts.map(|counts| counts.ready),
-                "replicas": service.replicas(),
-            });
-            states.insert(format!("{}/{}", app.app, service.service), state);
-        }
-    }
-    states
-}
-
-/// Stores `now` in `last`, and returns the differences. The first states are no change.
-fn compare(
-    kind: &'static str,
-    last: &mut Option<States>,
-    now: States,
-    time: Timestamp,
-) -> Vec<Change> {
-    let before = last.as_ref().unwrap_or(&now);
-    let subjects: BTreeSet<&String> = before.keys().chain(now.keys()).collect();
-    let change = |subject: &String| {
-        let (before, after) = (before.get(subject).cloned(), now.get(subject).cloned());
-        (before != after).then(|| Change { time, kind, subject: subject.clone(), before, after })
-    };
-    let changes = subjects.into_iter().filter_map(change).collect();
-    *last = Some(now);
-    changes
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use raptor_client::testing::status;
+    use serde_json::json;
 
-    #[test]
-    fn only_an_incomplete_journal_is_worth_a_warning() {
-        assert_eq!(incomplete_warning(&status()), None);
-        let warning = incomplete_warning(&AgentStatus { is_journal_incomplete: true, ..status() });
-        assert!(warning.unwrap().contains("the journal of web-1 may lack events"));
-    }
+    use super::*;
 
     #[test]
     fn since_is_a_duration_or_a_time() {
@@ -312,23 +211,5 @@ mod tests {
         for kind in KINDS {
             assert_eq!(json!(parse_kind(kind.to_owned()).unwrap()), kind);
         }
-    }
-
-    #[test]
-    fn only_differences_to_the_last_states_are_changes() {
-        let mut last = None;
-        let mut next = |states: Value| {
-            let states = serde_json::from_value(states).unwrap();
-            json!(compare("member", &mut last, states, Timestamp::default()))
-        };
-        assert_eq!(next(json!({"a": 1, "b": 1, "c": 1})), json!([]));
-        let change = |subject, before, after| {
-            let time = Timestamp::default();
-            json!({"time": time, "kind": "member", "subject": subject, "before": before, "after": after})
-        };
-        let changes =
-            [change("b", Some(1), Some(2)), change("c", Some(1), None), change("d", None, Some(1))];
-        assert_eq!(next(json!({"a": 1, "b": 2, "d": 1})), json!(changes));
-        assert_eq!(next(json!({"a": 1, "b": 2, "d": 1})), json!([]));
     }
 }

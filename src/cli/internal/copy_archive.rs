@@ -18,10 +18,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use raptor_agent::tasks::task_directories::TaskDirectories;
+use raptor_client::copy::Copied;
 use raptor_sys::os::O_PATH;
 use raptor_sys::untrusted_files::{UntrustedPath, locate_below, open_below, open_located};
 use rustix::fs::{FileType, Mode, OFlags, Stat, fchmod, readlinkat};
-use serde::{Deserialize, Serialize};
 use tar::{Archive, Builder, Entry, EntryType, Header};
 use walkdir::WalkDir;
 
@@ -32,12 +32,6 @@ const PERMISSIONS: u32 = 0o777;
 
 /// Smaller files are read before their size is announced: those of the kernel have none, or a wrong one.
 const SMALL_SIZE: u64 = 1 << 20;
-
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Copied {
-    pub files: u64,
-    pub bytes: u64,
-}
 
 struct Unpacked {
     copied: Copied,

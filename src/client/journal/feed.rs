@@ -1,0 +1,228 @@
+//! Reads the journal, and follows new events and the changes of members and services.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_api::request::ListEvents;
+use raptor_api::{AgentStatus, AppStatus, Update, WatchRequest};
+use raptor_model::{Event, Member, Timestamp};
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::connect::agent::Connection;
+use crate::connect::cluster_watch::{ClusterWatch, WatchItem};
+use crate::display::printable;
+use crate::error::CommandError;
+use crate::session::Session;
+
+/// The watch begins with so many events, to cover the time since the list was read.
+const OVERLAP: usize = 500;
+
+/// Returns the events that match `filter`, and warns if the member's journal may lack some.
+///
+/// # Errors
+///
+/// Fails if the member does not respond.
+pub async fn list(
+    session: &Session,
+    connection: &Connection,
+    filter: &ListEvents,
+) -> Result<Vec<Event>, CommandError> {
+    warn_if_incomplete(session, &connection.status);
+    Ok(connection.client.call(filter).await?)
+}
+
+fn warn_if_incomplete(session: &Session, status: &AgentStatus) {
+    if let Some(warning) = incomplete_warning(status) {
+        session.note(&warning);
+    }
+}
+
+fn incomplete_warning(status: &AgentStatus) -> Option<String> {
+    status.is_journal_incomplete.then(|| {
+        format!("warning: the journal of {} may lack events; see `raptor status`", status.name)
+    })
+}
+
+/// What has happened since the last call of [`EventFeed::next`].
+#[derive(Debug)]
+pub enum FeedUpdate {
+    Events(Vec<Event>),
+    Changes(Vec<StateChange>),
+}
+
+/// The events that follow a result of [`list`]. If its member fails, the feed continues through another member.
+pub struct EventFeed<'a> {
+    session: &'a Session,
+    watch: ClusterWatch,
+    filter: ListEvents,
+    /// The ids of the events that the caller already has.
+    listed: BTreeSet<String>,
+    members: Option<States>,
+    services: Option<States>,
+    has_lost_member: bool,
+}
+
+impl<'a> EventFeed<'a> {
+    /// Starts a feed after the events in `listed`. With `includes_changes`, it also reports [`StateChange`]s.
+    pub fn new(
+        session: &'a Session,
+        connection: Connection,
+        filter: ListEvents,
+        listed: Vec<Event>,
+        includes_changes: bool,
+    ) -> Self {
+        let request = WatchRequest {
+            members: includes_changes,
+            apps: includes_changes,
+            events: Some(OVERLAP),
+            ..WatchRequest::default()
+        };
+        Self {
+            session,
+            watch: ClusterWatch::new(session, connection, request),
+            filter,
+            listed: listed.into_iter().map(|event| event.content.id).collect(),
+            members: None,
+            services: None,
+            has_lost_member: false,
+        }
+    }
+
+    /// Waits for the next update, which may be empty.
+    pub async fn next(&mut self) -> FeedUpdate {
+        loop {
+            match self.watch.next().await {
+                WatchItem::Update(Update::Events(mut events)) => {
+                    events.retain(|event| self.is_wanted(event));
+                    return FeedUpdate::Events(events);
+                }
+                WatchItem::Update(Update::Members(members)) => {
+                    let states = member_states(&members);
+                    return FeedUpdate::Changes(compare(
+                        "member",
+                        &mut self.members,
+                        states,
+                        wall_clock(),
+                    ));
+                }
+                WatchItem::Update(Update::Apps(apps)) => {
+                    let states = service_states(&apps);
+                    return FeedUpdate::Changes(compare(
+                        "service",
+                        &mut self.services,
+                        states,
+                        wall_clock(),
+                    ));
+                }
+                WatchItem::Connected(connection) if self.has_lost_member => {
+                    self.session.note(&format!("connected to {}", connection.status.name));
+                    warn_if_incomplete(self.session, &connection.status);
+                }
+                WatchItem::Lost(error) => {
+                    self.has_lost_member = true;
+                    self.session.note(&printable(&format!("{}; trying again", error.message())));
+                }
+                WatchItem::Update(_) | WatchItem::Connected(_) => {}
+            }
+        }
+    }
+
+    fn is_wanted(&self, event: &Event) -> bool {
+        !self.listed.contains(&event.content.id)
+            && self.filter.kind.is_none_or(|kind| kind == event.content.kind)
+            && self.filter.since.is_none_or(|since| since <= event.time)
+    }
+}
+
+/// A change of a member or a service that the feed has observed. It is not in the journal. Programs rely on the keys.
+#[derive(Debug, Serialize)]
+pub struct StateChange {
+    time: Timestamp,
+    /// `member` or `service`; no event has these kinds.
+    kind: &'static str,
+    subject: String,
+    /// Null while the subject does not exist.
+    before: Option<Value>,
+    after: Option<Value>,
+}
+
+type States = BTreeMap<String, Value>;
+
+fn member_states(members: &[Member]) -> States {
+    let state = |member: &Member| {
+        (member.name.to_string(), json!({"id": member.id, "status": member.status}))
+    };
+    members.iter().map(state).collect()
+}
+
+fn service_states(apps: &[AppStatus]) -> States {
+    let mut states = States::new();
+    for app in apps {
+        for service in &app.services {
+            let state = json!({
+                "state": app.state,
+                "revision": app.revision,
+                "ready": service.counts.map(|counts| counts.ready),
+                "replicas": service.replicas(),
+            });
+            states.insert(format!("{}/{}", app.app, service.service), state);
+        }
+    }
+    states
+}
+
+/// Stores `now` in `last`, and returns the differences. The first states are no change.
+fn compare(
+    kind: &'static str,
+    last: &mut Option<States>,
+    now: States,
+    time: Timestamp,
+) -> Vec<StateChange> {
+    let before = last.as_ref().unwrap_or(&now);
+    let subjects: BTreeSet<&String> = before.keys().chain(now.keys()).collect();
+    let change = |subject: &String| {
+        let (before, after) = (before.get(subject).cloned(), now.get(subject).cloned());
+        (before != after).then(|| StateChange {
+            time,
+            kind,
+            subject: subject.clone(),
+            before,
+            after,
+        })
+    };
+    let changes = subjects.into_iter().filter_map(change).collect();
+    *last = Some(now);
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::status;
+
+    #[test]
+    fn only_an_incomplete_journal_is_worth_a_warning() {
+        assert_eq!(incomplete_warning(&status()), None);
+        let warning = incomplete_warning(&AgentStatus { is_journal_incomplete: true, ..status() });
+        assert!(warning.unwrap().contains("the journal of web-1 may lack events"));
+    }
+
+    #[test]
+    fn only_differences_to_the_last_states_are_changes() {
+        let mut last = None;
+        let mut next = |states: Value| {
+            let states = serde_json::from_value(states).unwrap();
+            json!(compare("member", &mut last, states, Timestamp::default()))
+        };
+        assert_eq!(next(json!({"a": 1, "b": 1, "c": 1})), json!([]));
+        let change = |subject, before, after| {
+            let time = Timestamp::default();
+            json!({"time": time, "kind": "member", "subject": subject, "before": before, "after": after})
+        };
+        let changes =
+            [change("b", Some(1), Some(2)), change("c", Some(1), None), change("d", None, Some(1))];
+        assert_eq!(next(json!({"a": 1, "b": 2, "d": 1})), json!(changes));
+        assert_eq!(next(json!({"a": 1, "b": 2, "d": 1})), json!([]));
+    }
+}
