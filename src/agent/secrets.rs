@@ -180,16 +180,16 @@ impl Vault {
     }
 }
 
-/// Returns the change that stores a new value of `name`, a secret that the members manage. `public` is stored beside
+/// Returns the changes that store a new value of `name`, a secret that the members manage. `public` is stored beside
 /// the value in the clear.
-pub fn change(
+pub fn changes(
     document: &Value,
     name: &str,
     note: &str,
     text: &str,
     public: String,
     now: Timestamp,
-) -> Result<FieldChange, ClusterKeyError> {
+) -> Result<Vec<FieldChange>, ClusterKeyError> {
     let recovery = recovery_key::recipients(document).unwrap_or_default();
     let seed = zeroize::Zeroizing::new(clock::random()?);
     let mut value = seal(text, full_members(document), &recovery, now, &seed)?;
@@ -197,7 +197,8 @@ pub fn change(
     let id = clock::value_id()?;
     let secret = fields::secret(name);
     Ok(if secret.values().exists(document) {
-        secret.values().entry(&id).set(&value)
+        // A user may have stored a secret under this name, and apps must not get the new key in its place.
+        vec![secret.owner().set(&SecretOwner::Members), secret.values().entry(&id).set(&value)]
     } else {
         let values = [(id, value)].into();
         let record = SecretRecord {
@@ -206,7 +207,7 @@ pub fn change(
             values,
             ..SecretRecord::default()
         };
-        secret.set(&record)
+        vec![secret.set(&record)]
     })
 }
 
@@ -400,8 +401,8 @@ mod tests {
             worker.node_id().to_string(): {"role": "worker"},
         }});
         let now = Timestamp::from_millis(5);
-        let made = change(&document, "tls-a", "note", "key", "chain".to_owned(), now).unwrap();
-        let FieldChange::Set { path, value } = made else { panic!("nothing is set") };
+        let made = changes(&document, "tls-a", "note", "key", "chain".to_owned(), now).unwrap();
+        let [FieldChange::Set { path, value }] = made.as_slice() else { panic!("{made:?}") };
         assert_eq!(path.to_string(), "secrets.tls-a");
         let record: SecretRecord = serde_json::from_value(value.clone()).unwrap();
         assert!(record.is_managed("tls-a"));
@@ -410,8 +411,9 @@ mod tests {
         assert_eq!(Decryptor::member(&full).open(current).unwrap().as_str(), "key");
         assert!(Decryptor::member(&worker).open(current).is_err());
         document["secrets"] = json!({ "tls-a": value });
-        let made = change(&document, "tls-a", "note", "new", String::new(), now).unwrap();
-        let FieldChange::Set { path, .. } = made else { panic!("nothing is set") };
+        let made = changes(&document, "tls-a", "note", "new", String::new(), now).unwrap();
+        let [owner, FieldChange::Set { path, .. }] = made.as_slice() else { panic!("{made:?}") };
+        assert_eq!(*owner, set("secrets.tls-a.owner", "members"));
         assert!(path.to_string().starts_with("secrets.tls-a.values."), "{path}");
     }
 
@@ -433,6 +435,40 @@ mod tests {
             forget: Vec::new(),
         };
         rewrap_changes(&rewrap, RewrappedKeys::default(), AT)
+    }
+
+    #[test]
+    fn new_value_keeps_its_owner_and_selector_after_a_concurrent_removal() {
+        let first = key(1);
+        let second = key(2);
+        let secret = |id: &str| {
+            let mut record = value(id, 1, first.node_id());
+            record["owner"] = json!({"app": "shop"});
+            record["select"] = json!("zone=home");
+            set("secrets.token", record)
+        };
+        let mut here = Document::new(genesis(&first), first.node_id());
+        write(
+            &mut here,
+            &first,
+            &[admission(first.node_id()), admission(second.node_id()), secret("old")],
+        );
+        let mut there = Document::new(genesis(&first), second.node_id());
+        sync(&here, &mut there);
+
+        // The unrelated writes make the new value later than the removal.
+        write(&mut here, &first, &[fields::secret("token").unset()]);
+        for number in 0..5 {
+            write(&mut there, &second, &[set("config.noise", number)]);
+        }
+        write(&mut there, &second, &[secret("new")]);
+        sync(&there, &mut here);
+
+        let secrets = raptor_store::document::Records::read(&here).secrets;
+        let record = &secrets[&"token".parse().unwrap()];
+        assert_eq!(record.current().unwrap().0, "new");
+        assert_eq!(record.app(), Some("shop"));
+        assert_eq!(record.select.to_string(), "zone=home");
     }
 
     /// Both parts of a split network evict the same member, and one of them has set a new value. The other

@@ -161,11 +161,16 @@ pub fn is_stolen(secrets: &SecretRecords, name: &str) -> bool {
 
 /// Whether the members create and replace the secret `name` themselves.
 ///
-/// The name must be one of raptor's own, because `owner` can be forged. Otherwise a stolen member could mark a user's
-/// secret as managed, and `evict --stolen` would not list the changes of that secret.
+/// A stolen member can forge `owner`, so the name decides wherever possible. Otherwise the thief could stop the members
+/// from replacing their keys, or hide a change of a user's secret from `evict --stolen`.
 pub fn is_managed(name: &str, owner: &SecretOwner) -> bool {
-    let is_own_name = OWN_KEYS.contains(&name) || name.starts_with(TLS_PREFIX);
-    is_own_name && *owner == SecretOwner::Members
+    if OWN_KEYS.contains(&name) {
+        // The user's commands derive this key from the recovery key.
+        return name != PROOF_SECRET;
+    }
+
+    // Users may also choose names with this prefix.
+    name.starts_with(TLS_PREFIX) && *owner == SecretOwner::Members
 }
 
 /// Why `app` may not use the secret `name`; none if it may.
@@ -192,7 +197,8 @@ pub enum SecretRefusal {
     #[error("the secret {name} belongs to the app {owner}")]
     OtherApp { name: String, owner: String },
     #[error(
-        "the owner of the secret {name} is unknown; run `raptor secret rm {name}`, and store the secret again"
+        "the secret {name} has no owner; store it again with `raptor secret set {name}` if it is yours, \
+         or else run `raptor secret rm {name}` and deploy its app again"
     )]
     UnknownOwner { name: String },
 }
@@ -237,6 +243,14 @@ mod tests {
         assert!(is_managed(&certificate_key, &SecretOwner::Members));
         assert!(!is_managed("db-password", &SecretOwner::Members));
         assert!(!is_managed("tls-key", &SecretOwner::User));
+    }
+
+    #[test]
+    fn forged_owner_does_not_take_a_key_from_the_members() {
+        for name in [CLUSTER_KEY, POOL_KEY, ACCOUNT_SECRET, ROOT_SECRET] {
+            assert!(is_managed(name, &SecretOwner::User), "{name}");
+            assert!(is_managed(name, &SecretOwner::Unknown), "{name}");
+        }
     }
 
     #[test]

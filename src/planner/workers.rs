@@ -6,9 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::certificate::secret_name;
 use raptor_model::gateway::{Protocol, WorkerAccess, service_port};
-use raptor_model::secret::OWN_KEYS;
+use raptor_model::secret::refusal;
 use raptor_model::service::{Mount, PortProtocol, PublishedPort};
-use raptor_model::{AppRecords, AppSpec, ImageReference, MemberAttributes, NodeId, ServiceSpec};
+use raptor_model::{
+    AppRecords, AppSpec, ImageReference, MemberAttributes, NodeId, SecretRecords, ServiceSpec,
+};
 
 use crate::services::desired::owning_service;
 
@@ -59,8 +61,10 @@ pub struct Grant {
     pub apps: BTreeSet<String>,
     /// The hosts of the routes that it publishes.
     pub hosts: BTreeSet<String>,
-    /// Some may not exist, such as the login of a public registry.
-    pub secrets: BTreeSet<String>,
+    /// The secrets that each app asks for. [`Self::secrets`] decides which of them the worker gets.
+    pub requested_secrets: BTreeMap<String, BTreeSet<String>>,
+    /// The secrets with the keys of the HTTPS hosts that it publishes.
+    pub certificate_keys: BTreeSet<String>,
     pub images: BTreeSet<String>,
     /// Those of project folders.
     pub manifests: BTreeSet<String>,
@@ -93,8 +97,20 @@ impl Grant {
                 grant.access.services.insert(format!("{}/{name}", app.name));
             }
         }
-        grant.secrets.retain(|name| !OWN_KEYS.contains(&name.as_str()));
         grant
+    }
+
+    /// Returns the names of the secrets that the worker may read. Some may not exist, such as the login of a public
+    /// registry.
+    ///
+    /// A deploy checks its secrets too, but a secret may get another owner afterwards.
+    pub fn secrets(&self, records: &SecretRecords) -> BTreeSet<String> {
+        let mut secrets = self.certificate_keys.clone();
+        for (app, names) in &self.requested_secrets {
+            let allowed = names.iter().filter(|name| refusal(records, name, app).is_none());
+            secrets.extend(allowed.cloned());
+        }
+        secrets
     }
 
     pub fn runs(&self, app: &str, service: &str) -> bool {
@@ -104,14 +120,16 @@ impl Grant {
     fn add_tasks(&mut self, app: &AppSpec, name: &str, service: &ServiceSpec) {
         self.apps.insert(app.name.clone());
         self.services.insert(format!("{}/{name}", app.name));
-        self.secrets.extend(service.task_secrets().map(str::to_owned));
+
+        let secrets = self.requested_secrets.entry(app.name.clone()).or_default();
+        secrets.extend(service.task_secrets().map(str::to_owned));
         for image in service.images() {
-            self.secrets.insert(ImageReference::parse(image).login_secret());
+            secrets.insert(ImageReference::parse(image).login_secret());
             self.images.insert(image.to_owned());
         }
         if service.mounts.iter().any(Mount::is_of_project) {
             self.manifests.extend(app.manifest.clone());
-            self.secrets.extend(app.files_key.clone());
+            secrets.extend(app.files_key.clone());
         }
     }
 
@@ -119,10 +137,12 @@ impl Grant {
         self.apps.insert(app.to_owned());
         self.access.ports.insert(service_port(app, service, port.target, task_protocol(port)));
         let Some(route) = &port.http else { return };
-        self.secrets.extend(route.secrets().map(str::to_owned));
+
+        let secrets = self.requested_secrets.entry(app.to_owned()).or_default();
+        secrets.extend(route.secrets().map(str::to_owned));
         if !route.host.is_empty() {
             self.hosts.insert(route.host.clone());
-            self.secrets.extend(route.https.then(|| secret_name(&route.host)));
+            self.certificate_keys.extend(route.https.then(|| secret_name(&route.host)));
         }
     }
 }
@@ -150,6 +170,8 @@ fn networks_of<'a>(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use raptor_model::Role;
     use raptor_model::identity::testing::key;
     use serde_json::{Value, json};
@@ -208,8 +230,35 @@ mod tests {
             "api": {"networks": ["front", "back"], "environment": {"A": "secret://other"}},
             "db": {"networks": ["back"]},
         }));
-        assert_eq!(list(&grant.secrets), ["registry-example-org", "token"]);
+        assert_eq!(list(&grant.secrets(&SecretRecords::new())), ["registry-example-org", "token"]);
         assert!(grant.access.reaches("shop/api:0/tcp") && !grant.access.reaches("shop/db:0/tcp"));
+    }
+
+    #[test]
+    fn worker_gets_no_secret_that_its_app_may_not_use() {
+        let grant = grant(&json!({"web": {
+            "placement": {"workers": "", "ingress_workers": "vps"},
+            "environment": {
+                "A": "secret://own", "B": "secret://shared", "C": "secret://foreign",
+                "D": "secret://ownerless", "E": "secret://tls-blog-test",
+            },
+            "ports": [{"target": 80, "http": {"host": "shop.test", "https": true}}],
+        }}));
+        let records: SecretRecords = [
+            ("own", json!({"owner": {"app": "shop"}})),
+            ("shared", json!({"owner": "user"})),
+            ("foreign", json!({"owner": {"app": "blog"}})),
+            ("ownerless", json!({})),
+            ("tls-blog-test", json!({"owner": "members"})),
+            ("tls-shop-test", json!({"owner": "members"})),
+        ]
+        .into_iter()
+        .map(|(name, record)| {
+            (name.parse().unwrap(), Arc::new(serde_json::from_value(record).unwrap()))
+        })
+        .collect();
+
+        assert_eq!(list(&grant.secrets(&records)), ["own", "shared", "tls-shop-test"]);
     }
 
     #[test]
@@ -223,7 +272,7 @@ mod tests {
                 {"target": 81, "http": route("admin.test"), "limits": {"members": ["nas"]}},
             ],
         }}));
-        assert_eq!(list(&grant.secrets), ["tls-shop-test"]);
+        assert_eq!(list(&grant.secrets(&SecretRecords::new())), ["tls-shop-test"]);
         for (port, is_reached) in [
             ("shop/web:80/http", true),
             ("shop/web:80/http/running", true),

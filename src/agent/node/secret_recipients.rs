@@ -88,12 +88,17 @@ impl Core {
         let members: BTreeMap<NodeId, Member> =
             members.into_iter().map(|member| (member.id, member)).collect();
         let document = self.document_members();
-        let grants = &self.staged.grants;
+        let grants: BTreeMap<NodeId, BTreeSet<String>> = self
+            .staged
+            .grants
+            .iter()
+            .map(|(node, grant)| (*node, grant.secrets(secrets)))
+            .collect();
         let candidates = document.members.iter().map(|(node, admission)| {
             // Without its facts only the member's name is known.
             let is_known = self.parts.gossip.facts(*node).is_some();
             let seen = members.get(node).filter(|_| is_known);
-            let granted = grants.get(node).map(|grant| &grant.secrets);
+            let granted = grants.get(node);
             (
                 *node,
                 RecipientCandidate { name: &admission.name, role: admission.role, granted, seen },

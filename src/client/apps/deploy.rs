@@ -18,7 +18,7 @@ use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::nested_mounts::{mark_nested_mounts, replaceable_plugin_mount};
 use raptor_model::{
     AppRecord, AppSpec, Attempt, Deploy, EventKind, FieldChange, Member, Name, NodeId, Progress,
-    Revision, Status, Timestamp,
+    Revision, SecretRecords, Status, Timestamp,
 };
 use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
@@ -339,8 +339,9 @@ impl Deployment {
                 .collect();
             items.extend(grant.access.ports.iter().map(|port| format!("traffic of {port}")));
             items.extend(grant.hosts.iter().map(|host| format!("host {host}")));
-            let secrets = grant.secrets.iter().filter(|name| self.secrets.contains(*name));
-            items.extend(secrets.map(|name| format!("secret {name}")));
+            // The deploy has already rejected the secrets of other owners, so their records are not needed.
+            let secrets = grant.secrets(&SecretRecords::new());
+            items.extend(secrets.intersection(&self.secrets).map(|name| format!("secret {name}")));
             if !items.is_empty() {
                 grants.insert(worker.name.clone(), items);
             }

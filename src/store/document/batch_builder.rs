@@ -9,7 +9,7 @@ use raptor_model::{FieldChange, FieldChangeError, FieldPath, Json, NodeId};
 use crate::document::batch::{EMPTY_OBJECT, UnsignedChange};
 use crate::document::clock::Hlc;
 use crate::document::merged_tree::{MergedTree, TreeNode};
-use crate::document::typed_records::{self, APPS, DRAINED, MEMBERS, VOLUMES};
+use crate::document::typed_records::{self, APPS, DRAINED, MEMBERS, SECRETS, VOLUMES};
 
 /// The part of the document that a write can see and change.
 #[derive(Debug, Clone, Default)]
@@ -289,7 +289,12 @@ fn enclosing_app(keys: &[String]) -> Option<&[String]> {
 /// an earlier `service stop` that has not arrived yet, and an object that is written in part would be
 /// left incomplete by a concurrent deletion.
 fn is_always_written(keys: &[String]) -> bool {
-    matches!(keys, [section, _, ..] if [APPS, VOLUMES, DRAINED].contains(&section.as_str()))
+    match keys {
+        // A new value must not outlive the fields that say who may read it.
+        [section, _name, field, ..] if section == SECRETS => field == "owner" || field == "select",
+        [section, _, ..] => [APPS, VOLUMES, DRAINED].contains(&section.as_str()),
+        _ => false,
+    }
 }
 
 /// How many keys of a path lead to what a write must know: a whole record for a change inside one.

@@ -234,10 +234,11 @@ impl Orders {
             ..CertificateRecord::default()
         };
         let note = format!("certificate of {host}");
-        let secret = self
-            .secret(&secret_name(host), &note, &certificate.key, certificate.chain, now)
+        let mut changes = self
+            .key_changes(&secret_name(host), &note, &certificate.key, certificate.chain, now)
             .await?;
-        self.write(host, vec![secret, change(host, &record)]).await
+        changes.push(change(host, &record));
+        self.write(host, changes).await
     }
 
     /// Asks the ACME server, if it would find the cluster at the host's addresses. The error is the record to
@@ -290,8 +291,8 @@ impl Orders {
         account: RegisteredAccount,
     ) -> Result<(), OrderError> {
         let note = format!("account at {}", settings.directory);
-        let secret = self
-            .secret(
+        let changes = self
+            .key_changes(
                 ACCOUNT_SECRET,
                 &note,
                 &account.credentials,
@@ -299,7 +300,7 @@ impl Orders {
                 wall_clock(),
             )
             .await?;
-        self.write(ACCOUNT_SECRET, vec![secret]).await
+        self.write(ACCOUNT_SECRET, changes).await
     }
 
     /// Does what the server would do. The gateways may have heard of the account only just now.
@@ -358,9 +359,9 @@ impl Orders {
                 authority::create(&self.cluster.genesis().name, earlier, hosts, wall_clock())?;
 
             let note = "certificate authority of the cluster";
-            let secret =
-                self.secret(ROOT_SECRET, note, &root.key, root.chain, wall_clock()).await?;
-            self.write(ROOT_SECRET, vec![secret]).await?;
+            let changes =
+                self.key_changes(ROOT_SECRET, note, &root.key, root.chain, wall_clock()).await?;
+            self.write(ROOT_SECRET, changes).await?;
         }
         let key = self.open(ROOT_SECRET)?;
         Ok(authority::issue(&key, &self.cluster.genesis().name, host, wall_clock())?)
@@ -371,18 +372,18 @@ impl Orders {
         opened.map_err(|error| OrderError::OpenSecret { name: secret.to_owned(), error })
     }
 
-    /// The change that stores a key with its public part.
-    async fn secret(
+    /// Returns the changes that store a key with its public part.
+    async fn key_changes(
         &self,
         name: &str,
         note: &str,
         key: &str,
         public: String,
         now: Timestamp,
-    ) -> Result<FieldChange, OrderError> {
+    ) -> Result<Vec<FieldChange>, OrderError> {
         let document = self.cluster.export_document().await?;
         let note = format!("{note}; managed by the members");
-        Ok(secrets::change(&document, name, &note, key, public, now)?)
+        Ok(secrets::changes(&document, name, &note, key, public, now)?)
     }
 
     async fn write(&self, subject: &str, changes: Vec<FieldChange>) -> Result<(), OrderError> {
