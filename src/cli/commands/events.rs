@@ -166,10 +166,10 @@ async fn follow(
     loop {
         match feed.next().await {
             FeedUpdate::Events(events) => {
-                events.iter().try_for_each(|event| print_line(event, style))?
+                events.iter().try_for_each(|event| print_line(event, style))?;
             }
             FeedUpdate::Changes(changes) => {
-                changes.iter().try_for_each(|change| print_line(change, style))?
+                changes.iter().try_for_each(|change| print_line(change, style))?;
             }
         }
     }
