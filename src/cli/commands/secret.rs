@@ -37,6 +37,8 @@ use crate::cli::terminal;
   raptor secret recovery")]
 pub enum SecretCommand {
     /// Store a secret; the value comes from standard input
+    ///
+    /// If the secret exists, this also replaces its selector and its note. `raptor secret rotate` keeps both.
     #[command(after_long_help = "Examples:
   raptor secret set hetzner < token.txt
   raptor secret set do-token --select zone=home --note 'DigitalOcean'")]

@@ -139,8 +139,27 @@ pub async fn set(
         ));
     }
 
-    let verb = if secrets::records(&document).contains_key(&name) { "replace" } else { "set" };
-    Ok(replace_value(session, connection, document, name, record, verb, ask))
+    let records = secrets::records(&document);
+    let Some(known) = records.get(&name) else {
+        return Ok(replace_value(session, connection, document, name, record, "set", ask));
+    };
+
+    check_unmanaged(&name, known)?;
+    // The new record would belong to the user, so every app could use it.
+    if let Some(app) = known.app() {
+        let error = CommandError::user(format!("the secret {name} belongs to the app {app}"));
+        return Err(error.with_hint(format!(
+            "deploy the app with the new value, or run `raptor secret rotate {name}`"
+        )));
+    }
+    if record.select.is_empty() && !known.select.is_empty() {
+        session.alert(&format!(
+            "warning: {name} is limited to {}, but all full members can read the new value; \
+             `raptor secret rotate` keeps the selector",
+            known.select
+        ));
+    }
+    Ok(replace_value(session, connection, document, name, record, "replace", ask))
 }
 
 /// Plans to replace the value of a secret. [`crate::machines::pool`] rotates the pool's key.
@@ -171,10 +190,7 @@ pub async fn rotate(
     }
     let records = secrets::records(&document);
     let known = records.get(&name).ok_or_else(|| unknown(&name, &records))?;
-    if known.is_managed(name.as_str()) {
-        let error = CommandError::user(format!("the members create the secret {name}"));
-        return Err(error.with_hint(format!("after `raptor secret rm {name}` they make a new one")));
-    }
+    check_unmanaged(&name, known)?;
     let record = SecretRecord {
         select: known.select.clone(),
         owner: known.owner.clone(),
@@ -253,6 +269,15 @@ fn check_settable(name: &Name) -> Result<(), CommandError> {
         _ => return Ok(()),
     };
     Err(CommandError::user(format!("raptor itself creates the secret {name}")).with_hint(hint))
+}
+
+/// Rejects a stored secret that the members replace themselves.
+fn check_unmanaged(name: &Name, record: &SecretRecord) -> Result<(), CommandError> {
+    if record.is_managed(name.as_str()) {
+        let error = CommandError::user(format!("the members create the secret {name}"));
+        return Err(error.with_hint(format!("after `raptor secret rm {name}` they make a new one")));
+    }
+    Ok(())
 }
 
 /// Asks for a new value, encrypts it, and replaces the old ones with it.

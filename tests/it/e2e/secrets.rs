@@ -150,7 +150,8 @@ fn member_uses_a_cloud_token_that_is_stored_only_as_a_secret() {
     sandbox.raptor(["compute", "check", "rented"]).success();
     // The agent itself can use it. It is neither in the agent's environment nor on its disk.
     assert_eq!(files_with(&sandbox, TOKEN), Vec::<String>::new());
-    sandbox.raptor(["secret", "set", "cloud"]).stdin(TOKEN).success();
+    let widened = sandbox.raptor(["secret", "set", "cloud"]).stdin(TOKEN).success();
+    widened.stderr_contains("all full members can read the new value");
     let rule = ["rule", "add", "r", "--min", "1", "--max", "9", "--compute-type", "rented"];
     sandbox.raptor(rule).success();
     let rented = |sandbox: &Sandbox| {

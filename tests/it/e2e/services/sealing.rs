@@ -117,6 +117,8 @@ secrets: {{{key}: {source}}}"
         ];
         shop.sandbox.raptor(read).success().stdout_is(app);
     }
+    let takeover = shop.sandbox.raptor(["secret", "set", password]).stdin("shared").run();
+    takeover.status(1).stderr_contains("belongs to the app shop");
     for (name, why) in
         [(password.as_str(), "belongs to the app shop"), ("backup-proof", "raptor's own")]
     {
