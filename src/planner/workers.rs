@@ -258,7 +258,9 @@ mod tests {
         })
         .collect();
 
-        assert_eq!(list(&grant.secrets(&records)), ["own", "shared", "tls-shop-test"]);
+        // The default image of the fixture is pulled with the login of its registry.
+        let granted = ["own", "registry-docker-io", "shared", "tls-shop-test"];
+        assert_eq!(list(&grant.secrets(&records)), granted);
     }
 
     #[test]
