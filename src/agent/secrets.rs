@@ -16,10 +16,10 @@ use raptor_api::request::StoredSecrets;
 use raptor_machines::cluster_key::{ClusterKeyError, full_members};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::recovery_key;
-use raptor_model::secret::{OWN_KEYS, SecretRefusal, refusal};
+use raptor_model::secret::{SecretRefusal, refusal};
 use raptor_model::{
     AppSpec, FieldChange, Name, NodeId, SecretExposure, SecretOwner, SecretRecord, SecretRecords,
-    Timestamp,
+    Selector, Timestamp,
 };
 use raptor_planner::machines::Rewrap;
 pub use raptor_store::secrets::VaultError;
@@ -142,7 +142,7 @@ impl Vault {
         };
         let mut changes = self.subscribe();
         let arrival = async {
-            while names().iter().any(|name| self.is_awaited(name))
+            while names().iter().any(|name| self.is_awaited(app, name))
                 && changes.changed().await.is_ok()
             {}
         };
@@ -157,13 +157,17 @@ impl Vault {
         Ok(StoredSecrets { key: key.to_text().to_string(), values })
     }
 
-    /// True if the secret is for all members, and its key for this one is still on its way.
-    pub fn is_awaited(&self, name: &str) -> bool {
-        let is_for_all = |(known, record): (&Name, &Arc<SecretRecord>)| {
-            known.as_str() == name && record.select.is_empty() && !OWN_KEYS.contains(&name)
-        };
-        let is_for_all = self.records.borrow().iter().any(is_for_all);
-        is_for_all && self.open(name) == Err(VaultError::NotForUs)
+    /// Returns true if the secret is for all members, and its key for this one is still on its way.
+    ///
+    /// A secret that `app` may not use is not awaited, because a worker never gets its key.
+    pub fn is_awaited(&self, app: &str, name: &str) -> bool {
+        let records = self.records();
+        let is_for_all = records
+            .iter()
+            .any(|(known, record)| known.as_str() == name && record.select.is_empty());
+        is_for_all
+            && refusal(&records, name, app).is_none()
+            && self.open_in(&records, name) == Err(VaultError::NotForUs)
     }
 
     /// The id of a secret's current value; none if there is no such secret.
@@ -197,8 +201,12 @@ pub fn changes(
     let id = clock::value_id()?;
     let secret = fields::secret(name);
     Ok(if secret.values().exists(document) {
-        // A user may have stored a secret under this name, and apps must not get the new key in its place.
-        vec![secret.owner().set(&SecretOwner::Members), secret.values().entry(&id).set(&value)]
+        // The owner and the selector may be forged, or somebody may be removing the secret at the same time.
+        vec![
+            secret.owner().set(&SecretOwner::Members),
+            secret.select().set(&Selector::default()),
+            secret.values().entry(&id).set(&value),
+        ]
     } else {
         let values = [(id, value)].into();
         let record = SecretRecord {
@@ -394,6 +402,24 @@ mod tests {
     }
 
     #[test]
+    fn secret_that_the_app_may_not_use_is_not_awaited() {
+        let vault = Vault::new(vec![Decryptor::member(&key(1))]);
+        let value = seal("text", [key(2).node_id()], &[], AT, &[1; 32]).unwrap();
+
+        for (owner, is_awaited) in [
+            (SecretOwner::User, true),
+            (SecretOwner::App("shop".to_owned()), true),
+            (SecretOwner::App("blog".to_owned()), false),
+            (SecretOwner::Unknown, false),
+        ] {
+            let values = [("a".to_owned(), value.clone())].into();
+            let record = SecretRecord { owner: owner.clone(), values, ..SecretRecord::default() };
+            vault.replace(Arc::new([("token".parse().unwrap(), Arc::new(record))].into()));
+            assert_eq!(vault.is_awaited("shop", "token"), is_awaited, "{owner:?}");
+        }
+    }
+
+    #[test]
     fn full_members_read_the_secret_and_a_new_value_keeps_the_old_one() {
         let (full, worker) = (key(1), key(2));
         let mut document = json!({"members": {
@@ -412,8 +438,11 @@ mod tests {
         assert!(Decryptor::member(&worker).open(current).is_err());
         document["secrets"] = json!({ "tls-a": value });
         let made = changes(&document, "tls-a", "note", "new", String::new(), now).unwrap();
-        let [owner, FieldChange::Set { path, .. }] = made.as_slice() else { panic!("{made:?}") };
+        let [owner, select, FieldChange::Set { path, .. }] = made.as_slice() else {
+            panic!("{made:?}")
+        };
         assert_eq!(*owner, set("secrets.tls-a.owner", "members"));
+        assert_eq!(*select, set("secrets.tls-a.select", ""));
         assert!(path.to_string().starts_with("secrets.tls-a.values."), "{path}");
     }
 

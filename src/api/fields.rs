@@ -12,7 +12,7 @@ use std::str::FromStr;
 use raptor_model::{
     CertificateRecord, ClusterId, EncryptedValue, FieldChange, FieldPath, Labels, MachineAccess,
     MachineRecord, MachineRecords, Name, NodeId, RemovalMark, RequestId, Role, SecretExposure,
-    SecretOwner, SecretRecord, Timestamp, Tombstones,
+    SecretOwner, SecretRecord, Selector, Timestamp, Tombstones,
 };
 use raptor_planner::computers::GUESTS;
 use raptor_planner::services::volumes::MODULE_DATA;
@@ -265,6 +265,7 @@ pub fn secret(name: &str) -> Field<SecretRecord> {
 impl Field<SecretRecord> {
     keys! {
         owner: SecretOwner,
+        select: Selector,
         values: BTreeMap<String, EncryptedValue>,
     }
 }

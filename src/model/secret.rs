@@ -173,9 +173,23 @@ pub fn is_managed(name: &str, owner: &SecretOwner) -> bool {
     name.starts_with(TLS_PREFIX) && *owner == SecretOwner::Members
 }
 
+/// Returns true if `name` has a value that the members do not manage.
+///
+/// A user or an app may have chosen the name that a host's certificate needs. The members must not overwrite such a
+/// secret, serve it, or give it to a worker as the key of that certificate.
+pub fn is_unmanaged_value(secrets: &SecretRecords, name: &str) -> bool {
+    record_of(secrets, name)
+        .is_some_and(|record| record.current().is_some() && !record.is_managed(name))
+}
+
+fn record_of<'a>(secrets: &'a SecretRecords, name: &str) -> Option<&'a SecretRecord> {
+    let (_, record) = secrets.iter().find(|(known, _)| known.as_str() == name)?;
+    Some(record)
+}
+
 /// Why `app` may not use the secret `name`; none if it may.
 pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<SecretRefusal> {
-    let record = secrets.iter().find(|(known, _)| known.as_str() == name).map(|(_, record)| record);
+    let record = record_of(secrets, name);
     if OWN_KEYS.contains(&name) || record.is_some_and(|record| record.is_managed(name)) {
         return Some(SecretRefusal::OwnKey { name: name.to_owned() });
     }
@@ -215,6 +229,12 @@ impl SecretRecord {
     /// Applies [`is_managed`] to this record, which is stored as `name`.
     pub fn is_managed(&self, name: &str) -> bool {
         is_managed(name, &self.owner)
+    }
+
+    /// Returns true if nothing says who may read this record, which is stored as `name`. A rotation that races with a
+    /// removal leaves such a value without its owner and its selector.
+    pub fn is_orphaned(&self, name: &str) -> bool {
+        self.owner.is_unknown() && !OWN_KEYS.contains(&name)
     }
 
     pub fn current(&self) -> Option<(&str, &EncryptedValue)> {

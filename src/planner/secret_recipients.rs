@@ -121,8 +121,9 @@ pub fn due_rewraps(secrets: &SecretRecords, recipients: &Recipients<'_>) -> Vec<
 fn rewrap_of(name: &Name, record: &SecretRecord, recipients: &Recipients<'_>) -> Option<Rewrap> {
     let (current, value) = record.current()?;
     let may_hold = |candidate: &RecipientCandidate<'_>| candidate.may_hold(name, &record.select);
+    let takes_new_readers = !record.is_orphaned(name.as_str());
     let missing = recipients.members.iter().filter(|(node, candidate)| {
-        !value.keys.contains_key(node) && may_hold(candidate) == Some(true)
+        takes_new_readers && !value.keys.contains_key(node) && may_hold(candidate) == Some(true)
     });
     // A machine without a record may come back and bring it. If it is the last reader, it keeps its access.
     let is_readable = !value.recovery.is_empty()
@@ -187,8 +188,9 @@ pub fn assigned_member(
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::Timestamp;
     use raptor_model::identity::testing::key;
+    use raptor_model::secret::CLUSTER_KEY;
+    use raptor_model::{SecretOwner, Timestamp};
 
     use super::*;
 
@@ -323,6 +325,21 @@ mod tests {
         // An unknown reader stays, and so does a recovery key if the document names none.
         sound.values.get_mut("a").unwrap().keys.insert(node(9), String::new());
         assert_eq!(due_rewraps(&[(name("all"), sound.into())].into(), &recipients), []);
+    }
+
+    #[test]
+    fn orphaned_secret_gets_no_new_readers() {
+        let second = name("m-2");
+        let candidate =
+            RecipientCandidate { name: &second, role: Role::Full, granted: None, seen: None };
+        let recipients =
+            Recipients { members: [(node(2), candidate)].into(), ..Recipients::default() };
+        let ownerless = SecretRecord { owner: SecretOwner::Unknown, ..record("", &[1]) };
+        let new_readers =
+            |secret: &str| rewrap_of(&name(secret), &ownerless, &recipients).unwrap().add;
+
+        assert_eq!(new_readers("token"), []);
+        assert_eq!(new_readers(CLUSTER_KEY), [node(2)], "the members own this name");
     }
 
     #[test]

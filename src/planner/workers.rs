@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::certificate::secret_name;
 use raptor_model::gateway::{Protocol, WorkerAccess, service_port};
-use raptor_model::secret::refusal;
+use raptor_model::secret::{is_unmanaged_value, refusal};
 use raptor_model::service::{Mount, PortProtocol, PublishedPort};
 use raptor_model::{
     AppRecords, AppSpec, ImageReference, MemberAttributes, NodeId, SecretRecords, ServiceSpec,
@@ -106,6 +106,8 @@ impl Grant {
     /// A deploy checks its secrets too, but a secret may get another owner afterwards.
     pub fn secrets(&self, records: &SecretRecords) -> BTreeSet<String> {
         let mut secrets = self.certificate_keys.clone();
+        secrets.retain(|name| !is_unmanaged_value(records, name));
+
         for (app, names) in &self.requested_secrets {
             let allowed = names.iter().filter(|name| refusal(records, name, app).is_none());
             secrets.extend(allowed.cloned());
@@ -261,6 +263,24 @@ mod tests {
         // The default image of the fixture is pulled with the login of its registry.
         let granted = ["own", "registry-docker-io", "shared", "tls-shop-test"];
         assert_eq!(list(&grant.secrets(&records)), granted);
+    }
+
+    #[test]
+    fn ingress_worker_gets_no_secret_that_only_has_the_name_of_a_certificate_key() {
+        let grant = grant(&json!({"web": {
+            "placement": {"ingress_workers": "vps"},
+            "ports": [{"target": 80, "http": {"host": "db.key", "https": true}}],
+        }}));
+
+        for (owner, is_granted) in
+            [(json!("members"), true), (json!("user"), false), (json!({"app": "tls"}), false)]
+        {
+            let value = json!({"set_at": "2026-01-01T00:00:00Z", "sealed": "", "keys": {}});
+            let record = json!({"owner": owner, "values": {"a": value}});
+            let record = Arc::new(serde_json::from_value(record).unwrap());
+            let records = [("tls-db-key".parse().unwrap(), record)].into();
+            assert_eq!(grant.secrets(&records).contains("tls-db-key"), is_granted, "{owner}");
+        }
     }
 
     #[test]

@@ -213,7 +213,7 @@ fn held<'s>(
     host: &str,
 ) -> Option<(HeldCertificate, &'s EncryptedValue)> {
     let name: Name = secret_name(host).parse().ok()?;
-    let record = secrets.get(&name)?;
+    let record = secrets.get(&name).filter(|record| record.is_managed(name.as_str()))?;
     let (_, value) = record.current()?;
     let validity = Validity::of_pem(value.public.as_deref()?)?;
     let is_exposed = !record.to_rotate().is_empty();

@@ -615,8 +615,9 @@ impl TaskManager {
         let files_key =
             spec.files_key.as_deref().filter(|_| service.mounts.iter().any(Mount::is_of_project));
         let mut logins = service.images().map(|image| ImageReference::parse(image).login_secret());
-        let is_awaited = service.task_secrets().chain(files_key).any(|name| vault.is_awaited(name))
-            || logins.any(|name| vault.is_awaited(&name));
+        let is_awaited =
+            service.task_secrets().chain(files_key).any(|name| vault.is_awaited(app, name))
+                || logins.any(|name| vault.is_awaited(app, &name));
         (!is_awaited).then(|| vault.open_service(spec, name))
     }
 

@@ -3,9 +3,11 @@
 use raptor_api::request::GetAppSecrets;
 use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::cluster_key::{self, CLUSTER_KEY};
-use raptor_model::secret::POOL_KEY;
+use raptor_model::secret::{OWN_KEYS, POOL_KEY, SecretRefusal};
 use raptor_model::text_decoding::is_quoted;
-use raptor_model::{Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp};
+use raptor_model::{
+    FieldChange, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Timestamp,
+};
 use raptor_store::document::{APPS, CONFIG, MEMBERS, RECOVERY, SECRETS, VOLUMES};
 use raptor_store::secrets::PROOF_SECRET;
 use raptor_sys::clock::wall_clock;
@@ -19,7 +21,7 @@ use crate::connect::agent::Connection;
 use crate::connect::reconnect_members::warn_if_cut_off;
 use crate::error::{CommandError, ErrorKind};
 use crate::journal;
-use crate::secrets::{self, sealed, users_of};
+use crate::secrets::{self, users_of};
 use crate::session::Session;
 
 /// The sections of the document that say who may read a secret, and what needs it.
@@ -141,7 +143,7 @@ pub async fn set(
 
     let records = secrets::records(&document);
     let Some(known) = records.get(&name) else {
-        return Ok(replace_value(session, connection, document, name, record, "set", ask));
+        return Ok(replace_value(session, connection, document, name, record, Update::Create, ask));
     };
 
     check_unmanaged(&name, known)?;
@@ -159,7 +161,7 @@ pub async fn set(
             known.select
         ));
     }
-    Ok(replace_value(session, connection, document, name, record, "replace", ask))
+    Ok(replace_value(session, connection, document, name, record, Update::Replace, ask))
 }
 
 /// Plans to replace the value of a secret. [`crate::machines::pool`] rotates the pool's key.
@@ -191,17 +193,24 @@ pub async fn rotate(
     let records = secrets::records(&document);
     let known = records.get(&name).ok_or_else(|| unknown(&name, &records))?;
     check_unmanaged(&name, known)?;
-    let record = SecretRecord {
-        select: known.select.clone(),
-        owner: known.owner.clone(),
-        note: known.note.clone(),
-        rest: known.rest.clone(),
-        ..SecretRecord::default()
-    };
+    if known.is_orphaned(name.as_str()) {
+        let refusal = SecretRefusal::UnknownOwner { name: name.to_string() };
+        return Err(CommandError::caused(ErrorKind::User, &refusal));
+    }
+
+    let record = SecretRecord::clone(known);
     if secrets::is_of_revision(&document, &name) {
         return encrypt_again(session, connection, document, name, record).await;
     }
-    Ok(Rotation::Asked(replace_value(session, connection, document, name, record, "rotate", ask)))
+    Ok(Rotation::Asked(replace_value(
+        session,
+        connection,
+        document,
+        name,
+        record,
+        Update::Rotate,
+        ask,
+    )))
 }
 
 /// For the values of a revision, which only a deploy can change. It ends the request to rotate them.
@@ -218,7 +227,8 @@ async fn encrypt_again(
         text.map(Into::into)
             .ok_or_else(|| CommandError::user(format!("this member cannot read {name}")))
     };
-    let changes = vec![sealed(session, &connection, &document, &name, record, text).await?];
+    let record = secrets::with_value(session, &connection, &document, &name, record, text).await?;
+    let changes = vec![Update::Rotate.change(&name, &record)];
     let request = WriteRequest {
         note: format!("keep the values of {name}, and encrypt them again"),
         changes,
@@ -266,6 +276,7 @@ fn check_settable(name: &Name) -> Result<(), CommandError> {
         CLUSTER_KEY => "`raptor secret rotate cluster-ssh` replaces it",
         POOL_KEY => "`raptor secret rotate pool-ssh` replaces it",
         PROOF_SECRET => "`raptor secret recovery --new` replaces it",
+        other if OWN_KEYS.contains(&other) => "choose another name",
         _ => return Ok(()),
     };
     Err(CommandError::user(format!("raptor itself creates the secret {name}")).with_hint(hint))
@@ -280,17 +291,44 @@ fn check_unmanaged(name: &Name, record: &SecretRecord) -> Result<(), CommandErro
     Ok(())
 }
 
+/// How a command stores a new value.
+#[derive(Debug, Clone, Copy)]
+enum Update {
+    Create,
+    Replace,
+    Rotate,
+}
+
+impl Update {
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Create => "set",
+            Self::Replace => "replace",
+            Self::Rotate => "rotate",
+        }
+    }
+
+    fn change(self, name: &Name, record: &SecretRecord) -> FieldChange {
+        match self {
+            Self::Create | Self::Replace => secrets::change(name, record),
+            // Writing the owner and the selector again would make the user their author, and hide a forgery from
+            // `evict --stolen`.
+            Self::Rotate => fields::secret(name.as_str()).values().set(&record.values),
+        }
+    }
+}
+
 /// Asks for a new value, encrypts it, and replaces the old ones with it.
-fn replace_value<'a>(
-    session: &'a Session,
+fn replace_value(
+    session: &Session,
     connection: Connection,
     document: Value,
     name: Name,
     record: SecretRecord,
-    verb: &str,
+    update: Update,
     ask: AskValue,
-) -> PlannedChange<'a, SetPlan, SecretChanged> {
-    let note = format!("{verb} secret {name}");
+) -> PlannedChange<'_, SetPlan, SecretChanged> {
+    let note = format!("{} secret {name}", update.verb());
     let plan =
         SetPlan { note: note.clone(), secret: name.clone(), select: record.select.to_string() };
     PlannedChange::new(plan, async move {
@@ -313,7 +351,7 @@ fn replace_value<'a>(
         if let Some(old) = secrets::records(&document).get(&name).filter(|_| is_same) {
             keep_exposures(session, old, &mut record);
         }
-        let changes = vec![secrets::change(&name, &record)];
+        let changes = vec![update.change(&name, &record)];
         write(session, connection, WriteRequest { note, changes }, Some(name)).await
     })
 }

@@ -10,7 +10,7 @@ use raptor_api::{AgentError, WriteRequest, fields};
 use raptor_machines::cluster_key::ClusterKeyError;
 use raptor_machines::config::{CertificateIssuer, CertificatesConfig, Home};
 use raptor_model::certificate::secret_name;
-use raptor_model::secret::{PROOF_SECRET, TLS_PREFIX, is_stolen};
+use raptor_model::secret::{PROOF_SECRET, TLS_PREFIX, is_stolen, is_unmanaged_value};
 use raptor_model::{
     CertificateRecord, FieldChange, Member, Role, SecretRecords, Status, Timestamp,
 };
@@ -47,6 +47,11 @@ enum OrderError {
     /// The ACME server would not reach the cluster. `finding` is the planner's explanation for the user.
     #[error("{finding}")]
     Unreachable { finding: String },
+    #[error(
+        "the certificate needs the name of the secret {name}, which raptor did not create; \
+         store that value under another name, and run `raptor secret rm {name}`"
+    )]
+    SecretNameTaken { name: String },
     #[error("the secret {name} cannot be read: {error}")]
     OpenSecret { name: String, error: VaultError },
     #[error("{}", chain(.0))]
@@ -206,10 +211,12 @@ impl Orders {
         settings: &CertificatesConfig,
     ) -> Result<(), OrderError> {
         let before = self.sources.record(host);
-        let outcome = if issuer.starts_with(INTERNAL) {
-            let failed = |error: OrderError| {
-                Box::new(CertificateRecord { error: Some(error.to_string()), ..before.clone() })
-            };
+        let failed = |error: OrderError| {
+            Box::new(CertificateRecord { error: Some(error.to_string()), ..before.clone() })
+        };
+        let outcome = if let Err(error) = self.check_secret_name(host) {
+            Err(failed(error))
+        } else if issuer.starts_with(INTERNAL) {
             self.issue(host, settings).await.map_err(failed)
         } else {
             self.order(host, settings, &before).await
@@ -222,6 +229,9 @@ impl Orders {
                 return self.write(host, vec![change(host, &record)]).await;
             }
         };
+        // Somebody may have stored a secret during the order.
+        self.check_secret_name(host)?;
+
         // The first certificate of a new authority has another issuer than it seemed.
         let issuer = self.issuer(host, settings);
         tracing::info!(%host, %issuer, "a new certificate");
@@ -239,6 +249,15 @@ impl Orders {
             .await?;
         changes.push(change(host, &record));
         self.write(host, changes).await
+    }
+
+    /// Fails if the certificate of `host` would overwrite the secret of a user or an app.
+    fn check_secret_name(&self, host: &str) -> Result<(), OrderError> {
+        let name = secret_name(host);
+        if is_unmanaged_value(&self.sources.secrets(), &name) {
+            return Err(OrderError::SecretNameTaken { name });
+        }
+        Ok(())
     }
 
     /// Asks the ACME server, if it would find the cluster at the host's addresses. The error is the record to

@@ -43,6 +43,31 @@ pub(super) fn expect(shop: &Shop, arguments: &[&str], expected: &str) {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn certificate_does_not_overwrite_a_secret_with_its_name() {
+    let shop = Shop::new(1);
+    let raptor = |words: &[&str]| shop.sandbox.raptor(words);
+    let ports = json!({"http_port": free_port(), "https_port": free_port(), "issuer": "internal"});
+    raptor(&["config", "set", "certificates", &ports.to_string()]).success();
+    raptor(&["secret", "set", "tls-shop-test"]).stdin("mine").success();
+    let wait_for_field = |field: &str| {
+        wait_until(LIMIT, field, || {
+            let rows = raptor(&["service", "certificates", "-o", "json"]).run().stdout_json();
+            rows[0][field].as_str().map(str::to_owned).ok_or(rows)
+        })
+    };
+
+    shop.write_web("hello", 1, "    x-ports: ['shop.test:8000/https']\n");
+    shop.deploy(&[]).success();
+    let error = wait_for_field("error");
+    assert!(error.contains("`raptor secret rm tls-shop-test`"), "{error}");
+    raptor(&["secret", "get", "tls-shop-test"]).success().stdout_is("mine\n");
+
+    raptor(&["secret", "rm", "tls-shop-test"]).success();
+    wait_for_field("expires_at");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn options_of_a_route_hold_and_change_without_a_restart() {
     let shop = Shop::new(2);
     let raptor = |words: &[&str]| shop.sandbox.raptor(words).success();

@@ -119,6 +119,8 @@ secrets: {{{key}: {source}}}"
     }
     let takeover = shop.sandbox.raptor(["secret", "set", password]).stdin("shared").run();
     takeover.status(1).stderr_contains("belongs to the app shop");
+    let reserved = shop.sandbox.raptor(["secret", "set", "acme-account"]).stdin("mine").run();
+    reserved.status(1).stderr_contains("raptor itself creates the secret");
     for (name, why) in
         [(password.as_str(), "belongs to the app shop"), ("backup-proof", "raptor's own")]
     {

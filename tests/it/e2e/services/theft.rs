@@ -265,6 +265,26 @@ fn app_that_a_thief_has_removed_is_named() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn rotation_does_not_hide_a_selector_that_a_thief_has_removed() {
+    let sandbox = Sandbox::new();
+    found_and_add(&sandbox, 1);
+    let owner = |words: &[&str]| sandbox.raptor_at("local-1", words);
+    owner(&["secret", "set", "token", "--select", "local-1"]).stdin("first").success();
+    owner(&["config", "set", "user.word", "own"]).success();
+    sandbox.wait_for_value("local-2", "user.word", &json!("own"));
+
+    let changes = [("secrets.token.select", ""), ("config.user.word", "forged")]
+        .map(|(path, value)| json!({"change": "set", "path": path, "value": value}));
+    ask(&sandbox, "local-2", "POST", &json!({"note": "", "changes": changes}).to_string()).unwrap();
+    sandbox.wait_for_value("local-1", "user.word", &json!("forged"));
+
+    owner(&["secret", "rotate", "token"]).stdin("second").success();
+    let evict = owner(&["evict", "--stolen", "local-2", "--yes"]).success();
+    evict.stdout_contains("left to you: check the secret token");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn thief_cannot_hide_behind_a_damaged_record() {
     let sandbox = Sandbox::new();
     found_and_add(&sandbox, 1);
