@@ -89,9 +89,8 @@ impl Vault {
         records: &SecretRecords,
         name: &str,
     ) -> Result<Zeroizing<String>, VaultError> {
-        let record = records.iter().find(|(known, _)| known.as_str() == name);
-        let (_, value) =
-            record.and_then(|(_, record)| record.current()).ok_or(VaultError::Unknown)?;
+        let record = records.get(name).ok_or(VaultError::Unknown)?;
+        let (_, value) = record.current().ok_or(VaultError::Unknown)?;
         let mut refused = VaultError::NotForUs;
         for opener in &self.openers {
             match opener.open(value) {
@@ -162,9 +161,7 @@ impl Vault {
     /// A secret that `app` may not use is not awaited, because a worker never gets its key.
     pub fn is_awaited(&self, app: &str, name: &str) -> bool {
         let records = self.records();
-        let is_for_all = records
-            .iter()
-            .any(|(known, record)| known.as_str() == name && record.select.is_empty());
+        let is_for_all = records.get(name).is_some_and(|record| record.select.is_empty());
         is_for_all
             && refusal(&records, name, app).is_none()
             && self.open_in(&records, name) == Err(VaultError::NotForUs)
@@ -173,8 +170,7 @@ impl Vault {
     /// The id of a secret's current value; none if there is no such secret.
     pub fn version(&self, name: &str) -> Option<String> {
         let records = self.records.borrow();
-        let (_, record) = records.iter().find(|(known, _)| known.as_str() == name)?;
-        record.current().map(|(id, _)| id.to_owned())
+        records.get(name)?.current().map(|(id, _)| id.to_owned())
     }
 
     /// The same as a function, for drivers.
@@ -494,7 +490,7 @@ mod tests {
         sync(&there, &mut here);
 
         let secrets = raptor_store::document::Records::read(&here).secrets;
-        let record = &secrets[&"token".parse().unwrap()];
+        let record = &secrets["token"];
         assert_eq!(record.current().unwrap().0, "new");
         assert_eq!(record.app(), Some("shop"));
         assert_eq!(record.select.to_string(), "zone=home");
@@ -524,7 +520,7 @@ mod tests {
             sync(&here, &mut there);
             sync(&there, &mut here);
             let secrets = raptor_store::document::Records::read(&here).secrets;
-            let record = &secrets[&"token".parse().unwrap()];
+            let record = &secrets["token"];
             let (id, value) = record.current().unwrap();
             assert_eq!((id, value.keys.len()), ("new", 0));
             let listed = record.to_rotate();

@@ -29,7 +29,7 @@ use crate::session::Session;
 
 const BUFFER_SIZE: usize = 64 * 1024;
 
-/// What to copy. As with scp, each path is local, `NODE:PATH` or `APP/SERVICE:PATH`.
+/// The arguments of a copy. As with scp, each source and the target is a local path, `NODE:PATH` or `APP/SERVICE:PATH`.
 #[derive(Debug, Clone)]
 pub struct CopyRequest {
     pub sources: Vec<String>,
@@ -42,7 +42,7 @@ pub struct CopyRequest {
 
 /// How much has arrived at the target. The receiver prints this as JSON.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Copied {
+pub struct CopyTotals {
     pub files: u64,
     pub bytes: u64,
 }
@@ -54,18 +54,18 @@ pub struct CopyRow {
     pub target: String,
     /// `None` in a plan, and after a failure.
     #[serde(flatten)]
-    pub copied: Option<Copied>,
+    pub copied: Option<CopyTotals>,
     pub error: Option<String>,
 }
 
-/// One row for each source, in the order of the request.
+/// The plan or the result of a copy. It has one row for each source, in the order of [`CopyRequest::sources`].
 #[derive(Debug, Clone, Serialize)]
-pub struct Copies {
+pub struct CopyReport {
     pub copies: Vec<CopyRow>,
 }
 
-impl Copies {
-    /// Returns whether all, some or none of the sources were copied.
+impl CopyReport {
+    /// Returns the exit status of the command, which depends on how many sources failed.
     pub fn status(&self) -> ExitStatus {
         let failed = self.copies.iter().filter(|row| row.error.is_some());
         ExitStatus::of_failures(failed.count(), self.copies.len())
@@ -81,7 +81,7 @@ impl Copies {
 pub async fn copy(
     session: &Session,
     request: CopyRequest,
-) -> Result<PlannedChange<'_, Copies, Copies>, CommandError> {
+) -> Result<PlannedChange<'_, CopyReport, CopyReport>, CommandError> {
     if request.sources.iter().chain([&request.target]).all(|path| split_remote(path).is_none()) {
         return Err(CommandError::usage("all these paths are on this computer")
             .with_hint("a remote path has a colon: NODE:PATH or APP/SERVICE:PATH"));
@@ -90,7 +90,7 @@ pub async fn copy(
     let client = agent::open(session).await?.client;
     let target = Side::find(session, &client, &request.target).await?;
     let mut sources = Vec::new();
-    let mut plan = Copies { copies: Vec::new() };
+    let mut plan = CopyReport { copies: Vec::new() };
     for path in &request.sources {
         let source = Side::find(session, &client, path).await?;
         plan.copies.push(CopyRow {
@@ -145,8 +145,11 @@ fn split_remote(text: &str) -> Option<(&str, &str)> {
 
 /// The name of the copy in a folder. With `.` the source's content is put there.
 fn name_of(path: &str) -> &str {
-    let name = Path::new(path).file_name().and_then(|name| name.to_str());
-    name.filter(|_| path != "~/" && !path.trim_end_matches('/').ends_with("/.")).unwrap_or(".")
+    let means_contents = path == "~/" || path.trim_end_matches('/').ends_with("/.");
+    if means_contents {
+        return ".";
+    }
+    Path::new(path).file_name().and_then(|name| name.to_str()).unwrap_or(".")
 }
 
 /// The source or the target of a copy.
@@ -200,20 +203,30 @@ impl Side {
         let find = |name: &str| {
             name.parse::<ServiceSelector>().map_err(CommandError::usage)?.find_service(&apps)
         };
-        let numbered = place.rsplit_once('.').filter(|_| find(place).is_err());
-        let numbered = numbered.and_then(|(name, slot)| Some((name, slot.parse::<u32>().ok()?)));
-        let (app, service) = find(numbered.map_or(place, |(name, _)| name))?;
+
+        // `shop/web.2` is task 2 of `shop/web`, unless a service has exactly that name.
+        let mut selector = place;
+        let mut slot = None;
+        if find(place).is_err()
+            && let Some((name, suffix)) = place.rsplit_once('.')
+            && let Ok(number) = suffix.parse::<u32>()
+        {
+            selector = name;
+            slot = Some(number);
+        }
+        let (app, service) = find(selector)?;
         check_tasks_known(app)?;
+
         let name = format!("{}/{}", app.app, service.service);
         let mut tasks: Vec<_> = service.tasks.iter().collect();
-        tasks.retain(|task| numbered.is_none_or(|(_, slot)| task.id.slot() == slot));
+        tasks.retain(|task| slot.is_none_or(|slot| task.id.slot() == slot));
         tasks.sort_by_key(|task| (task.state != ReportedState::Ready, task.id.slot()));
         let task = tasks.first().ok_or_else(|| {
             CommandError::user(format!("there is no task {place}"))
                 .with_hint(format!("`raptor service tasks {name}` lists them"))
         })?;
         let place = format!("{name}.{}", task.id.slot());
-        if numbered.is_none() && tasks.len() > 1 {
+        if slot.is_none() && tasks.len() > 1 {
             let count = tasks.len();
             session.note(&format!("using {place}, one of {count} tasks; {name}.N:PATH is task N"));
         }
@@ -335,9 +348,14 @@ async fn relay(
     report: impl Fn(u64, Option<u64>),
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_SIZE];
-    let (mut length, mut moved) = (from.read_exact(&mut buffer[..512]).await?, 0_u64);
+    let mut length = from.read_exact(&mut buffer[..512]).await?;
     let header = tar::Header::from_byte_slice(&buffer[..length]);
-    let total = header.size().ok().filter(|it| *it > 0 && header.entry_type().is_file());
+    let total = match header.size() {
+        Ok(size) if size > 0 && header.entry_type().is_file() => Some(size),
+        _ => None,
+    };
+
+    let mut moved = 0_u64;
     while length > 0 {
         to.write_all(&buffer[..length]).await?;
         length = from.read(&mut buffer).await?;
@@ -353,29 +371,34 @@ async fn copy_one(
     target: &Side,
     request: &CopyRequest,
     progress: &dyn Progress,
-) -> Result<Copied, CommandError> {
+) -> Result<CopyTotals, CommandError> {
     let (packed, from) = tokio::io::duplex(BUFFER_SIZE);
     let (to, arriving) = tokio::io::duplex(BUFFER_SIZE);
-    let (label, mut answer) = (source.shown(), [0_u8; 100]);
+    let label = source.shown();
+    let mut response = [0_u8; 100];
     progress.stage(&label, &format!("copying to {}", target.shown()));
     let unpack = target.receiver(request, name_of(&source.path));
     let (sent, _, received) = tokio::join!(
         source.run(client, source.sender(), tokio::io::empty(), packed),
         relay(from, to, |moved, total| progress.transferred(&label, moved, total)),
-        target.run(client, unpack, arriving, Cursor::new(answer.as_mut_slice())),
+        target.run(client, unpack, arriving, Cursor::new(response.as_mut_slice())),
     );
     // The side that fails first makes the other fail, too. A closed pipe would count as success.
     let mut errors = [sent.err(), received.err()].into_iter().flatten().peekable();
     let is_whole = errors.peek().is_none();
     let cause = errors.find(|error| error.kind() != ErrorKind::ClosedPipe);
-    let answer = String::from_utf8_lossy(&answer);
-    let copied = serde_json::from_str::<Copied>(answer.trim_end_matches('\0')).ok();
-    let Some(copied) = copied.filter(|_| is_whole) else {
-        progress.failed(&label, "not copied");
-        let cause = cause.unwrap_or_else(|| CommandError::remote("the target ended early"));
-        let message = format!("cannot copy {label} to {}", target.shown());
-        return Err(cause.with_context(&message));
+
+    let response = String::from_utf8_lossy(&response);
+    let copied = match serde_json::from_str::<CopyTotals>(response.trim_end_matches('\0')) {
+        Ok(copied) if is_whole => copied,
+        _ => {
+            progress.failed(&label, "not copied");
+            let cause = cause.unwrap_or_else(|| CommandError::remote("the target ended early"));
+            let message = format!("cannot copy {label} to {}", target.shown());
+            return Err(cause.with_context(&message));
+        }
     };
+
     let files =
         if copied.files == 1 { String::new() } else { format!(" in {} files", copied.files) };
     progress.done(&label, &format!("copied {}{files}", bytes(copied.bytes)));

@@ -52,7 +52,7 @@ pub struct LoginRequest {
     pub has_terminal: bool,
 }
 
-/// How a login would open its session.
+/// The result of a dry run: the `ssh` command, or the command that the member's agent would run instead.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum SshPlan {
@@ -77,20 +77,20 @@ pub struct SshCommand {
     _key_file: Option<SecretFile>,
 }
 
-/// A member that may be reachable, with the ways to log in to it.
-pub struct Login {
+/// A prepared login to one member. It provides the `ssh` command, and the agent's command as a fallback.
+pub struct MemberLogin {
     connection: Connection,
     info: SshInfo,
     /// An address at which the member's sshd responds. `None` if the route leads through other members.
     direct: Option<IpAddr>,
     /// The member's name or id, as the user wrote it.
     node: String,
-    /// The user before `@`.
+    /// The user name in `USER@MEMBER`, if the target has one.
     user: Option<String>,
     request: LoginRequest,
 }
 
-impl Login {
+impl MemberLogin {
     /// Finds the member and an address of its sshd.
     ///
     /// # Errors
@@ -152,7 +152,7 @@ impl Login {
         }
     }
 
-    /// Returns how the session would be opened.
+    /// Returns the `ssh` command or the agent session that a login would use, for `--dry-run`.
     ///
     /// # Errors
     ///
@@ -219,7 +219,9 @@ impl Login {
         session: &Session,
     ) -> Result<Option<Vec<String>>, CommandError> {
         let Some(port) = self.info.port else { return Ok(None) };
-        if self.direct.is_none() && !greets_through_members(&self.connection, &self.info).await {
+        if self.direct.is_none()
+            && !greets_through_members(&self.connection, &self.info, port).await
+        {
             return Ok(None);
         }
         self.prepare(session, port).map(Some)
@@ -378,8 +380,7 @@ async fn greets(address: SocketAddr) -> bool {
 }
 
 /// True if the member's SSH server answers through the cluster, as `ssh` would reach it.
-async fn greets_through_members(connection: &Connection, info: &SshInfo) -> bool {
-    let Some(port) = info.port else { return false };
+async fn greets_through_members(connection: &Connection, info: &SshInfo, port: u16) -> bool {
     let greets = async {
         match connection.client.upgrade(&OpenPort { node: info.node.to_string(), port }).await {
             Ok(stream) => is_ssh_server(stream).await,

@@ -1,5 +1,6 @@
 //! Names of machines and clusters: DNS labels, so that `NODE.CLUSTER.raptor` resolves.
 
+use std::borrow::Borrow;
 use std::fmt;
 use std::str::FromStr;
 
@@ -44,6 +45,13 @@ impl fmt::Display for Name {
 #[error("{text:?} is not a name: 1 to 63 of a-z, 0-9 and '-', no '-' at either end")]
 pub struct NameError {
     text: String,
+}
+
+/// Lets a map with names as keys be searched with a `&str`.
+impl Borrow<str> for Name {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
 }
 
 impl FromStr for Name {

@@ -156,7 +156,7 @@ pub fn mark_stolen(secrets: &mut SecretRecords, stolen: &BTreeMap<NodeId, Name>)
 
 /// Whether a stolen member knows the current value of `name`, after [`mark_stolen`].
 pub fn is_stolen(secrets: &SecretRecords, name: &str) -> bool {
-    secrets.iter().any(|(known, record)| known.as_str() == name && record.stolen_by.is_some())
+    secrets.get(name).is_some_and(|record| record.stolen_by.is_some())
 }
 
 /// Whether the members create and replace the secret `name` themselves.
@@ -178,18 +178,12 @@ pub fn is_managed(name: &str, owner: &SecretOwner) -> bool {
 /// A user or an app may have chosen the name that a host's certificate needs. The members must not overwrite such a
 /// secret, serve it, or give it to a worker as the key of that certificate.
 pub fn is_unmanaged_value(secrets: &SecretRecords, name: &str) -> bool {
-    record_of(secrets, name)
-        .is_some_and(|record| record.current().is_some() && !record.is_managed(name))
-}
-
-fn record_of<'a>(secrets: &'a SecretRecords, name: &str) -> Option<&'a SecretRecord> {
-    let (_, record) = secrets.iter().find(|(known, _)| known.as_str() == name)?;
-    Some(record)
+    secrets.get(name).is_some_and(|record| record.current().is_some() && !record.is_managed(name))
 }
 
 /// Why `app` may not use the secret `name`; none if it may.
 pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<SecretRefusal> {
-    let record = record_of(secrets, name);
+    let record = secrets.get(name);
     if OWN_KEYS.contains(&name) || record.is_some_and(|record| record.is_managed(name)) {
         return Some(SecretRefusal::OwnKey { name: name.to_owned() });
     }
@@ -292,7 +286,7 @@ mod tests {
         let ownerless = json!({"note": "of the app shop"});
         assert_eq!(refusal_of(ownerless.clone()), unknown);
 
-        // A backup or a rotation writes the record again, and must not give it an owner.
+        // A restore writes the record again, and must not give it an owner.
         let copied = json!(from_value::<SecretRecord>(ownerless).unwrap());
         assert_eq!(refusal_of(copied), unknown);
 

@@ -103,7 +103,8 @@ impl Grant {
     /// Returns the names of the secrets that the worker may read. Some may not exist, such as the login of a public
     /// registry.
     ///
-    /// A deploy checks its secrets too, but a secret may get another owner afterwards.
+    /// The result leaves out the secrets that [`refusal`] denies to their app. `raptor deploy` makes the same check, but
+    /// the owner of a secret can change after the deploy.
     pub fn secrets(&self, records: &SecretRecords) -> BTreeSet<String> {
         let mut secrets = self.certificate_keys.clone();
         secrets.retain(|name| !is_unmanaged_value(records, name));

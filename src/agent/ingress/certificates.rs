@@ -22,7 +22,7 @@ use raptor_model::certificate::secret_name;
 use raptor_model::gateway::{HTTPS_PORT, PrivateKeyPem, TlsCertificate};
 use raptor_model::service::OwnCertificate;
 use raptor_model::{
-    AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Name, Problem, Reason,
+    AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Problem, Reason,
     SecretRecords, ServiceSpec, Subject, SubjectKind,
 };
 use raptor_planner::certificates::{HeldCertificate, Validity, renewal_at};
@@ -212,8 +212,8 @@ fn held<'s>(
     secrets: &'s SecretRecords,
     host: &str,
 ) -> Option<(HeldCertificate, &'s EncryptedValue)> {
-    let name: Name = secret_name(host).parse().ok()?;
-    let record = secrets.get(&name).filter(|record| record.is_managed(name.as_str()))?;
+    let name = secret_name(host);
+    let record = secrets.get(name.as_str()).filter(|record| record.is_managed(&name))?;
     let (_, value) = record.current()?;
     let validity = Validity::of_pem(value.public.as_deref()?)?;
     let is_exposed = !record.to_rotate().is_empty();

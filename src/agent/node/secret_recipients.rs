@@ -160,8 +160,8 @@ impl Core {
         {
             return;
         }
-        let known = secrets.iter().find(|(name, _)| name.as_str() == cluster_key::CLUSTER_KEY);
-        let Some(line) = known.and_then(|(_, record)| cluster_key::public(record)) else { return };
+        let known = secrets.get(cluster_key::CLUSTER_KEY);
+        let Some(line) = known.and_then(|record| cluster_key::public(record)) else { return };
         let revoked =
             self.staged.revoked_ssh_keys.values().filter(|line| cluster_key::is_key(line));
         let revoked: Vec<&str> = revoked.filter_map(|line| line.split(' ').nth(1)).collect();

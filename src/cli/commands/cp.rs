@@ -1,7 +1,7 @@
 //! `raptor cp`
 
 use clap::Args;
-use raptor_client::copy::{Copies, CopyRequest, CopyRow, copy};
+use raptor_client::copy::{CopyReport, CopyRequest, CopyRow, copy};
 use raptor_client::error::ExitStatus;
 
 use crate::cli::global_options::GlobalOptions;
@@ -47,7 +47,7 @@ pub async fn run(globals: &GlobalOptions, arguments: CpArguments) -> CommandResu
     Ok(copy(globals, CopyRequest { sources, target, recursive, preserve }).await?.into())
 }
 
-impl Report for Copies {
+impl Report for CopyReport {
     fn text(&self, text: &mut Text) {
         for CopyRow { source, target, copied, error } in &self.copies {
             match (copied, error) {

@@ -6,7 +6,7 @@ use clap::Args;
 use raptor_api::request::OpenPort;
 use raptor_client::connect::agent;
 use raptor_client::error::{CommandError, ExitStatus};
-use raptor_client::ssh::{Login, LoginRequest, SshPlan};
+use raptor_client::ssh::{LoginRequest, MemberLogin, SshPlan};
 use raptor_machines::ssh::shell::quote_all;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
@@ -75,7 +75,7 @@ pub async fn run(globals: &GlobalOptions, arguments: SshArguments) -> CommandRes
         argv: [arguments.words, arguments.argv].concat(),
         has_terminal: arguments.tty,
     };
-    let login = Rc::new(Login::find(globals, request).await?);
+    let login = Rc::new(MemberLogin::find(globals, request).await?);
     if arguments.info_only {
         return Ok(login.plan_with_ssh(globals).await?.into());
     }
@@ -89,7 +89,10 @@ pub async fn run(globals: &GlobalOptions, arguments: SshArguments) -> CommandRes
 }
 
 /// Connects the terminal to `ssh`, or to the member's agent if `ssh` cannot log in.
-async fn open_session(globals: &GlobalOptions, login: &Login) -> Result<ExitStatus, CommandError> {
+async fn open_session(
+    globals: &GlobalOptions,
+    login: &MemberLogin,
+) -> Result<ExitStatus, CommandError> {
     if let Some(ssh) = login.ssh_command(globals).await? {
         match terminal::run_ssh(&ssh.words, &ssh.options).await.map_err(|error| no_ssh(&error))? {
             SshResult::Ended(status) => return Ok(status),

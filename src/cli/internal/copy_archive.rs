@@ -18,7 +18,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use raptor_agent::tasks::task_directories::TaskDirectories;
-use raptor_client::copy::Copied;
+use raptor_client::copy::CopyTotals;
 use raptor_sys::os::O_PATH;
 use raptor_sys::untrusted_files::{UntrustedPath, locate_below, open_below, open_located};
 use rustix::fs::{FileType, Mode, OFlags, Stat, fchmod, readlinkat};
@@ -34,14 +34,14 @@ const PERMISSIONS: u32 = 0o777;
 const SMALL_SIZE: u64 = 1 << 20;
 
 struct Unpacked {
-    copied: Copied,
+    copied: CopyTotals,
     /// The name of the first device or pipe in the archive.
     skipped: Option<PathBuf>,
 }
 
 impl Unpacked {
     /// Call this last: its error says that everything else is at the target.
-    fn complete(self) -> io::Result<Copied> {
+    fn complete(self) -> io::Result<CopyTotals> {
         let Some(path) = self.skipped else { return Ok(self.copied) };
         refuse(format!("all was copied except devices and pipes, such as {}", path.display()))
     }
@@ -222,7 +222,7 @@ pub fn pack(source: &Path, links: &LinkPolicy, output: &mut impl Write) -> io::R
 
 impl ReceiveArguments {
     /// In a container this changes the root folder of the process.
-    pub fn receive(&self, input: impl Read) -> io::Result<Copied> {
+    pub fn receive(&self, input: impl Read) -> io::Result<CopyTotals> {
         let Some(container) = &self.container else {
             return self.unpack(input, &expand_home(&self.target))?.complete();
         };
@@ -240,7 +240,7 @@ impl ReceiveArguments {
         &self,
         input: impl Read,
         upload: impl FnOnce(&Path) -> io::Result<()>,
-    ) -> io::Result<Copied> {
+    ) -> io::Result<CopyTotals> {
         let stage = tempfile::Builder::new().prefix(TEMPORARY_PREFIX).tempdir_in("/var/tmp")?;
         let staged = stage.path().join("top");
         fs::set_permissions(stage.path(), Permissions::from_mode(0o700))?;
@@ -300,7 +300,7 @@ impl ReceiveArguments {
         let Some(first) = entries.next().transpose()? else { return refuse("nothing has arrived") };
         let top = self.copy_root(target, &first.path()?, first.header().entry_type())?;
 
-        let mut unpacked = Unpacked { copied: Copied::default(), skipped: None };
+        let mut unpacked = Unpacked { copied: CopyTotals::default(), skipped: None };
         let mut directories = BTreeSet::new();
         let mut created = Vec::new();
         for (index, entry) in [Ok(first)].into_iter().chain(entries).enumerate() {

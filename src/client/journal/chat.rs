@@ -23,7 +23,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A chat that the user has just joined.
 pub struct JoinedChat {
-    /// The latest notes.
+    /// The most recent notes in the journal, to show before the new ones.
     pub history: Vec<Event>,
     /// Delivers new notes and the users who are present. It may repeat notes of `history`.
     pub watch: ClusterWatch,

@@ -15,7 +15,7 @@ use crate::display::printable;
 use crate::error::CommandError;
 use crate::session::Session;
 
-/// The watch begins with so many events, to cover the time since the list was read.
+/// How many past events the watch repeats at its start. They cover the time between [`list`] and the watch.
 const OVERLAP: usize = 500;
 
 /// Returns the events that match `filter`, and warns if the member's journal may lack some.
@@ -64,7 +64,8 @@ pub struct EventFeed<'a> {
 }
 
 impl<'a> EventFeed<'a> {
-    /// Starts a feed after the events in `listed`. With `includes_changes`, it also reports [`StateChange`]s.
+    /// Starts a feed that skips the events in `listed`, which the caller already has. If `includes_changes` is true, the
+    /// feed also reports each [`StateChange`] of a member or a service.
     pub fn new(
         session: &'a Session,
         connection: Connection,
@@ -99,21 +100,13 @@ impl<'a> EventFeed<'a> {
                 }
                 WatchItem::Update(Update::Members(members)) => {
                     let states = member_states(&members);
-                    return FeedUpdate::Changes(compare(
-                        "member",
-                        &mut self.members,
-                        states,
-                        wall_clock(),
-                    ));
+                    let changes = compare("member", &mut self.members, states, wall_clock());
+                    return FeedUpdate::Changes(changes);
                 }
                 WatchItem::Update(Update::Apps(apps)) => {
                     let states = service_states(&apps);
-                    return FeedUpdate::Changes(compare(
-                        "service",
-                        &mut self.services,
-                        states,
-                        wall_clock(),
-                    ));
+                    let changes = compare("service", &mut self.services, states, wall_clock());
+                    return FeedUpdate::Changes(changes);
                 }
                 WatchItem::Connected(connection) if self.has_lost_member => {
                     self.session.note(&format!("connected to {}", connection.status.name));
@@ -179,19 +172,18 @@ fn compare(
     now: States,
     time: Timestamp,
 ) -> Vec<StateChange> {
-    let before = last.as_ref().unwrap_or(&now);
-    let subjects: BTreeSet<&String> = before.keys().chain(now.keys()).collect();
-    let change = |subject: &String| {
-        let (before, after) = (before.get(subject).cloned(), now.get(subject).cloned());
-        (before != after).then(|| StateChange {
-            time,
-            kind,
-            subject: subject.clone(),
-            before,
-            after,
-        })
-    };
-    let changes = subjects.into_iter().filter_map(change).collect();
+    let previous = last.as_ref().unwrap_or(&now);
+    let subjects: BTreeSet<&String> = previous.keys().chain(now.keys()).collect();
+
+    let mut changes = Vec::new();
+    for subject in subjects {
+        let before = previous.get(subject).cloned();
+        let after = now.get(subject).cloned();
+        if before != after {
+            changes.push(StateChange { time, kind, subject: subject.clone(), before, after });
+        }
+    }
+
     *last = Some(now);
     changes
 }

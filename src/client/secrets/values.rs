@@ -19,7 +19,7 @@ use crate::change::PlannedChange;
 use crate::confirm::confirm;
 use crate::connect::agent::Connection;
 use crate::connect::reconnect_members::warn_if_cut_off;
-use crate::error::{CommandError, ErrorKind};
+use crate::error::{CommandError, ErrorKind, user};
 use crate::journal;
 use crate::secrets::{self, users_of};
 use crate::session::Session;
@@ -149,7 +149,8 @@ pub async fn set(
     check_unmanaged(&name, known)?;
     // The new record would belong to the user, so every app could use it.
     if let Some(app) = known.app() {
-        let error = CommandError::user(format!("the secret {name} belongs to the app {app}"));
+        let refusal = SecretRefusal::OtherApp { name: name.to_string(), owner: app.to_owned() };
+        let error = user(&refusal);
         return Err(error.with_hint(format!(
             "deploy the app with the new value, or run `raptor secret rotate {name}`"
         )));
@@ -195,7 +196,7 @@ pub async fn rotate(
     check_unmanaged(&name, known)?;
     if known.is_orphaned(name.as_str()) {
         let refusal = SecretRefusal::UnknownOwner { name: name.to_string() };
-        return Err(CommandError::caused(ErrorKind::User, &refusal));
+        return Err(user(&refusal));
     }
 
     let record = SecretRecord::clone(known);

@@ -193,6 +193,9 @@ mod tests {
         bytes[8] = 2;
         let older = Archive::open(&bytes, &identity).unwrap_err();
         assert_eq!(older, ArchiveError::Version(2));
+        assert!(
+            older.to_string().starts_with("it has format version 2; this build reads version 3")
+        );
         for nonsense in [b"".as_slice(), b"raptBKUP", b"PK\x03\x04", &[0xff; 100]] {
             assert_eq!(Archive::open(nonsense, &identity), Err(ArchiveError::NotAnArchive));
         }

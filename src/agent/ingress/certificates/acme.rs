@@ -56,7 +56,7 @@ pub(crate) struct AccountId {
 
 impl AccountId {
     fn stored_in(secrets: &SecretRecords) -> Option<Self> {
-        let (_, record) = secrets.iter().find(|(name, _)| name.as_str() == ACCOUNT_SECRET)?;
+        let record = secrets.get(ACCOUNT_SECRET)?;
         let (_, value) = record.current()?;
         let (thumbprint, directory) = value.public.as_deref()?.split_once(' ')?;
         Some(Self { thumbprint: thumbprint.to_owned(), directory: directory.to_owned() })

@@ -47,7 +47,7 @@ fn target_is_an_existing_folder_or_a_new_name() {
     let folder = packed(from.path());
     for (name, target) in [("site", ""), ("site", "new"), (".", "new")] {
         let copied = receiver(name, &to.path().join(target)).receive(folder.as_slice());
-        assert_eq!(copied.unwrap(), Copied { files: 2, bytes: 4 });
+        assert_eq!(copied.unwrap(), CopyTotals { files: 2, bytes: 4 });
     }
     let file = packed(&from.path().join("a"));
     receiver("a", &to.path().join("b")).receive(file.as_slice()).unwrap();
@@ -138,10 +138,10 @@ fn planted_link_is_sent_as_a_link_and_a_named_one_is_followed() {
     fs::create_dir(&saved).unwrap();
     symlink(&key, saved.join("planted")).unwrap();
     let copied = receiver(".", to.path()).receive(packed(&saved).as_slice());
-    assert_eq!(copied.unwrap(), Copied { files: 1, bytes: 0 });
+    assert_eq!(copied.unwrap(), CopyTotals { files: 1, bytes: 0 });
     assert_eq!(fs::read_link(to.path().join("planted")).unwrap(), key);
     let copied = receiver("named", to.path()).receive(packed(&saved.join("planted")).as_slice());
-    assert_eq!(copied.unwrap(), Copied { files: 1, bytes: 6 });
+    assert_eq!(copied.unwrap(), CopyTotals { files: 1, bytes: 6 });
 }
 
 #[test]

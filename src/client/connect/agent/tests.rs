@@ -198,7 +198,7 @@ fn new_computer_remembers_the_cluster_that_the_user_connects_to() {
     let mut contexts = Contexts::default();
     assert!(learn(&session, &mut contexts, &status("default"), &named));
     assert_eq!(contexts.current, Some("default".parse().unwrap()));
-    let context = &contexts.contexts[&"default".parse().unwrap()];
+    let context = &contexts.contexts["default"];
     assert_eq!(context.genesis, Some(genesis("default")));
     assert_eq!(context.connections, std::slice::from_ref(&named));
     assert!(!learn(&session, &mut contexts, &status("lab"), &named), "it has a cluster already");
