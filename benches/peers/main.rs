@@ -1,5 +1,5 @@
 //! raptor beside Docker Swarm and Nomad, each on three hosts of one image. It asks the containers, not the
-//! systems. `RAPTOR_TEST_NOMAD` is what `tests/support/nomad.sh` prints. `-- --once` makes one round.
+//! systems. `RAPTOR_TEST_NOMAD` is what `tests/support/conda-tool.sh nomad` prints. `-- --once` makes one round.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 

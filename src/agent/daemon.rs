@@ -30,6 +30,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::alerts::AlertController;
 use crate::backups::scheduler::BackupScheduler;
 use crate::blobs::artefact_fetcher::ArtefactFetcher;
 use crate::blobs::images::ImageCleaner;
@@ -313,7 +314,7 @@ fn spawn_controllers(agent: &AgentContext, hooks: HookQueue) -> JoinSet<()> {
     tasks
 }
 
-/// Starts the controllers that act outside this member: they create machines and write backups.
+/// Starts the controllers that act outside this member: they create machines, write backups and send notifications.
 fn spawn_fleet_controllers(
     agent: &AgentContext,
     queue: FleetRequests,
@@ -334,7 +335,10 @@ fn spawn_fleet_controllers(
         cluster: agent.cluster().clone(),
         vault: Arc::clone(agent.vault()),
     };
-    JoinSet::from_iter([agent.driver().run(fleet), agent.driver().run(backups)])
+    let alerts = AlertController::new(agent.notifier(), agent.journal().clone());
+
+    let driver = agent.driver();
+    JoinSet::from_iter([driver.run(fleet), driver.run(backups), driver.run(alerts)])
 }
 
 /// The last endpoints of the other members. The members that were named when this machine joined are first: a

@@ -18,7 +18,7 @@ use raptor_machines::executor::create::sibling_home;
 use raptor_machines::executor::{ExecutorContext, ExecutorSettings, MachineExecutor};
 use raptor_machines::infrastructure::Infrastructure;
 use raptor_machines::ssh::SudoAuth;
-use raptor_model::{ClusterId, EventKind, Moment, NoProgress, NodeId, Problem, Reason, Subject};
+use raptor_model::{ClusterId, Moment, NoProgress, NodeId, Problem, Reason, Subject};
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::{BlockReason, FleetExecutor, FleetView, OperationId, StepOutcome};
 use raptor_sys::clock::{Clock, wall_clock};
@@ -276,8 +276,8 @@ impl FleetController {
             tracing::warn!(%why, "fleet: step failed");
         }
         let event = self.step_events.finished(now, id, &done.outcome, done.was_needless);
-        if let Some((machine, text, error)) = event {
-            self.journal.record(EventKind::Machine, &machine, text, error);
+        if let Some(event) = event {
+            self.journal.record_event(event);
         }
         if let Some((compute_type, machines)) = done.listed {
             self.observer.listed(now, compute_type, machines);

@@ -6,6 +6,7 @@
 pub mod copier;
 pub(crate) mod disk_space;
 pub mod gateway;
+pub mod webhook;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,6 +18,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use raptor_api::AgentError;
+use raptor_api::notify::DeliveryError;
 use raptor_machines::config::Home;
 use raptor_machines::infrastructure::Infrastructure;
 use raptor_mesh::Endpoint;
@@ -32,6 +34,7 @@ use tokio::sync::mpsc;
 
 use crate::host::copier::{CopierHandler, CopierJob};
 use crate::host::gateway::Gateway;
+use crate::host::webhook::WebhookRequest;
 use crate::process::program::ProcessEvent;
 
 #[async_trait]
@@ -107,6 +110,13 @@ pub trait Host: Send + Sync {
         job: CopierJob,
         handler: &mut dyn CopierHandler,
     ) -> Result<Value, SnapshotError>;
+
+    /// Makes an HTTP request to a notification target.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless the target accepts the request in time.
+    async fn send_webhook(&self, request: WebhookRequest) -> Result<(), DeliveryError>;
 
     /// Starts a fence, which locks the file `lease` and kills the lease's tasks when it expires.
     ///

@@ -39,6 +39,9 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limit of work that waits for the disk while nobody waits for it.
 const BACKLOG_MAX: usize = 256;
 
+/// The most bytes of each of the four texts in an event that the agent words.
+const TEXT_SIZE_MAX: usize = EVENT_SIZE_MAX / 4;
+
 /// What is known without asking the disk.
 #[derive(Debug, Default)]
 struct JournalState {
@@ -141,16 +144,24 @@ impl JournalHandle {
         Ok(view.event(event))
     }
 
-    /// Writes what the agent did by itself. Long texts are cut. A failure goes to the log.
+    /// Writes what the agent did by itself, like [`Self::record_event`].
     pub fn record(&self, kind: EventKind, subject: &str, text: String, error: Option<String>) {
-        let cut = |mut text: String| {
-            text.truncate(text.floor_char_boundary(EVENT_SIZE_MAX / 3));
-            text
-        };
-        let (subject, text, error) = (cut(subject.to_owned()), cut(text), error.map(cut));
+        self.record_event(NewEvent {
+            error,
+            ..NewEvent::new(String::new(), kind, subject.to_owned(), text)
+        });
+    }
+
+    /// Writes `event` in the background, with a new random id. Long texts are cut. A failure goes to the log.
+    pub(crate) fn record_event(&self, mut event: NewEvent) {
+        let optional_texts = event.operator.iter_mut().chain(&mut event.error);
+        for text in [&mut event.subject, &mut event.text].into_iter().chain(optional_texts) {
+            text.truncate(text.floor_char_boundary(TEXT_SIZE_MAX));
+        }
+
         self.in_background(move |this| async move {
             let id = value_id().map_err(|error| AgentError::Unavailable(error.to_string()))?;
-            this.append(NewEvent { id, kind, operator: None, subject, text, error }).await.map(drop)
+            this.append(NewEvent { id, ..event }).await.map(drop)
         });
     }
 

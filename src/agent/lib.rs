@@ -4,6 +4,7 @@
 //! The agent must not block its event loop (`node`), print for users, or make decisions that the planner can make
 //! without I/O.
 
+mod alerts;
 pub mod backups;
 pub mod bans;
 mod blobs;

@@ -5,6 +5,7 @@
 mod bans;
 mod commands;
 mod computers;
+mod contacts;
 mod diagnostics;
 mod document;
 pub(crate) mod endpoints;
@@ -61,6 +62,7 @@ use crate::monitors::panics::LastPanic;
 use crate::net::dns::DnsHandle;
 use crate::net::interface::{Interface, ProtectedIpv4};
 use crate::net::link_policy::LinkPolicy;
+use crate::node::contacts::Contacts;
 use crate::node::document::{PendingWrite, UnsentUpdates};
 use crate::node::endpoints::EndpointTracker;
 use crate::node::initial_sync::InitialSync;
@@ -177,6 +179,7 @@ pub struct Core {
     last_panic: Option<LastPanic>,
     /// Members that existed before this agent started.
     known_before: BTreeSet<NodeId>,
+    contacts: Contacts,
     /// Evicted members that are still contacted, with the end of that time.
     recently_evicted: BTreeMap<NodeId, Moment>,
     /// Machines without a record that can read a secret.
@@ -284,6 +287,7 @@ impl Core {
             is_after_crash: parts.home.socket_file().exists(),
             last_panic: LastPanic::read(&parts.home),
             known_before: parts.remembered.keys().copied().collect(),
+            contacts: Contacts::default(),
             recently_evicted: BTreeMap::new(),
             unknown_holders: UnknownHolders::default(),
             introduced: BTreeMap::new(),

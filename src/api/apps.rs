@@ -201,6 +201,9 @@ pub struct ServiceReport {
     /// The unreachable members on which it was last seen. Their tasks are not listed, and may still run.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable_nodes: BTreeSet<Name>,
+    /// The services and volumes without which it cannot start.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub depends_on: BTreeSet<Subject>,
     /// What is wrong, or what it waits for.
     pub note: String,
     /// None for a server. A job counts as ready unless it is about to run, runs or has failed.

@@ -364,6 +364,14 @@ pub mod settings {
         fleet().join("paused")
     }
 
+    pub fn notify_target(name: &str) -> FieldPath {
+        FieldPath::root().join("notify").join("targets").join(name)
+    }
+
+    pub fn notify_muted_until() -> FieldPath {
+        FieldPath::root().join("notify").join("muted_until")
+    }
+
     pub fn modules() -> FieldPath {
         FieldPath::root().join("modules")
     }

@@ -19,6 +19,7 @@ pub mod jobs;
 pub mod member_overview;
 pub mod mesh_view;
 pub mod metrics;
+pub mod notify;
 pub mod one_off;
 pub mod problems;
 pub mod request;

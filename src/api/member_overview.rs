@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raptor_model::display::printable_prefix;
+use raptor_model::display::{printable_prefix, spoken_list};
 use raptor_model::{
     Facts, Labels, MachineRecord, MachineRecords, Member, Name, NatKind, NodeId, Problem, Reason,
     Role, Selectable, Status, Subject, Timestamp,
@@ -37,6 +37,8 @@ pub struct ObservedMember<'a> {
     pub rtt_ms: Option<f64>,
     /// Time since it stopped for a restart, if it announced one.
     pub restarting_for: Option<Duration>,
+    /// See [`Member::last_seen_at`].
+    pub last_seen_at: Option<Timestamp>,
 }
 
 /// One row of the list.
@@ -81,6 +83,7 @@ pub fn member(
         }),
         restarting_for_ms: restarting_for
             .map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
+        last_seen_at: observed.last_seen_at,
     }
 }
 
@@ -125,73 +128,140 @@ pub fn ticket_fault(ticket: &TicketRecord, now: Timestamp) -> Option<String> {
     (ticket.uses_left == 0).then(|| "the ticket is used up".to_owned())
 }
 
-/// What will happen to a member that does not answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RecoveryForecast {
-    /// It announced a restart.
-    Restarts,
-    /// A rule will replace it. The plan describes that.
-    WillBeReplaced,
-    /// A rule has replaced it.
-    Replaced,
-    /// Nothing happens automatically.
-    Unknown,
+/// A member that is not alive.
+#[derive(Debug, Clone)]
+pub struct MissingMember {
+    pub member: Member,
+    /// Whether a rule has created another machine in its place.
+    pub is_replaced: bool,
+    /// Whether the document records data of services on it.
+    pub has_data: bool,
 }
 
-/// The problem of a member for `raptor status`; `None` if it is alive.
-pub fn trouble(member: &Member, outlook: RecoveryForecast) -> Option<Problem> {
-    let name = &member.name;
-    let subjects = || [Subject::member(name)];
-    let failed = format!("{name} failed: no member can reach it");
-    let start = "`raptor agent start` on its computer starts its agent, `raptor prune` removes it unless it has data";
-    let ping = |reason, message: String, effect: &str| {
-        Problem::with_command(reason, subjects(), message, &format!("net ping {name}"), effect)
-    };
-    Some(match (member.status, outlook) {
-        (Status::Alive, _) => return None,
-        (Status::Failed | Status::Left, RecoveryForecast::Replaced) => {
-            let message = format!("{name} failed, and has been replaced");
-            let remedy = "if it will not return, `raptor prune` removes it, unless it has data";
-            Problem::new(Reason::MemberReplaced, subjects(), message, remedy).warning()
+impl MissingMember {
+    fn reason(&self) -> Reason {
+        match self.member.status {
+            Status::Failed | Status::Left if self.is_replaced => Reason::MemberReplaced,
+            _ if self.member.restarting_for_ms.is_some() => Reason::MemberRestarting,
+            Status::Failed => Reason::MemberFailed,
+            Status::Left => Reason::MemberLeft,
+            Status::Booting => Reason::MemberNotSeen,
+            Status::Suspect | Status::Alive => Reason::MemberSuspect,
         }
-        (_, RecoveryForecast::Restarts) => {
-            let effect = format!(
-                "shows when it is back; if it will not return, `raptor prune {name}` removes it, unless it has data"
-            );
-            ping(
-                Reason::MemberRestarting,
-                format!("{name} was shut down or is restarting"),
-                &effect,
+    }
+}
+
+/// The most members that one part of a message names.
+const NAMES_MAX: usize = 5;
+
+/// Members that were lost within this time share one time in a message.
+const SAME_OUTAGE: Duration = Duration::from_secs(60);
+
+/// Returns the problems of `raptor status` about `missing`. All unreachable members share one problem.
+pub fn member_problems(missing: &[MissingMember], now: Timestamp) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut unreachable = Vec::new();
+    for entry in missing {
+        let name = &entry.member.name;
+        let subjects = [Subject::member(name)];
+        match entry.reason() {
+            Reason::MemberReplaced => {
+                let message = format!("{name} failed, and has been replaced");
+                let remedy = removal_advice(&[entry]);
+                problems.push(
+                    Problem::new(Reason::MemberReplaced, subjects, message, remedy).warning(),
+                );
+            }
+            Reason::MemberNotSeen => problems.push(Problem::with_command(
+                Reason::MemberNotSeen,
+                subjects,
+                format!("{name} has joined but has not been seen yet"),
+                &format!("doctor {name}"),
+                "checks that its agent runs, and that UDP reaches it",
+            )),
+            _ => unreachable.push(entry),
+        }
+    }
+
+    problems.extend(outage(unreachable, now));
+    problems
+}
+
+/// Returns `None` if `unreachable` is empty.
+fn outage(mut unreachable: Vec<&MissingMember>, now: Timestamp) -> Option<Problem> {
+    unreachable.sort_by_key(|entry| (entry.reason(), entry.member.last_seen_at));
+    let reason = unreachable.first()?.reason();
+
+    let is_same_outage = |earlier: &&MissingMember, later: &&MissingMember| {
+        let is_same_time = match (earlier.member.last_seen_at, later.member.last_seen_at) {
+            (Some(earlier), Some(later)) => later.since(earlier) < SAME_OUTAGE,
+            (earlier, later) => earlier == later,
+        };
+        is_same_time && earlier.reason() == later.reason()
+    };
+    let clauses: Vec<String> = unreachable
+        .chunk_by(is_same_outage)
+        .filter_map(|group| outage_clause(group, now))
+        .collect();
+
+    let names = sorted_names(&unreachable);
+    let remedy = format!("{}; {}", restart_advice(&names), removal_advice(&unreachable));
+    Some(Problem::new(reason, names.iter().map(Subject::member), clauses.join("; "), remedy))
+}
+
+/// Describes members that were lost in the same way and at about the same time.
+fn outage_clause(group: &[&MissingMember], now: Timestamp) -> Option<String> {
+    let last = group.last()?;
+    let names = spoken_list(&sorted_names(group), NAMES_MAX);
+    let time = last.member.last_seen_at.map(|time| time.minute_of_day(now));
+    let verb = |singular, plural| if group.len() == 1 { singular } else { plural };
+
+    Some(match (last.reason(), time) {
+        (Reason::MemberSuspect, _) => format!("{names} {} not respond", verb("does", "do")),
+        (Reason::MemberRestarting, _) => {
+            format!(
+                "{names} {}",
+                verb("was shut down or is restarting", "were shut down or are restarting")
             )
         }
-        (Status::Failed, RecoveryForecast::WillBeReplaced) => Problem::with_command(
-            Reason::MemberFailed,
-            subjects(),
-            failed,
-            "plan",
-            "says when a rule replaces it",
-        ),
-        (Status::Failed, _) => {
-            let remedy = format!("{start}; if UDP is blocked there, see `raptor help net relay`");
-            Problem::new(Reason::MemberFailed, subjects(), failed, remedy)
+        (Reason::MemberLeft, _) => {
+            format!("{names} left, because {} stopped", verb("its agent was", "their agents were"))
         }
-        (Status::Suspect, _) => ping(
-            Reason::MemberSuspect,
-            format!("{name} does not answer, so its state is unknown"),
-            "tries to reach it",
-        ),
-        (Status::Left, _) => Problem::new(
-            Reason::MemberLeft,
-            subjects(),
-            format!("{name} left: its agent was stopped"),
-            start,
-        ),
-        (Status::Booting, _) => ping(
-            Reason::MemberNotSeen,
-            format!("{name} has joined but has not been seen yet"),
-            "tries to reach it; check that its agent runs and that UDP reaches it",
-        ),
+        (_, Some(time)) => format!("{names} {} been unreachable since {time}", verb("has", "have")),
+        (_, None) => format!("{names} {} unreachable", verb("is", "are")),
     })
+}
+
+fn sorted_names<'a>(members: &[&'a MissingMember]) -> Vec<&'a str> {
+    let mut names: Vec<&str> = members.iter().map(|entry| entry.member.name.as_str()).collect();
+    names.sort_unstable();
+    names
+}
+
+/// Returns the first remedy for unreachable members. It is the only one that loses nothing.
+pub(crate) fn restart_advice(names: &[&str]) -> String {
+    format!(
+        "bring {} back: start the machine, or run `raptor agent start` on it (`raptor doctor` finds the \
+         cause, such as blocked UDP)",
+        spoken_list(names, NAMES_MAX)
+    )
+}
+
+fn removal_advice(members: &[&MissingMember]) -> String {
+    // Without names, `prune` spares the members that have announced a restart.
+    let command = match sorted_names(members) {
+        names if names.len() <= NAMES_MAX => format!("raptor prune {}", names.join(" ")),
+        _ => "raptor prune".to_owned(),
+    };
+
+    let (subject, object) = if members.len() == 1 { ("it", "it") } else { ("they", "them") };
+    if members.iter().any(|entry| entry.has_data) {
+        format!(
+            "if {subject} will not return, `{command}` names the data on {object}, and how to give it up"
+        )
+    } else {
+        format!("if {subject} will not return, `{command}` removes {object}")
+    }
 }
 
 /// Messages for `raptor status` about machines whose member was evicted by a user. They still run and may
@@ -340,10 +410,43 @@ mod tests {
     #[test]
     fn failed_member_that_has_been_replaced_says_so_and_is_a_warning() {
         let failed = Member { status: Status::Failed, ..members(&["web-1"]).remove(0) };
-        assert!(!trouble(&failed, RecoveryForecast::WillBeReplaced).unwrap().is_warning());
-        let replaced = trouble(&failed, RecoveryForecast::Replaced).unwrap();
+        let problem = |is_replaced| {
+            let missing = MissingMember { member: failed.clone(), is_replaced, has_data: false };
+            member_problems(&[missing], Timestamp::default()).remove(0)
+        };
+
+        assert!(!problem(false).is_warning());
+        let replaced = problem(true);
         assert!(replaced.is_warning() && replaced.message.ends_with("has been replaced"));
-        assert!(replaced.remedy.contains("`raptor prune`"));
+        assert!(replaced.remedy.contains("`raptor prune web-1`"));
+    }
+
+    #[test]
+    fn unreachable_members_share_one_problem_with_the_time_of_each_outage() {
+        let at = |seconds: u64| Timestamp::from_millis(seconds * 1000);
+        let states = [
+            (Status::Failed, Some(at(7_202))),
+            (Status::Failed, Some(at(7_199))),
+            (Status::Failed, Some(at(60))),
+            (Status::Failed, None),
+            (Status::Left, Some(at(7_200))),
+        ];
+        let mut missing = Vec::new();
+        for (member, (status, last_seen_at)) in
+            members(&["a", "b", "c", "d", "e"]).into_iter().zip(states)
+        {
+            let member = Member { status, last_seen_at, ..member };
+            missing.push(MissingMember { member, is_replaced: false, has_data: false });
+        }
+
+        let [outage] = &member_problems(&missing, at(8_000))[..] else { panic!() };
+        assert_eq!(
+            outage.message,
+            "d is unreachable; c has been unreachable since 00:01 UTC; a and b have been unreachable \
+             since 02:00 UTC; e left, because its agent was stopped"
+        );
+        assert_eq!(outage.reason, Reason::MemberFailed);
+        assert_eq!(outage.keys().len(), 5);
     }
 
     #[test]

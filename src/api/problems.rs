@@ -1,11 +1,14 @@
 //! The cluster's list of problems, which `status`, `plan` and the web page show. Pure.
 
+mod causes;
+
 use std::fmt::Display;
 
 use raptor_model::gateway::ListenerError;
 use raptor_model::{JobState, Name, Problem, Reason, Severity, Subject, SubjectKind};
 use raptor_planner::machines::{BlockReason, BlockedAction, FleetPlan};
 
+use crate::problems::causes::{Dependencies, group_by_cause};
 use crate::{
     AgentStatus, AppState, AppStatus, JobReport, ReportedState, ServiceReport, TaskCounts,
     UnpublishedPort,
@@ -19,7 +22,11 @@ pub const CONSENT_REMEDY: &str =
 pub const REPLACEMENT_REMEDY: &str = "add a spare host with `raptor pool add USER@HOST`, install Docker on two \
     computers, or name a cloud with `raptor scale N --compute-type TYPE`";
 
-/// Problems first, then warnings. `fleet` and `apps` are none if the agent did not tell them in time.
+const RESUME_HEALING: &str = "config set fleet.paused false";
+
+/// Returns one problem for each root cause, the worst first, and then the warnings.
+///
+/// `fleet` and `apps` are `None` if the agent did not send them in time.
 pub fn cluster_problems(
     agent: &AgentStatus,
     fleet: Option<&FleetPlan>,
@@ -38,7 +45,18 @@ pub fn cluster_problems(
 
     problems.sort();
     problems.dedup();
-    problems
+    group_by_cause(&problems, &dependencies(apps.unwrap_or_default()))
+}
+
+fn dependencies(apps: &[AppStatus]) -> Dependencies {
+    let mut dependencies = Dependencies::new();
+    for app in apps {
+        for service in &app.services {
+            let subject = Subject::service(&app.app, &service.service);
+            dependencies.insert(subject, service.depends_on.clone());
+        }
+    }
+    dependencies
 }
 
 /// Returns the only problem that a client knows after it has lost its agent.
@@ -112,7 +130,7 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
 /// A command and its effect; none if the members see to it.
 fn fleet_remedy(wait: &BlockedAction) -> Option<(&'static str, &'static str)> {
     Some(match wait.why {
-        BlockReason::Paused => ("config set fleet.paused false", "resumes healing"),
+        BlockReason::Paused => (RESUME_HEALING, "resumes healing"),
         BlockReason::NoDriver | BlockReason::BackOff => {
             ("plan", "says why; check that a member can use the rule's compute type")
         }
@@ -264,7 +282,11 @@ fn readiness_problem(
 
     let name = &subject.name;
     let why = if note.is_empty() { "its tasks are on their way" } else { note };
-    let message = format!("{name} {ready}/{replicas}: {why}");
+    let (reason, message) = if serving == 0 {
+        (Reason::ServiceDown, format!("{name} is down: {why}"))
+    } else {
+        (Reason::TooFewReady, format!("{name} has {ready} of {replicas} tasks ready: {why}"))
+    };
     let (command, effect) = if tasks.is_empty() || !service.engine_problems.is_empty() {
         (format!("service inspect {name}"), "shows what it waits for")
     } else {
@@ -273,8 +295,15 @@ fn readiness_problem(
 
     let unready = tasks.iter().filter(|task| task.state != ReportedState::Ready);
     let members = unready.filter_map(|task| task.node.as_ref()).chain(&service.unreachable_nodes);
-    let subjects = members.map(Subject::member).chain([subject.clone()]);
-    let problem = Problem::with_command(Reason::TooFewReady, subjects, message, &command, effect);
+    let mut subjects: Vec<Subject> =
+        members.map(Subject::member).chain([subject.clone()]).collect();
+    if tasks.is_empty() {
+        // The service cannot start on these members, so none of its tasks names them.
+        subjects
+            .extend(service.engine_problems.iter().flat_map(|problem| problem.subjects.clone()));
+    }
+
+    let problem = Problem::with_command(reason, subjects, message, &command, effect);
     Some(problem.warning_if(is_harmless))
 }
 

@@ -33,6 +33,7 @@ use crate::controllers::ControllerStatus;
 use crate::fleet::{
     ChangePoolKey, DestroyMachine, Forecast, PlanWithout, SpareReports, VisitSpareHosts,
 };
+use crate::notify::{CallTarget, DeliveryResult, TestTarget};
 use crate::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
 use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
 use crate::snapshots::{
@@ -132,6 +133,8 @@ routes! {
 
     GET    "/v1/upgrade"                      GetUpgrade => UpgradeView, QUICK;
     GET    "/v1/watch"                        WatchRequest => JsonLines<Update>, UNLIMITED;
+    POST   "/v1/notify/{target}/test"         TestTarget => DeliveryResult, SLOW;
+    POST   "/v1/notify/{target}/call"         CallTarget => DeliveryResult, SLOW;
     GET    "/v1/events"                       ListEvents => Vec<Event>, QUICK;
     POST   "/v1/events"                       NewEvent => Event, SLOW;
 
@@ -330,6 +333,9 @@ pub struct GetDocument {
 pub struct GetDocumentLog {
     /// How many; 100 by default.
     pub limit: Option<u32>,
+    /// Leaves out the changes that do not touch the configuration.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_config: bool,
 }
 
 /// One change of the document.

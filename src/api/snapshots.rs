@@ -225,6 +225,9 @@ pub struct RecoverVolume {
     /// The backup target whose copies count; none: those of the members.
     #[serde(default)]
     pub from: Option<String>,
+    /// Who asks for it, as `USER@COMPUTER`, for the journal. `None` for an automatic failover.
+    #[serde(default)]
+    pub operator: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

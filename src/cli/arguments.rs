@@ -83,6 +83,8 @@ pub enum Command {
     #[command(subcommand)]
     Pool(commands::pool::PoolCommand),
     #[command(subcommand)]
+    Notify(commands::notify::NotifyCommand),
+    #[command(subcommand)]
     Ticket(commands::ticket::TicketCommand),
     #[command(subcommand)]
     Context(commands::context::ContextCommand),

@@ -53,6 +53,7 @@ pub(crate) mod join;
 pub(crate) mod module;
 mod module_client;
 pub(crate) mod net;
+pub(crate) mod notify;
 pub(crate) mod pool;
 pub(crate) mod ports;
 pub(crate) mod remove;
@@ -125,6 +126,7 @@ fn entry(command: Command) -> Entry {
 
         Command::Rule(command) => Entry::new(command, rule::run),
         Command::Pool(command) => Entry::new(command, pool::run),
+        Command::Notify(command) => Entry::new(command, notify::run),
         Command::Ticket(command) => Entry::new(command, ticket::run),
         Command::Context(command) => Entry::blocking(command, context::run).unchecked(),
         Command::Module(ModuleCommand::Hook(it)) | Command::Hook(it) => {

@@ -15,7 +15,7 @@ const GROUPS: [(&str, &str); 5] = [
     ("Apps", "deploy run services logs service volume image"),
     ("Cluster", "status plan ui events chat config secret backup restore upgrade doctor"),
     ("Network", "net"),
-    ("Setup", "rule pool ticket context module compute artefact agent completion version"),
+    ("Setup", "rule pool notify ticket context module compute artefact agent completion version"),
 ];
 
 /// Columns of the list of commands, and of the names in it.

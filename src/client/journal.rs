@@ -63,7 +63,7 @@ pub fn new_event(kind: EventKind, subject: &str, text: &str) -> Result<NewEvent,
     }
     let id = clock::value_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let (subject, text) = (subject.to_owned(), text.to_owned());
-    Ok(NewEvent { id, kind, operator: Some(operator()), subject, text, error: None })
+    Ok(NewEvent { operator: Some(operator()), ..NewEvent::new(id, kind, subject, text) })
 }
 
 pub fn new_note(text: &str) -> Result<NewEvent, CommandError> {
@@ -102,6 +102,11 @@ impl AuditEvent {
     pub fn new(kind: EventKind, subject: &str, text: &str) -> Self {
         let (subject, text) = (cut(subject, SUBJECT_SIZE_MAX), cut(text, PART_SIZE_MAX));
         Self { kind, subject, text, error: None }
+    }
+
+    /// `note` is the note of the change in `raptor config log`.
+    pub fn config_change(note: &str) -> Self {
+        Self::new(EventKind::Config, "", &format!("changed the configuration: {note}"))
     }
 
     pub fn with_error(self, error: Option<&str>) -> Self {

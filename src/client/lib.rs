@@ -21,6 +21,7 @@ pub mod interrupt;
 pub mod journal;
 pub mod machines;
 pub mod network;
+pub mod notify;
 pub mod recovery;
 pub mod remote_program;
 pub mod secrets;

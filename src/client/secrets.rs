@@ -109,8 +109,7 @@ pub fn foreign_recovery_keys(session: &Session, status: &AgentStatus) -> Vec<Pro
 pub fn foreign_key_warning(key: &str) -> Problem {
     let message =
         format!("this computer lacks the recovery key {key}, which opens all secrets and backups");
-    let remedy =
-        "`raptor config log` shows who added it, and `raptor secret recovery --new` replaces it";
+    let remedy = "`raptor config log --all` shows who added it, and `raptor secret recovery --new` replaces it";
     let subjects = [Subject::new(SubjectKind::RecoveryKey, key)];
     Problem::new(Reason::ForeignRecoveryKey, subjects, message, remedy).warning()
 }

@@ -16,6 +16,7 @@ pub fn notes(ids: &str) -> Vec<Event> {
             subject: String::new(),
             text: String::new(),
             error: None,
+            detail: None,
         },
     };
     ids.split_whitespace().map(note).collect()
@@ -41,6 +42,7 @@ pub fn note(id: &str, seconds: u64, operator: &str) -> Event {
         subject: String::new(),
         text: id.to_owned(),
         error: None,
+        detail: None,
     };
     let time = Timestamp::from_millis(seconds * 1_000);
     Event { time, member: "web-1".parse().unwrap(), content }

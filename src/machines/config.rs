@@ -26,5 +26,5 @@ pub use module::{InlineModule, Modules, ProvisioningModule};
 pub use schema::{
     ARTEFACT_BYTES_MAX, ARTEFACTS_MAX, AcceptConfig, Artefact, BackupConfig, BackupTarget,
     CertificateIssuer, CertificatesConfig, Config, DnsMode, DnsResolver, GatewayConfig,
-    InterfaceMode, MeshEngine,
+    InterfaceMode, MeshEngine, NotifyConfig, NotifyTarget,
 };

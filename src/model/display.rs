@@ -12,6 +12,16 @@ pub fn abridged_list<T: Display>(items: impl IntoIterator<Item = T>, shown_max: 
     }
 }
 
+/// Lists all `items` as in a sentence: `a, b and c`. Beyond `shown_max` items, it is like [`abridged_list`].
+pub fn spoken_list<T: Display>(items: &[T], shown_max: usize) -> String {
+    match items {
+        [first @ .., last] if (2..=shown_max).contains(&items.len()) => {
+            format!("{} and {last}", abridged_list(first, shown_max))
+        }
+        _ => abridged_list(items, shown_max),
+    }
+}
+
 /// The first `length_max` characters of `text`, without those that could control a terminal.
 pub fn printable_prefix(text: &str, length_max: usize) -> String {
     text.chars().filter(|character| !character.is_control()).take(length_max).collect()

@@ -1,9 +1,12 @@
-//! Events: the entries of the journal. An event says what somebody did, never what a member observed,
-//! because all members observe the same and would each write it.
+//! Events: the entries of the journal. Most events say what somebody did. All members observe the same problems, so
+//! only the coordinator records those.
+
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 use crate::name::Name;
+use crate::problem::ProblemKey;
 use crate::time::Timestamp;
 
 /// Largest sum of the texts of one event, in bytes.
@@ -35,6 +38,12 @@ pub enum EventKind {
     Upgrade,
     /// The volume `subject` was restored, recovered or forked, or lost a snapshot.
     Volume,
+    /// Somebody changed the configuration.
+    Config,
+    /// A problem of `subject` began or ended.
+    Problem,
+    /// The notification target `subject` has accepted a message. A list of all kinds leaves these events out.
+    Notification,
     /// A kind of a newer version of raptor.
     #[serde(other)]
     Unknown,
@@ -55,6 +64,56 @@ pub struct NewEvent {
     pub text: String,
     /// Why it failed, or on how many members; none if it succeeded.
     pub error: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub detail: Option<EventDetail>,
+}
+
+impl NewEvent {
+    /// Returns an event without an operator, an error or a detail.
+    pub fn new(id: String, kind: EventKind, subject: String, text: String) -> Self {
+        Self { id, kind, operator: None, subject, text, error: None, detail: None }
+    }
+}
+
+/// What programs need to know about an event, whose `text` is only for people.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub enum EventDetail {
+    ProblemBegan(ProblemStart),
+    ProblemEnded {
+        /// The id of the event that recorded the beginning.
+        began: String,
+        /// When the problem was last seen.
+        at: Timestamp,
+    },
+    /// The members have created a machine by themselves.
+    MachineCreated,
+    /// The members have destroyed a machine by themselves.
+    MachineDestroyed,
+    Delivered {
+        /// The id of the secret's value that holds the target's URL. It changes with the URL.
+        url_version: String,
+        /// The ids of the events that the message has reported.
+        events: Vec<String>,
+    },
+    /// A detail of a newer version.
+    #[serde(other)]
+    Unknown,
+}
+
+/// The beginning of a problem.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProblemStart {
+    #[serde(flatten)]
+    pub key: ProblemKey,
+    /// When the problem was first seen.
+    pub at: Timestamp,
+    /// Some of the members that the problem was about.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub members: BTreeSet<String>,
+    /// The member that saw the problem, if it missed so many members that it may have been cut off itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub isolated_observer: Option<Name>,
 }
 
 /// An event of the journal. Programs rely on the keys (`raptor events -o json`).

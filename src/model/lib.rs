@@ -27,6 +27,7 @@ pub mod manifest;
 pub mod member;
 pub mod name;
 pub mod nested_mounts;
+pub mod notification;
 pub mod platform;
 pub mod pool;
 pub mod problem;
@@ -55,7 +56,7 @@ pub use app::{
 };
 pub use certificate::{CertificateRecord, CertificateRecords};
 pub use cluster::{ClusterId, Genesis};
-pub use event::{EVENT_SIZE_MAX, Event, EventKind, NewEvent};
+pub use event::{EVENT_SIZE_MAX, Event, EventDetail, EventKind, NewEvent};
 pub use facts::{FACTS_SIZE_MAX, Facts, LinkMode, NatKind, SignedFacts};
 pub use field_path::{DEPTH_MAX, FieldChange, FieldChangeError, FieldPath, KEY_LENGTH_MAX};
 pub use hash_key::HashKey;
@@ -73,7 +74,9 @@ pub use machine::{
 pub use member::{Member, MemberAttributes, Role, Status, is_mass_failure};
 pub use name::Name;
 pub use platform::Platform;
-pub use problem::{Failure, Problem, ProblemKind, Reason, Severity, Subject, SubjectKind};
+pub use problem::{
+    Failure, Problem, ProblemKey, ProblemKind, Reason, Severity, Subject, SubjectKind,
+};
 pub use progress::{AnnotatedProgress, NoProgress, Progress};
 pub use scaling_rule::{DEFAULT_RULE, FleetLimits, ScalingRule, ScalingRules, UNSELECTABLE_WORDS};
 pub use schedule::Schedule;

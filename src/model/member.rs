@@ -162,6 +162,10 @@ pub struct Member {
     /// Milliseconds since it stopped for a restart; none if it announced none or is back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restarting_for_ms: Option<u64>,
+    /// When the member that lists it lost contact. `None` while it is alive, and if the listing agent has not seen it
+    /// since its own start.
+    #[serde(default)]
+    pub last_seen_at: Option<Timestamp>,
 }
 
 /// Whether half of the members or more have failed: then the member that sees this may be cut off itself.

@@ -20,7 +20,8 @@ pub struct Problem {
     /// One sentence, which names the member or the service.
     pub message: String,
     pub remedy: String,
-    /// What follows `raptor` in the remedy, if a person can paste it on any computer and lose nothing.
+    /// What follows `raptor` in the remedy, if a user can paste it on any computer. A command that loses data asks
+    /// for confirmation.
     #[serde(default)]
     pub command: Option<String>,
     #[serde(default)]
@@ -28,6 +29,18 @@ pub struct Problem {
     /// Empty if the problem is about the whole cluster.
     #[serde(default)]
     pub subjects: BTreeSet<Subject>,
+    /// The problems that this problem causes, the worst first. They have no consequences themselves.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub consequences: Vec<Problem>,
+}
+
+/// Identifies what is wrong with one subject, for as long as that lasts. A [`Problem`] can have several keys, because
+/// subjects with the same fault share a problem.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ProblemKey {
+    pub reason: Reason,
+    /// `None` if the problem is about the whole cluster.
+    pub subject: Option<Subject>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -64,6 +77,7 @@ pub enum ProblemKind {
     Spread,
     Backup,
     Bans,
+    Notify,
     Module,
     /// Something could not be checked, or a newer version uses another word.
     #[serde(other)]
@@ -85,6 +99,7 @@ impl Problem {
             command: None,
             reason,
             subjects: subjects.into_iter().collect(),
+            consequences: Vec::new(),
         }
     }
 
@@ -96,13 +111,15 @@ impl Problem {
         command: &str,
         effect: &str,
     ) -> Self {
-        // Parts of it come from other machines, and a person pastes it into a shell.
+        Self::new(reason, subjects, message, format!("`raptor {command}` {effect}"))
+            .offering(command)
+    }
+
+    /// Sets [`Self::command`], unless a shell would interpret a part of `command`.
+    pub fn offering(self, command: &str) -> Self {
+        // Parts of the command come from other machines, and a user pastes it into a shell.
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b" ._-/".contains(&byte);
-        let offered = command.bytes().all(is_plain).then(|| command.to_owned());
-        Self {
-            command: offered,
-            ..Self::new(reason, subjects, message, format!("`raptor {command}` {effect}"))
-        }
+        Self { command: command.bytes().all(is_plain).then(|| command.to_owned()), ..self }
     }
 
     pub fn warning(self) -> Self {
@@ -125,6 +142,29 @@ impl Problem {
 
     pub fn is_about_member(&self, name: &str) -> bool {
         self.names_of(SubjectKind::Member).any(|member| member == name)
+    }
+
+    /// Returns this problem, followed by its consequences.
+    pub fn and_consequences(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.consequences)
+    }
+
+    /// Returns one key for each subject. The members count only if there are no other subjects, because a service or
+    /// a volume keeps its problem when it moves to another member.
+    pub fn keys(&self) -> Vec<ProblemKey> {
+        // A suspected member soon counts as failed, but its outage is still the same.
+        let reason = if self.reason.is_outage() { Reason::MemberFailed } else { self.reason };
+
+        let (members, others): (Vec<&Subject>, Vec<&Subject>) =
+            self.subjects.iter().partition(|subject| subject.kind == SubjectKind::Member);
+        let subjects = if others.is_empty() { members } else { others };
+        if subjects.is_empty() {
+            return vec![ProblemKey { reason, subject: None }];
+        }
+        subjects
+            .into_iter()
+            .map(|subject| ProblemKey { reason, subject: Some(subject.clone()) })
+            .collect()
     }
 }
 

@@ -47,6 +47,13 @@ impl Timestamp {
         let (text, today) = (self.date_and_time(), now.date_and_time());
         format!("{} UTC", text.strip_prefix(&today[..11]).unwrap_or(&text))
     }
+
+    /// Like [`Self::time_of_day`], without the seconds: `14:04 UTC`.
+    pub fn minute_of_day(self, now: Self) -> String {
+        let time = self.time_of_day(now);
+        let minute = time.rsplit_once(':').map_or(time.as_str(), |(minute, _)| minute);
+        format!("{minute} UTC")
+    }
 }
 
 pub fn millis(duration: Duration) -> u64 {

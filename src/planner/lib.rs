@@ -3,6 +3,7 @@
 //!
 //! It must stay pure: state and time come in as arguments, and a plan comes out as data.
 
+pub mod alerts;
 pub mod certificates;
 pub mod computers;
 pub mod machines;

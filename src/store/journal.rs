@@ -182,6 +182,10 @@ impl Journal {
     pub fn select(&self, selection: &Selection, now: Timestamp) -> Vec<EventKey> {
         let is_new = |entry: &Entry| entry.arrival >= selection.after_arrivals;
         let mut found: Vec<_> = self.entries(selection.kind).filter(|it| is_new(it.1)).collect();
+        if selection.kind.is_none() {
+            // These receipts are raptor's own bookkeeping.
+            found.retain(|(series, _)| kind_of(series.kind) != EventKind::Notification);
+        }
         let mut ids: BTreeSet<u64> = found.iter().map(|(_, entry)| entry.id).collect();
         for (_, earlier) in self.entries(selection.kind).filter(|it| !is_new(it.1)) {
             ids.remove(&earlier.id);

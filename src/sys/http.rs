@@ -37,6 +37,28 @@ pub fn client_that_trusts(root: &str) -> Result<ClientBuilder, rustls::Error> {
         .redirect(Policy::none()))
 }
 
+/// Why a text is not a URL that [`client`] can call. The message never repeats the text, which may be a secret.
+#[derive(Debug, thiserror::Error)]
+pub enum UrlError {
+    #[error("{0}")]
+    Syntax(String),
+    #[error("it does not begin with https:// or http://")]
+    Scheme,
+}
+
+/// Parses an HTTP or HTTPS URL.
+///
+/// # Errors
+///
+/// Fails if `text` has another scheme, or is not a URL.
+pub fn parse_url(text: &str) -> Result<Url, UrlError> {
+    let scheme = text.trim().split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
+    if !matches!(scheme.as_deref(), Some("http" | "https")) {
+        return Err(UrlError::Scheme);
+    }
+    Url::parse(text).map_err(|error| UrlError::Syntax(error.to_string()))
+}
+
 pub fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())

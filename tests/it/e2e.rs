@@ -31,6 +31,7 @@ mod loopback;
 mod modules;
 mod moto;
 mod namespaces;
+mod notify;
 mod pending_edits;
 pub(crate) mod port_forwarding;
 mod process_tasks;

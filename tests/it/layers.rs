@@ -12,7 +12,7 @@ const AGENT_LAYERS: [&[&str]; 9] = [
     &["fleet", "ingress", "monitors"],
     &["tasks"],
     &["scheduler", "upgrade"],
-    &["node", "volumes"],
+    &["alerts", "node", "volumes"],
     &["server"],
     &["daemon"],
 ];

@@ -142,6 +142,10 @@ pub enum Fault {
     KillCopiers,
     /// The machine's calls to the cloud are slow, and fail before or after their effect.
     FlakyCloud,
+    /// The machine reaches the members, but no notification target.
+    NoInternet,
+    /// The notification target rejects the requests of this machine.
+    FailingTarget,
     /// The wall clock is wrong by this many seconds.
     WrongClock(i64),
 }
@@ -160,6 +164,8 @@ impl Fault {
                 | Self::SlowGateway
                 | Self::KillCopiers
                 | Self::FlakyCloud
+                | Self::NoInternet
+                | Self::FailingTarget
         )
     }
 
@@ -220,6 +226,8 @@ impl Step {
                     ("hang-gateway", []) => Fault::HangGateway,
                     ("slow-gateway", []) => Fault::SlowGateway,
                     ("flaky-cloud", []) => Fault::FlakyCloud,
+                    ("no-internet", []) => Fault::NoInternet,
+                    ("failing-target", []) => Fault::FailingTarget,
                     ("kill-copiers", []) => Fault::KillCopiers,
                     ("wrong-clock", ["by", seconds]) => Fault::WrongClock(parse_number(seconds)),
                     _ => reject("unknown fault"),

@@ -7,6 +7,7 @@ mod commands;
 mod conditions;
 mod data;
 mod fleet;
+mod notifications;
 mod recovery;
 mod tasks;
 
@@ -71,6 +72,7 @@ pub type Verdict<T = ()> = Result<T, Violation>;
 pub struct Checker {
     pub tasks: tasks::TaskLog,
     pub writes: data::Ledger,
+    pub messages: Vec<notifications::Message>,
 }
 
 impl Checker {
@@ -91,6 +93,12 @@ impl Checker {
                 world.timeline.record(Some(index), text);
                 self.writes.check_event(world, index, &event)?;
                 self.tasks.check_event(world, index, event)?;
+            }
+
+            let notifications = std::mem::take(&mut machine.state().notifications);
+            for notification in notifications {
+                world.timeline.record(Some(index), format!("notifies: {:?}", notification.text));
+                self.messages.push(notifications::Message { at: world.now, notification });
             }
         }
 

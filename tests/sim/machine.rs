@@ -23,13 +23,16 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use raptor_agent::host::copier::{CopierHandler, CopierJob};
 use raptor_agent::host::gateway::{Gateway, GatewayTable};
+use raptor_agent::host::webhook::WebhookRequest;
 use raptor_agent::host::{Host, HostEvent, Socket, Subscription};
 use raptor_agent::process::program::ProcessEvent;
 use raptor_api::AgentError;
+use raptor_api::notify::DeliveryError;
 use raptor_machines::config::Home;
 use raptor_machines::executor::spawned_key_file;
 use raptor_machines::infrastructure::Infrastructure;
 use raptor_mesh::SocketError;
+use raptor_model::notification::Notification;
 use raptor_model::{ClusterId, Moment, NodeId, TaskSpec, Timestamp};
 use raptor_planner::services::survey::Found;
 use raptor_runtime::{TaskError, TaskRuntime};
@@ -101,6 +104,8 @@ pub struct State {
     pub secret_keys: BTreeSet<WrappedKey>,
     /// The members whose eviction this machine has signed.
     pub evicted_members: BTreeSet<NodeId>,
+    /// The notifications that a target has accepted from this machine since the last round.
+    pub notifications: Vec<Notification>,
     /// The locked file of each lease that a fence watches.
     fences: BTreeMap<PathBuf, File>,
 }
@@ -136,6 +141,7 @@ impl Machine {
                 gateway_table: GatewayTable::default(),
                 secret_keys: BTreeSet::new(),
                 evicted_members: BTreeSet::new(),
+                notifications: Vec::new(),
                 fences: BTreeMap::new(),
             }),
             engine: Mutex::default(),
@@ -389,6 +395,22 @@ impl Host for Machine {
         handler: &mut dyn CopierHandler,
     ) -> Result<Value, SnapshotError> {
         copier::Copier { machine: self, handler }.run(job).await
+    }
+
+    /// The target is on the internet, like the cloud. It understands only the format `json`.
+    async fn send_webhook(&self, request: WebhookRequest) -> Result<(), DeliveryError> {
+        sleep(Duration::from_millis(self.random(20..400))).await;
+        if self.has(Fault::Partition) || self.has(Fault::NoInternet) {
+            return Err(DeliveryError::NotSent { cause: "network is unreachable".to_owned() });
+        }
+        if self.has(Fault::FailingTarget) {
+            return Err(DeliveryError::Rejected { status: 503 });
+        }
+
+        self.state().notifications.push(serde_json::from_str(&request.body).unwrap());
+        // The sender can die before it learns of its success.
+        sleep(Duration::from_millis(self.random(20..400))).await;
+        Ok(())
     }
 
     fn start_fence(&self, _home: &Home, lease: &Path) -> io::Result<()> {

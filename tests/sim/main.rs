@@ -17,6 +17,7 @@ mod history;
 mod invariants;
 mod machine;
 mod network;
+mod outages;
 mod process;
 mod run;
 mod scale;
@@ -37,6 +38,9 @@ use raptor_sys::sync::lock;
 use run::{run, shrink};
 
 const TIMELINE_HEADING: &str = " seconds     event";
+
+/// `HISTORY=outages-7` is the history that [`outages::generate`] makes of the seed 7.
+const OUTAGE_PREFIX: &str = "outages-";
 
 /// Reads a range such as `100..200` from an environment variable.
 fn seeds(variable: &str, default: Range<u64>) -> Range<u64> {
@@ -112,6 +116,14 @@ fn named_histories_keep_the_invariants() {
 }
 
 #[test]
+fn messages_match_random_outages() {
+    check_all(
+        seeds("OUTAGE_SEEDS", 0..3).map(|seed| format!("{OUTAGE_PREFIX}{seed}")),
+        run_in_child,
+    );
+}
+
+#[test]
 fn two_processes_print_the_same_timeline() {
     // Seed 0 has late packets of QUIC handshakes, which cannot be replayed yet: see docs/simulation.md.
     check_all(seeds("COMPARED_SEEDS", 1..3), |seed| {
@@ -150,6 +162,8 @@ fn replay() {
     let name = env::var("HISTORY").unwrap_or_else(|_| "0".to_owned());
     let mut history = if let Ok(seed) = name.parse() {
         generate(seed)
+    } else if let Some(Ok(seed)) = name.strip_prefix(OUTAGE_PREFIX).map(str::parse) {
+        outages::generate(seed)
     } else {
         let text = fs::read_to_string(&name)
             .unwrap_or_else(|error| panic!("HISTORY must be a seed or a file: {name}: {error}"));

@@ -26,6 +26,7 @@ declare -A NEEDED_BY=(
     [hypervisor-image]="e2e::hosts::hypervisors::"
     [moto]="e2e::moto::"
     [nomad]="e2e::hosts::orchestrators::nomad"
+    [ntfy]="e2e::notify::ntfy"
     [axe]="e2e::browser::accessibility::"
     [crates]="dependencies::"
     [advisories]="dependencies::no_dependency_has_a_security_advisory"
@@ -35,7 +36,8 @@ declare -A NEEDED_BY=(
     [chromedriver]="e2e::browser::"
     [chromium]="e2e::browser::"
     [cloud-init]="compute::cloud::user_data::"
-    [curl]="e2e::port_forwarding::proxy e2e::install:: e2e::services::routes:: e2e::diagnostics::metrics"
+    [curl]="e2e::port_forwarding::proxy e2e::install:: e2e::services::routes:: e2e::diagnostics::metrics
+        e2e::notify::ntfy"
     [dpkg]="e2e::install::debian_package"
     [git]="e2e::modules::"
     [ip]="e2e::namespaces:: e2e::hosts::"
@@ -70,13 +72,14 @@ declare -A PACKAGE_OF=(
 )
 
 # The requirements that `set_up` provides, in the order in which they depend on each other.
-FIXTURES=(docker host-image hypervisor-image moto nomad axe crates advisories)
+FIXTURES=(docker host-image hypervisor-image moto nomad ntfy axe crates advisories)
 declare -A SETUP_OF=(
     [docker]="start a Docker engine until the tests finish (installs docker.io if it is missing)"
     [host-image]="build a Docker image for the test hosts (installs mmdebstrap if it is missing)"
     [hypervisor-image]="build a 1.1 GB Docker image with libvirt and LXC (installs mmdebstrap if it is missing)"
     [moto]="install moto in /var/lib/raptor-tests with pip (installs python3-venv if it is missing)"
     [nomad]="install Nomad in /var/lib/raptor-tests with micromamba"
+    [ntfy]="install ntfy in /var/lib/raptor-tests with micromamba"
     [axe]="download axe-core to ~/.cache/raptor-tests with npm"
     [crates]="download the crates for other platforms, which cargo-deny checks too"
     [advisories]="download the RustSec advisory database with cargo-deny"
@@ -132,7 +135,8 @@ find_fixture() {
     host-image) export_output RAPTOR_TEST_IMAGE tests/support/base-image.sh --find ;;
     hypervisor-image) export_output RAPTOR_TEST_HYPERVISORS tests/support/hypervisors-image.sh --find ;;
     moto) directory=$(tests/support/moto.sh --find) && PATH=$PATH:$directory ;;
-    nomad) export_output RAPTOR_TEST_NOMAD tests/support/nomad.sh --find ;;
+    nomad) export_output RAPTOR_TEST_NOMAD tests/support/conda-tool.sh --find nomad ;;
+    ntfy) export_output RAPTOR_TEST_NTFY tests/support/conda-tool.sh --find ntfy ;;
     axe) export_output RAPTOR_TEST_AXE tests/support/axe.sh --find ;;
     crates) cargo fetch --locked --offline ;;
     advisories) [ "${FETCHED_ADVISORIES:-no}" = yes ] ;;
@@ -151,7 +155,7 @@ set_up() {
         python3 -c 'import ensurepip' 2>/dev/null || apt_install python3-venv
         as_root tests/support/moto.sh
         ;;
-    nomad) as_root tests/support/nomad.sh ;;
+    nomad | ntfy) as_root tests/support/conda-tool.sh "$1" ;;
     axe) tests/support/axe.sh ;;
     crates) cargo fetch --locked ;;
     advisories) timeout 120 cargo deny fetch db && FETCHED_ADVISORIES=yes ;;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use raptor_api::member_overview;
 use raptor_machines::config::load::strip;
 use raptor_machines::config::usable::of_document;
-use raptor_machines::config::{Artefact, GatewayConfig};
+use raptor_machines::config::{Artefact, GatewayConfig, NotifyConfig};
 use raptor_model::secret::mark_stolen;
 use raptor_model::{
     AppRecord, AppRecords, CertificateRecords, FieldPath, Labels, MachineRecords, MemberAttributes,
@@ -49,6 +49,7 @@ pub(crate) struct DocumentView {
     /// The document's layer of the configuration, without the user's own values, which raptor ignores.
     pub(crate) config: Arc<Value>,
     pub(crate) gateway: GatewayConfig,
+    pub(crate) notify: Arc<NotifyConfig>,
     /// The artefacts of the configuration by name, or `None` if this version cannot read them.
     pub(crate) artefacts: Option<Arc<BTreeMap<String, Artefact>>>,
 
@@ -156,6 +157,7 @@ impl DocumentView {
         }
 
         self.gateway = of_document(&config, &["gateway"]).gateway;
+        self.notify = Arc::new(of_document(&config, &["notify"]).notify);
         self.artefacts = match config.get("artefacts") {
             Some(artefacts) => serde_json::from_value(strip(artefacts)).ok().map(Arc::new),
             None => Some(Arc::default()),

@@ -51,6 +51,8 @@ pub enum Subsystem {
     Names,
     Https,
     Fleet,
+    /// The notification targets that this member sends to.
+    Notify,
     Takeover,
     /// The member keeps forks of a removed app. The coordinator reports those of deployed apps.
     Forks,
@@ -140,6 +142,10 @@ pub enum Fault {
     FleetStepFails {
         action: String,
         compute_type: String,
+        cause: String,
+    },
+    NotificationFails {
+        target: String,
         cause: String,
     },
 

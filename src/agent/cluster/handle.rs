@@ -55,7 +55,11 @@ pub enum Command {
     SetFact(Fact, ReplySender<()>),
     BanView(ReplySender<BanView>),
     /// The document's latest changes, newest first.
-    Log(usize, ReplySender<Vec<DocumentLogLine>>),
+    Log {
+        limit: usize,
+        only_config: bool,
+        reply: ReplySender<Vec<DocumentLogLine>>,
+    },
     /// One change of the document, by its id or the unique start of it.
     Entry(String, ReplySender<HistoryEntry>),
     Authorship(ReplySender<Authorship>),

@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::unfold;
 use raptor_api::AgentError;
+use raptor_api::notify::DeliveryError;
 use raptor_machines::config::Home;
 use raptor_machines::infrastructure::{Infrastructure, RealInfrastructure};
 use raptor_mesh::Endpoint;
@@ -30,6 +31,7 @@ use tokio::sync::mpsc;
 
 use crate::host::copier::{CopierHandler, CopierJob};
 use crate::host::gateway::Gateway;
+use crate::host::webhook::{self, WebhookRequest};
 use crate::host::{Host, HostEvent, Socket, Subscription};
 use crate::ingress::gateway::LocalGateway;
 use crate::process::program::{self, ProcessEvent, is_systemd_unit};
@@ -115,6 +117,10 @@ impl Host for System {
         handler: &mut dyn CopierHandler,
     ) -> Result<Value, SnapshotError> {
         job.run_in_child(OWN_PROGRAM, handler).await
+    }
+
+    async fn send_webhook(&self, request: WebhookRequest) -> Result<(), DeliveryError> {
+        webhook::send(request).await
     }
 
     fn start_fence(&self, home: &Home, lease: &Path) -> io::Result<()> {

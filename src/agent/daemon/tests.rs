@@ -358,7 +358,14 @@ async fn requests_get_the_same_answers_over_the_socket_the_mesh_and_in_the_proce
     let [own, other] = [0, 1].map(|index| machines[index].context.as_ref().unwrap());
     for client in [machines[0].serve(), own.api().client(node), other.api().client(node)] {
         assert_eq!(client.status().await.unwrap().node, node);
-        assert_eq!(client.call(&GetDocumentLog { limit: Some(1) }).await.unwrap().len(), 1);
+        assert_eq!(
+            client
+                .call(&GetDocumentLog { limit: Some(1), only_config: false })
+                .await
+                .unwrap()
+                .len(),
+            1
+        );
         assert_eq!(client.call(&GetSshInfo { node: node.to_string() }).await.unwrap().node, node);
         assert_eq!(client.run(node, vec!["false".to_owned()]).await, Ok(Some(1)));
         let error = AgentError::from(client.force_evict("a/b &c").await.unwrap_err());

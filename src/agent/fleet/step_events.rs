@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_model::{MachineRecord, Moment, RequestId};
+use raptor_model::{EventDetail, EventKind, MachineRecord, Moment, NewEvent, RequestId};
 use raptor_planner::machines::{FleetPlan, FleetStep, FleetView, OperationId, StepOutcome};
 
 use crate::cluster::faults::Fault;
@@ -47,6 +47,15 @@ impl StepKind {
             Self::Create | Self::CheckDisk | Self::CleanUp => None,
         }
     }
+
+    /// Returns `None` if the success of the step is not worth a notification.
+    fn detail(self) -> Option<EventDetail> {
+        match self {
+            Self::Enter => Some(EventDetail::MachineCreated),
+            Self::Destroy => Some(EventDetail::MachineDestroyed),
+            Self::Create | Self::CheckDisk | Self::Evict | Self::CleanUp => None,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -69,9 +78,6 @@ struct Streak {
     removes: Option<RequestId>,
 }
 
-/// The subject, text and error of an event.
-pub(crate) type StepEvent = (String, String, Option<String>);
-
 #[derive(Debug, Default)]
 pub(crate) struct StepEvents {
     running: BTreeMap<OperationId, StepSummary>,
@@ -93,7 +99,7 @@ impl StepEvents {
         id: OperationId,
         outcome: &StepOutcome,
         was_needless: bool,
-    ) -> Option<StepEvent> {
+    ) -> Option<NewEvent> {
         let StepSummary { machine, compute_type, kind, details, removes } =
             self.running.remove(&id)?;
         self.streaks.retain(|_, streak| now.since(streak.at) < FAILING_KEPT);
@@ -104,7 +110,7 @@ impl StepEvents {
                 return None;
             }
             let text = format!("{} {machine}{details}", kind.past_tense()?);
-            return Some((machine, text, None));
+            return Some(NewEvent { detail: kind.detail(), ..machine_event(machine, text) });
         };
         self.streaks.insert(step, Streak { count, at: now, reason: why.clone(), removes });
         self.failures.retain(|_, written| now.since(*written) < FAILURE_INTERVAL);
@@ -115,7 +121,7 @@ impl StepEvents {
         }
         self.failures.insert(key, now);
         let text = format!("could not {verb} {machine}{details}");
-        Some((machine, text, Some(why.clone())))
+        Some(NewEvent { error: Some(why.clone()), ..machine_event(machine, text) })
     }
 
     /// Forgets the failures of steps that are no longer needed. Their remedies could do harm, such as destroying a
@@ -146,6 +152,11 @@ impl StepEvents {
             cause: streak.reason.clone(),
         })
     }
+}
+
+/// The journal chooses the event's id.
+fn machine_event(machine: String, text: String) -> NewEvent {
+    NewEvent::new(String::new(), EventKind::Machine, machine, text)
 }
 
 fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
@@ -195,7 +206,7 @@ fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
 mod tests {
     use super::*;
 
-    fn finish(events: &mut StepEvents, minute: u64, outcome: &StepOutcome) -> Option<StepEvent> {
+    fn finish(events: &mut StepEvents, minute: u64, outcome: &StepOutcome) -> Option<NewEvent> {
         let (machine, compute_type) = (format!("web-{minute}"), "hetzner".to_owned());
         let kind = StepKind::Enter;
         events.running.insert(
@@ -209,17 +220,18 @@ mod tests {
     fn step_that_keeps_failing_is_written_once_in_a_while_and_each_success_at_once() {
         let (mut events, failed) =
             (StepEvents::default(), StepOutcome::Failed("no quota".to_owned()));
-        let written: Vec<StepEvent> =
+        let written: Vec<NewEvent> =
             (0..20).filter_map(|minute| finish(&mut events, minute, &failed)).collect();
-        let texts: Vec<&str> = written.iter().map(|(_, text, _)| text.as_str()).collect();
+        let texts: Vec<&str> = written.iter().map(|event| event.text.as_str()).collect();
         assert_eq!(texts, ["could not create web-0", "could not create web-15"]);
-        assert_eq!(written[0].2.as_deref(), Some("no quota"));
+        assert_eq!(written[0].error.as_deref(), Some("no quota"));
         let at = |minute: u64| Moment::at(Duration::from_secs(minute * 60));
         let failing = "every attempt to create a machine of hetzner fails: no quota";
         assert_eq!(events.failing(at(20)).unwrap().to_string(), failing);
         assert_eq!(events.failing(at(30)), None);
         let done = finish(&mut events, 20, &StepOutcome::Done);
         assert_eq!(events.failing(at(20)), None);
-        assert_eq!(done, Some(("web-20".to_owned(), "created web-20".to_owned(), None)));
+        let created = machine_event("web-20".to_owned(), "created web-20".to_owned());
+        assert_eq!(done, Some(NewEvent { detail: Some(EventDetail::MachineCreated), ..created }));
     }
 }

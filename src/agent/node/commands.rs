@@ -15,7 +15,7 @@ use raptor_model::{
     Reason, SecretKey, Stamp, Status, Timestamp,
 };
 use raptor_store::document::store::{find_entry, read_history};
-use raptor_store::document::{HistoryEntry, SyncError, TicketRecord};
+use raptor_store::document::{CONFIG, HistoryEntry, SyncError, TicketRecord};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::process::process_id;
 use raptor_sys::task::{spawn, spawn_blocking};
@@ -93,7 +93,7 @@ impl Core {
                 };
                 self.when_stored(Box::new(done));
             }
-            Command::Log(limit, reply) => self.log(limit, reply),
+            Command::Log { limit, only_config, reply } => self.log(limit, only_config, reply),
             Command::Entry(id, reply) => self.with_history(move |folder| {
                 let missing = || format!("the history of this member has no change {id:?}");
                 let entry = find_entry(folder, &id);
@@ -239,8 +239,8 @@ impl Core {
             "none of the other members answers at its last address{place} or in {name}'s networks: they \
              or the network are down, UDP is blocked, or they have evicted {name}"
         );
-        let remedy = "to find out and reconnect, run `raptor members` on a computer that reaches all \
-                      members, and if they will not return, `raptor prune` removes them";
+        let remedy = "if they are running, `raptor members` on a computer that reaches all members \
+                      reconnects them";
         Some(self.own_problem(Reason::MemberIsolated, message, remedy))
     }
 
@@ -275,7 +275,7 @@ impl Core {
         self.write(&request.note, &request.changes, Box::new(done));
     }
 
-    fn log(&self, limit: usize, reply: ReplySender<Vec<DocumentLogLine>>) {
+    fn log(&self, limit: usize, only_config: bool, reply: ReplySender<Vec<DocumentLogLine>>) {
         let DocumentMembers { members, evicted, .. } = self.document_members();
         let names: BTreeMap<NodeId, Name> = members
             .iter()
@@ -291,7 +291,14 @@ impl Core {
                 note: entry.note,
                 paths: entry.changes.into_iter().map(|change| change.path).collect(),
             };
-            answer(reply, Ok(read_history(folder, limit).into_iter().map(line).collect()));
+            let is_wanted = |entry: &HistoryEntry| {
+                let mut paths = entry.changes.iter().map(|change| &change.path);
+                !only_config || paths.any(|path| path.split('.').next() == Some(CONFIG))
+            };
+            answer(
+                reply,
+                Ok(read_history(folder, limit, is_wanted).into_iter().map(line).collect()),
+            );
         });
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::error::chain;
-use raptor_api::member_overview::{self, RecoveryForecast};
+use raptor_api::member_overview::{self, MissingMember};
 use raptor_machines::config::usable::of_document;
 use raptor_model::pool::SpareState;
 use raptor_model::{
@@ -255,23 +255,15 @@ impl Core {
             })
         };
 
-        let forecast = |member: &Member| {
-            let own_rules: Vec<_> = rules.values().filter(|rule| rule.counts(member)).collect();
-            let is_needed = own_rules.iter().any(|rule| is_short(rule));
+        let describe = |member: Member| {
+            let own_rules: Vec<_> = rules.values().filter(|rule| rule.counts(&member)).collect();
             let is_replaced = !own_rules.is_empty()
-                && !is_needed
-                && own_rules.iter().all(|rule| has_successor(rule, member));
-            match self.parts.gossip.facts(member.id) {
-                _ if is_replaced => RecoveryForecast::Replaced,
-                Some(facts) if is_restarting(facts) => RecoveryForecast::Restarts,
-                _ if is_needed => RecoveryForecast::WillBeReplaced,
-                _ => RecoveryForecast::Unknown,
-            }
+                && own_rules.iter().all(|rule| !is_short(rule) && has_successor(rule, &member));
+            let has_data = self.committed.data.contains_key(&member.id);
+            MissingMember { member, is_replaced, has_data }
         };
-        members
-            .iter()
-            .filter_map(|member| member_overview::trouble(member, forecast(member)))
-            .collect()
+        let missing: Vec<MissingMember> = members.into_iter().map(describe).collect();
+        member_overview::member_problems(&missing, wall_clock())
     }
 
     /// Why the machine of a request cannot join: it was destroyed meanwhile.

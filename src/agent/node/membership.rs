@@ -273,6 +273,7 @@ impl Core {
                     status: if *node == me { Some(Status::Alive) } else { self.status_of(*node) },
                     facts,
                     restarting_for: since.filter(|_| facts.is_some_and(is_restarting)),
+                    last_seen_at: self.contacts.lost_at(*node),
                     via: route.map(|route| route.first_hop).filter(|hop| hop != node),
                     rtt_ms: route.map(|route| route.rtt_ms),
                 };

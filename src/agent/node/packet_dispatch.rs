@@ -10,6 +10,7 @@ use raptor_mesh::{
     AgentProtocol, ControlEvent, Endpoint, MeshOutput, SendError, TrustPolicy, interfaces,
 };
 use raptor_model::NodeId;
+use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn;
 
 use crate::node::{Core, CoreEvent};
@@ -209,6 +210,7 @@ impl Core {
                 }
                 GossipOutput::StatusChanged { node, status } => {
                     tracing::info!(node = %node.short(), %status, "status");
+                    self.contacts.record(node, status, wall_clock());
                     self.refresh_soon();
                 }
                 GossipOutput::FactsChanged { node, has_restarted } => {

@@ -113,6 +113,20 @@ impl Core {
         ))
     }
 
+    fn mute_warning(&self) -> Option<Problem> {
+        let now = wall_clock();
+        let until = self.committed.notify.muted_until.filter(|until| *until > now)?;
+        let message = format!("notifications are muted until {}", until.minute_of_day(now));
+        let warning = Problem::with_command(
+            Reason::NotificationsMuted,
+            [],
+            message,
+            "notify mute off",
+            "ends that",
+        );
+        Some(warning.warning())
+    }
+
     /// Returns a problem whose only subject is this member.
     pub(crate) fn own_problem(&self, reason: Reason, message: String, remedy: &str) -> Problem {
         Problem::new(reason, [Subject::member(self.own_name())], message, remedy)
@@ -174,14 +188,13 @@ impl Core {
     pub(crate) fn known_problems(&self) -> Vec<Problem> {
         let features = &self.parts.features;
         let mut problems: Vec<Problem> = self.committed.backups.problems().collect();
-        match self.isolation_problem() {
-            Some(isolation) => problems.push(isolation),
-            None => problems.extend(self.member_problems()),
-        }
+        problems.extend(self.member_problems());
+        problems.extend(self.isolation_problem());
 
         problems.extend(self.local_problems());
         problems.extend(self.old_volume_problems());
         problems.extend(self.restore_problem());
+        problems.extend(self.mute_warning());
         problems.extend(self.ipv4_problem());
         problems.extend(self.theft_problems());
         problems.extend(self.upgrade_view().problems());

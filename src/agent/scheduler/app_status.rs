@@ -15,7 +15,7 @@ use raptor_model::{
     Timestamp,
 };
 use raptor_planner::services::exposure::{self, Site};
-use raptor_planner::services::plan::FetchView;
+use raptor_planner::services::plan::{FetchView, HostResource};
 use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView};
 use raptor_sys::clock::wall_clock;
 
@@ -222,10 +222,21 @@ impl KnownApp {
             unpublished,
             engine_problems: engine_problems(app_tasks, service, Some(spec)),
             unreachable_nodes: BTreeSet::new(),
+            depends_on: target.map(|target| dependencies(app, target)).unwrap_or_default(),
             note: notes.join("; "),
             tasks,
         }
     }
+}
+
+/// See [`ServiceReport::depends_on`].
+fn dependencies(app: &str, target: &ServiceTarget) -> BTreeSet<Subject> {
+    let services = target.needs.iter().map(|need| Subject::service(app, &need.service));
+    let volumes = target.holds.iter().filter_map(|resource| match resource {
+        HostResource::Volume(name) => Some(Subject::volume(name)),
+        _ => None,
+    });
+    services.chain(volumes).collect()
 }
 
 /// How long a server may run before it is odd that it does not listen.
@@ -318,6 +329,7 @@ pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
         unpublished: Vec::new(),
         engine_problems: engine_problems(&tasks, service, None),
         unreachable_nodes: BTreeSet::new(),
+        depends_on: BTreeSet::new(),
         note: String::new(),
         tasks: tasks.by_service[service]
             .iter()

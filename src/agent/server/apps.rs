@@ -368,7 +368,10 @@ fn newer_backup(status: &CopyStatus) -> Option<Problem> {
         format!("{volume}: {target} has a copy from {time}, newer than that of any member");
     let subjects = [Subject::volume(volume), Subject::new(SubjectKind::BackupTarget, target)];
     let target = hint_argument(target);
-    let remedy = format!("if its owner is dead: `raptor volume recover {volume} --from {target}`");
+    let remedy = format!(
+        "if its owner will not return, `raptor volume recover {volume} --from {target}` continues from the \
+         backup of {time}, without the later writes"
+    );
     Some(Problem::new(Reason::BackupIsNewer, subjects, message, remedy).warning())
 }
 
@@ -470,6 +473,7 @@ fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
         unpublished: Vec::new(),
         engine_problems: BTreeSet::new(),
         unreachable_nodes: BTreeSet::new(),
+        depends_on: BTreeSet::new(),
         note: "unknown".to_owned(),
         tasks: Vec::new(),
     };

@@ -19,6 +19,7 @@ use raptor_planner::services::Step;
 use raptor_store::secrets::Decryptor;
 use tokio::sync::watch;
 
+use crate::alerts::delivery::{Failures, Notifier};
 use crate::bans::{BanContext, Bans};
 use crate::blobs::artefact_fetcher::DownloadErrors;
 use crate::blobs::fetch::Blobs;
@@ -82,6 +83,7 @@ struct AgentParts {
     api: MemberApi,
     scheduler: SchedulerHandle,
     download_errors: DownloadErrors,
+    notify_failures: Failures,
     port_connections: PeerLimit,
 }
 
@@ -139,6 +141,7 @@ impl AgentContext {
             presence: Mutex::default(),
             scheduler: SchedulerHandle::default(),
             download_errors: DownloadErrors::default(),
+            notify_failures: Failures::default(),
             port_connections: PeerLimit::new(CONNECTS_OF_ONE_MAX),
         });
         (Self { parts, caller: Caller::Owner, peer: None }, queue)
@@ -149,6 +152,16 @@ impl AgentContext {
             bans: Arc::clone(&self.parts.bans),
             cluster: self.cluster().clone(),
             api: self.api().clone(),
+        }
+    }
+
+    pub(crate) fn notifier(&self) -> Notifier {
+        Notifier {
+            host: Arc::clone(&self.parts.host),
+            cluster: self.cluster().clone(),
+            api: self.api().clone(),
+            vault: Arc::clone(self.vault()),
+            failures: Arc::clone(&self.parts.notify_failures),
         }
     }
 

@@ -42,6 +42,7 @@ use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::alerts::delivery::{self, Notifier};
 use crate::cluster::handle::{Command, ReplySender};
 use crate::net::tcp_forward::carry;
 use crate::net::udp_over_stream;
@@ -138,9 +139,14 @@ pub(super) async fn dispatch(
 fn feature_routes(routes: Routes) -> Routes {
     routes
         .feature(AgentContext::bans, bans::routes)
+        .feature(AgentContext::notifier, notify_routes)
         .feature(AgentContext::ring, ring_routes)
         .feature(AgentContext::volumes, volumes::routes)
         .feature(AgentContext::volumes, snapshots::routes)
+}
+
+fn notify_routes(routes: Routes<Notifier>) -> Routes<Notifier> {
+    routes.json(delivery::call_target).json(delivery::test_target)
 }
 
 fn ring_routes(routes: Routes<RingContext>) -> Routes<RingContext> {
@@ -164,8 +170,10 @@ fn event_loop_routes(routes: Routes) -> Routes {
         .command(Command::CreateTicket)
         .command(|RevokeTicket { id }, reply| Command::RevokeTicket(id, reply))
         .command(Command::Write)
-        .command(|GetDocumentLog { limit }, reply| {
-            Command::Log(limit.unwrap_or(LOG_LIMIT) as usize, reply)
+        .command(|GetDocumentLog { limit, only_config }, reply| Command::Log {
+            limit: limit.unwrap_or(LOG_LIMIT) as usize,
+            only_config,
+            reply,
         })
         .command(|GetDocumentEntry { id }, reply| Command::Entry(id, reply))
         .command(|GetAuthorship, reply| Command::Authorship(reply))

@@ -16,7 +16,9 @@ use raptor_api::{AgentError, VolumeDriver, VolumeRequest, WriteRequest};
 use raptor_model::lease::Tenure;
 use raptor_model::snapshot::{Snapshot, StoreReport};
 use raptor_model::volume_history::DataOrigin;
-use raptor_model::{AppRecord, AppRecords, EventKind, FieldChange, MemberAttributes, Name, Status};
+use raptor_model::{
+    AppRecord, AppRecords, EventKind, FieldChange, MemberAttributes, Name, NewEvent, Status,
+};
 use raptor_planner::services::copies::{
     RecoveryPlan, accept_later_owners, plan_recovery, plan_resumption, tenure,
 };
@@ -66,6 +68,8 @@ pub(crate) struct PreparedRecovery {
     /// That of the previous owner.
     pub(crate) tenure: Tenure,
     seen: FleetObservation,
+    /// See [`RecoverVolume::operator`].
+    operator: Option<String>,
 }
 
 pub(super) async fn prepare(
@@ -97,13 +101,14 @@ pub(super) async fn prepare(
         })
         .collect();
     let plan = plan(agent, request, (&apps, &members), &list.stores).await?;
-    Ok(PreparedRecovery { tenure: tenure(&apps[&plan.app], plan.previous_owner), plan, seen })
+    let tenure = tenure(&apps[&plan.app], plan.previous_owner);
+    Ok(PreparedRecovery { plan, tenure, seen, operator: request.operator.clone() })
 }
 
 /// Writes the new generations. Until then, nothing of a recovery counts.
 pub(super) async fn commit(
     agent: &VolumeContext,
-    PreparedRecovery { plan, tenure, seen }: PreparedRecovery,
+    PreparedRecovery { plan, tenure, seen, operator }: PreparedRecovery,
     restored: Restored,
 ) -> Result<Recovery, AgentError> {
     let (app, owner) = (&plan.app, &plan.owner_name);
@@ -122,7 +127,8 @@ pub(super) async fn commit(
         let request = WriteRequest { note: note.clone(), changes };
         agent.cluster.write(request).await?;
     }
-    agent.journal.record(EventKind::Volume, app, note, None);
+    let event = NewEvent::new(String::new(), EventKind::Volume, app.clone(), note);
+    agent.journal.record_event(NewEvent { operator, ..event });
     Ok(Recovery { plan, restored })
 }
 

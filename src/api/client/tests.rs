@@ -143,7 +143,14 @@ async fn api_client_sends_changes_and_query_parameters_in_the_api_format() {
     let change = FieldChange::Set { path: "config.a".parse().unwrap(), value: json!(1) };
     let request = WriteRequest { note: "test".to_owned(), changes: vec![change] };
     server.client.write(&request).await.unwrap();
-    assert!(server.client.call(&GetDocumentLog { limit: Some(7) }).await.unwrap().is_empty());
+    assert!(
+        server
+            .client
+            .call(&GetDocumentLog { limit: Some(7), only_config: false })
+            .await
+            .unwrap()
+            .is_empty()
+    );
     let seen = server.seen.lock().unwrap();
     assert_eq!(serde_json::from_str::<WriteRequest>(&seen[0]).unwrap(), request);
     assert_eq!(seen[1], r#"[("limit", "7")]"#);

@@ -97,9 +97,82 @@ fn silent_engine_is_named_once_and_before_its_services() {
     });
     let shop = app("degraded", &changes);
     let problems = of_apps(&[AppStatus { app: "blog".to_owned(), ..shop.clone() }, shop]);
-    assert_eq!(kinds(&problems), ["Problem Engine", "Problem Service", "Problem Service"]);
+    assert_eq!(kinds(&problems), ["Problem Engine"]);
+    assert_eq!(problems[0].message, "blog/db is down: Docker does not answer on c: it hangs");
     assert_eq!(problems[0].remedy, "restart it there");
-    assert_eq!(problems[2].message, "shop/db 0/1: Docker does not answer on c");
+    assert_eq!(kinds(&problems[0].consequences), ["Problem Service"; 2]);
+    assert_eq!(problems[0].consequences[1].message, "shop/db is down: Docker does not answer on c");
+}
+
+/// The members `b` and `c` are dead. `db` has lost its volume on `c`, and `web` needs `db`.
+fn problems_in_an_outage(volume_problem: Option<Problem>, others: &[AppStatus]) -> Vec<Problem> {
+    let members = ["b", "c"].map(Subject::member);
+    let mut agent = agent();
+    agent.set_problems(vec![Problem::new(
+        Reason::MemberFailed,
+        members,
+        "b and c are unreachable",
+        "prune",
+    )]);
+
+    let db = json!({"ready": 0, "tasks": [], "unreachable_nodes": ["c"]});
+    let api = json!({"service": "api", "ready": 0, "tasks": [], "depends_on": [Subject::service("shop", "db")]});
+    let mut shop = app("degraded", &db);
+    shop.services.extend(app("degraded", &api).services);
+    shop.problems.extend(volume_problem);
+
+    let rule = json!({"rule": "default", "alive": 1, "coming": 0, "min": 3, "note": ""});
+    let fleet =
+        serde_json::from_value(json!({"rules": [rule], "actions": [], "waits": []})).unwrap();
+    cluster_problems(&agent, Some(&fleet), Some(&[&[shop], others].concat()))
+}
+
+#[test]
+fn two_dead_machines_are_one_problem_with_the_worst_consequence_first() {
+    let subjects = [Subject::volume("shop_db"), Subject::member("c")];
+    let volume = Problem::with_command(
+        Reason::OwnerUnreachable,
+        subjects,
+        "",
+        "volume recover shop_db",
+        "helps",
+    );
+
+    let [outage] = &problems_in_an_outage(Some(volume), &[])[..] else { panic!() };
+    assert_eq!(outage.message, "shop/db is down: b and c are unreachable");
+    assert_eq!(
+        kinds(&outage.consequences),
+        ["Problem Service", "Problem Service", "Problem Volume", "Problem Fleet"]
+    );
+
+    assert!(outage.remedy.starts_with("bring b and c back"), "{outage}");
+    assert!(outage.remedy.ends_with("; `raptor volume recover shop_db` helps"), "{outage}");
+    assert!(!outage.remedy.contains("prune"), "{outage}");
+    assert_eq!(outage.command.as_deref(), Some("volume recover shop_db"));
+}
+
+#[test]
+fn unrelated_problem_is_not_blamed_on_an_outage() {
+    let mut crashing = task("starting");
+    crashing["node"] = json!("a");
+    let blog = AppStatus {
+        app: "blog".to_owned(),
+        ..app("degraded", &json!({"ready": 0, "tasks": [crashing]}))
+    };
+
+    let problems = problems_in_an_outage(None, &[blog]);
+    assert_eq!(kinds(&problems), ["Problem Member", "Problem Service"]);
+    assert_eq!(problems[0].remedy, "prune");
+    assert!(problems[1].message.starts_with("blog/db is down"), "{problems:?}");
+}
+
+#[test]
+fn services_that_need_each_other_are_both_listed() {
+    let needs = |service: &str, other| json!({"service": service, "ready": 0, "tasks": [], "depends_on": [Subject::service("shop", other)]});
+    let mut shop = app("degraded", &needs("db", "web"));
+    shop.services.extend(app("degraded", &needs("web", "db")).services);
+
+    assert_eq!(kinds(&of_apps(&[shop])), ["Problem Service"; 2]);
 }
 
 #[test]

@@ -118,6 +118,9 @@ pub enum ConfigCommand {
         /// Number of changes to show
         #[arg(long, value_name = "N", default_value_t = 20)]
         limit: u32,
+        /// Also list the changes of apps, machines and secrets, and raptor's own bookkeeping
+        #[arg(long)]
+        all: bool,
     },
     /// Show the values before and after one change
     #[command(after_long_help = "Examples:
@@ -213,10 +216,10 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
             Ok(merge_file(globals, &file, note.note).await?.into())
         }
         ConfigCommand::Export => Ok(AlwaysJson(source::export(globals).await?).into()),
-        ConfigCommand::Log { limit } => Ok(agent::open(globals)
+        ConfigCommand::Log { limit, all } => Ok(agent::open(globals)
             .await?
             .client
-            .call(&GetDocumentLog { limit: Some(limit) })
+            .call(&GetDocumentLog { limit: Some(limit), only_config: !all })
             .await?
             .into()),
         ConfigCommand::Diff { id } => {

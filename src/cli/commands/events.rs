@@ -20,12 +20,12 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, print_line};
 
-const KINDS: [&str; 11] = [
+const KINDS: [&str; 13] = [
     "note", "user", "machine", "deploy", "rollback", "secret", "exec", "ssh", "ban", "upgrade",
-    "volume",
+    "volume", "config", "problem",
 ];
 
-/// Show who did what: machines, deploys, secrets, exec, ssh and notes
+/// Show outages, and who did what: machines, deploys, secrets, exec, ssh and notes
 ///
 /// Every member keeps the journal of the last 30 days. The name of a person is their own claim; only the
 /// member that signed an event is proven, and `-o wide` shows it. With `-f -o json`, each line is an event,
@@ -33,6 +33,7 @@ const KINDS: [&str; 11] = [
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor events --since 2h
+  raptor events --kind problem    when each problem began and ended
   raptor events --kind secret --since 2026-03-01
   raptor events -f -o json        for programs, with changes of members and services
   raptor events send flush-cache shop")]

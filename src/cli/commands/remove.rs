@@ -86,7 +86,7 @@ impl Report for LockedOut {
         if !self.unacknowledged.is_empty() {
             text.message(
                 "warning: the changes left to you are still in effect, and apps that the thief deployed still \
-                 run. `raptor config log` shows the changes. Correct them, and then repeat this command with \
+                 run. `raptor config log --all` shows the changes. Correct them, and then repeat this command with \
                  --acknowledge",
             );
         }

@@ -25,7 +25,7 @@ use serde::Serialize;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
-use crate::cli::output::{self, OutputFormat, Report, Table, Text, print_line};
+use crate::cli::output::{self, Report, Table, Text, print_line};
 
 /// Show the cluster's problems, warnings and health
 ///
@@ -115,13 +115,16 @@ async fn watch(globals: &GlobalOptions, connection: Connection) -> CommandResult
     }
 }
 
-/// Each with its remedy in a second line.
+/// Prints each problem with its consequences and its remedy below it.
 pub fn problems_text(problems: &[Problem]) -> String {
     let mut text = String::new();
     for problem in problems {
         let word = if problem.is_warning() { "warning" } else { "problem" };
-        let (message, remedy) = (printable(&problem.message), printable(&problem.remedy));
-        let _ = writeln!(text, "{word}: {message}\n   hint: {remedy}");
+        let _ = writeln!(text, "{word}: {}", printable(&problem.message));
+        for consequence in &problem.consequences {
+            let _ = writeln!(text, "         - {}", printable(&consequence.message));
+        }
+        let _ = writeln!(text, "   hint: {}", printable(&problem.remedy));
     }
     text
 }
@@ -234,7 +237,8 @@ pub async fn plan(globals: &GlobalOptions, arguments: PlanArguments) -> CommandR
         None => connection.client.call(&GetFleetPlan).await?,
     };
     let AgentStatus { problems, warnings, details, .. } = status.agent;
-    let waiting = details.iter().filter(|problem| problem.kind == ProblemKind::Service);
+    let all = details.iter().flat_map(Problem::and_consequences);
+    let waiting = all.filter(|problem| problem.kind == ProblemKind::Service);
     let services = waiting.map(|problem| problem.message.clone()).collect();
     Ok(ClusterPlan { fleet, services, problems, warnings, details }.into())
 }
@@ -243,11 +247,13 @@ pub async fn plan(globals: &GlobalOptions, arguments: PlanArguments) -> CommandR
 ///
 /// Type is the server type: what raptor has set the machine up for. `headless`, the default, is a plain
 /// server. Address is the member's address inside the cluster; a narrow terminal shortens it, while a pipe
-/// and -o json have all of it. DC is the cluster. Inside names the member in whose machine a member runs.
+/// and -o json have all of it. DC is the cluster. SSH is the address that you gave to `raptor slave`, or that the
+/// compute type has chosen. Inside names the member in whose machine a member runs. Last seen appears while a member
+/// is unreachable.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor members
-  raptor members -o wide      with compute type, path, round-trip time, age and SSH address
+  raptor members -o wide      with compute type, path, round-trip time and age
   raptor members -o json
   raptor members --rejoin     reconnect to missing members now")]
 pub struct MembersArguments {
@@ -271,7 +277,8 @@ pub async fn members(globals: &GlobalOptions, arguments: MembersArguments) -> Co
 async fn list_members(globals: &GlobalOptions, connection: Rc<Connection>) -> CommandResult<'_> {
     let members = connection.client.members().await?;
     let members = Members::new(introduce(globals, &connection, members).await);
-    if globals.format != OutputFormat::Wide {
+    // A worker does not tell how members are logged in to.
+    if globals.format.is_json() || connection.status.role.is_worker() {
         return Ok(members.into());
     }
     Ok(members.with_logins(&connection.client.machines().await?).into())

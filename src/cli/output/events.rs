@@ -7,19 +7,21 @@ use raptor_model::{Event, EventKind, NewEvent};
 use crate::cli::output::{Report, Text};
 
 fn event_line(Event { time, member, content }: &Event, is_wide: bool) -> String {
-    let NewEvent { id, kind, operator, subject, text, error } = content;
+    let NewEvent { id, kind, operator, subject, text, error, .. } = content;
     let who = operator.as_deref().unwrap_or(member.as_str());
     let what = match kind {
-        EventKind::Note => format!(": {text}"),
-        EventKind::User if text.is_empty() => format!(" sent {subject}"),
-        EventKind::User => format!(" sent {subject}: {text}"),
-        _ => format!(" {text}"),
+        EventKind::Note => format!("{who}: {text}"),
+        EventKind::User if text.is_empty() => format!("{who} sent {subject}"),
+        EventKind::User => format!("{who} sent {subject}: {text}"),
+        // The member has only observed the problem.
+        EventKind::Problem => text.clone(),
+        _ => format!("{who} {text}"),
     };
     let error = error.as_ref().map(|error| format!(" (failed: {error})")).unwrap_or_default();
     let proof = if is_wide { format!("{id}  {member}  ") } else { String::new() };
     let kind = serde_json::json!(kind);
     let kind = kind.as_str().unwrap_or_default();
-    printable(&format!("{}  {proof}{kind:8}  {who}{what}{error}", seconds(*time)))
+    printable(&format!("{}  {proof}{kind:8}  {what}{error}", seconds(*time)))
 }
 
 impl Report for Event {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use raptor_client::display;
-use raptor_model::{MachineAccess, MachineRecords, Member, NodeId, Timestamp};
+use raptor_model::{MachineAccess, MachineRecords, Member, NodeId, Status, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
@@ -49,32 +49,57 @@ fn table(
     wide: bool,
     now: Timestamp,
 ) -> String {
-    let narrow = ["Node", "Address", "Status", "Type", "Build", "Protocol", "DC"];
-    let rest: &[&str] = if wide { &["Compute", "Via", "RTT", "Age", "SSH"] } else { &[] };
+    let any = |condition: fn(&Member) -> bool| members.iter().any(condition);
+    let has_workers = any(|member| member.role.is_worker());
+    let has_guests = any(|member| member.inside.is_some());
+    let has_drained = any(|member| member.drained);
+    let has_missing = any(|member| member.status != Status::Alive);
+    let has_logins = wide || !logins.is_empty();
+
+    let mut headings = vec!["Node", "Address", "Status", "Type", "Build", "Protocol", "DC"];
+    headings.extend(has_workers.then_some("Role"));
+    headings.extend(has_guests.then_some("Inside"));
+    headings.extend(has_drained.then_some("Drained"));
+    if wide {
+        headings.extend(["Compute", "Via", "RTT", "Age"]);
+    }
+    headings.extend(has_logins.then_some("SSH"));
+    headings.extend(has_missing.then_some("Last seen"));
+
     let shortened: &[&str] = if wide { &[] } else { &["Address"] };
-    let role = members.iter().any(|member| member.role.is_worker()).then_some("Role");
-    let inside = members.iter().any(|member| member.inside.is_some()).then_some("Inside");
-    let drained = members.iter().any(|member| member.drained).then_some("Drained");
-    let mut table = Table::new(
-        narrow.into_iter().chain(role).chain(inside).chain(drained).chain(rest.iter().copied()),
-    )
-    .shortening(shortened);
+    let mut table = Table::new(headings).shortening(shortened);
     for member in members {
         let mut cells = narrow_cells(member);
-        cells.extend(role.map(|_| member.role.to_string()));
-        if inside.is_some() {
+        if has_workers {
+            cells.push(member.role.to_string());
+        }
+        if has_guests {
             cells.push(inside_cell(member));
         }
-        if drained.is_some() {
+        if has_drained {
             cells.push(if member.drained { "yes" } else { "no" }.to_owned());
         }
         if wide {
             cells.extend(wide_cells(member, now));
+        }
+        if has_logins {
             cells.push(logins.get(&member.id).cloned().unwrap_or_default());
+        }
+        if has_missing {
+            cells.push(last_seen_cell(member, now));
         }
         table.push(cells);
     }
     table.render()
+}
+
+fn last_seen_cell(member: &Member, now: Timestamp) -> String {
+    match (member.status, member.last_seen_at) {
+        (Status::Alive, _) => "now".to_owned(),
+        (_, Some(time)) => format!("{} ago", display::format_duration(now.since(time))),
+        (Status::Booting, None) => "never".to_owned(),
+        (_, None) => "unknown".to_owned(),
+    }
 }
 
 fn narrow_cells(member: &Member) -> Vec<String> {
@@ -110,8 +135,8 @@ fn wide_cells(member: &Member, now: Timestamp) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::Role;
     use raptor_model::identity::testing::key;
-    use raptor_model::{Role, Status};
 
     use super::*;
 
@@ -134,6 +159,7 @@ mod tests {
             joined_at: Timestamp::from_millis(1_000),
             labels: BTreeMap::default(),
             restarting_for_ms: None,
+            last_seen_at: None,
             ipv4: None,
             inside: None,
             stand_in: false,
@@ -149,9 +175,9 @@ mod tests {
         let now = Timestamp::from_millis(62_000);
         assert_eq!(
             table(&members, &BTreeMap::new(), false, now),
-            "Node    Address  Status   Type      Build  Protocol  DC\n\
-             web-2   fc00::1  alive    headless  0.1.0  1         default\n\
-             web-10  fc00::1  booting  headless  -      -         default\n"
+            "Node    Address  Status   Type      Build  Protocol  DC       Last seen\n\
+             web-2   fc00::1  alive    headless  0.1.0  1         default  now\n\
+             web-10  fc00::1  booting  headless  -      -         default  never\n"
         );
         let logins = BTreeMap::from([(members[0].id, "root@10.0.0.7".to_owned())]);
         let wide = table(&members[..1], &logins, true, now);
@@ -161,5 +187,15 @@ mod tests {
         assert!(
             wide.lines().last().unwrap().ends_with("local    -    0.4 ms  1m 1s  root@10.0.0.7")
         );
+    }
+
+    #[test]
+    fn failed_member_shows_its_login_and_when_it_was_last_seen() {
+        let last_seen_at = Some(Timestamp::from_millis(2_000));
+        let failed = Member { last_seen_at, ..member("web-1", Status::Failed) };
+        let logins = BTreeMap::from([(failed.id, "admin@nas".to_owned())]);
+
+        let text = table(&[failed], &logins, false, Timestamp::from_millis(302_000));
+        assert!(text.ends_with("default  admin@nas  5m ago\n"), "{text}");
     }
 }

@@ -9,7 +9,11 @@ use serde::Serialize;
 
 #[derive(Debug, Serialize)]
 pub struct Overview {
+    /// The message of the worst problem, or else one sentence about the members and the apps.
     summary: String,
+    apps: Share,
+    /// `None` while the state of an app is unknown.
+    tasks: Option<Share>,
     problems: Vec<Problem>,
     warnings: Vec<Problem>,
     plan: Vec<String>,
@@ -17,12 +21,26 @@ pub struct Overview {
     modules: Vec<ModuleHealth>,
 }
 
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+struct Share {
+    ready: usize,
+    wanted: usize,
+}
+
 impl Overview {
     pub fn new(status: &AgentStatus, fleet: &FleetPlan, apps: &[AppStatus]) -> Self {
         let all = cluster_problems(status, Some(fleet), Some(apps));
-        let (warnings, problems) = all.into_iter().partition(Problem::is_warning);
+        let (warnings, problems): (Vec<_>, Vec<_>) = all.into_iter().partition(Problem::is_warning);
         Self {
-            summary: summary(status, apps),
+            summary: match problems.first() {
+                Some(worst) => worst.message.clone(),
+                None => healthy_summary(status, apps),
+            },
+            apps: Share {
+                ready: apps.iter().filter(|app| is_ready(app)).count(),
+                wanted: apps.len(),
+            },
+            tasks: task_share(apps),
             problems,
             warnings,
             plan: plan_lines(fleet),
@@ -32,22 +50,36 @@ impl Overview {
     }
 }
 
-fn summary(status: &AgentStatus, apps: &[AppStatus]) -> String {
-    let count = |part: usize, all: usize, noun: &str, [one, many]: [&str; 2]| {
-        let plural = if all == 1 { "" } else { "s" };
-        format!("{part} of {all} {noun}{plural} {}", if part == 1 || all == 1 { one } else { many })
+fn healthy_summary(status: &AgentStatus, apps: &[AppStatus]) -> String {
+    let members = match status.members.alive {
+        1 => "1 member is running".to_owned(),
+        count => format!("{count} members are running"),
     };
-    let members = count(status.members.alive, status.members.all, "member", ["answers", "answer"]);
-    if apps.is_empty() {
-        return format!("{members}.");
+    match apps.iter().filter(|app| is_ready(app)).count() {
+        _ if apps.is_empty() => format!("{members}."),
+        1 => format!("{members}, and 1 app is ready."),
+        count => format!("{members}, and {count} apps are ready."),
     }
-    // The last good revision of an app that was rolled back runs, and `raptor status` finds no problem.
-    let is_ready = |app: &&AppStatus| match app.state {
+}
+
+fn is_ready(app: &AppStatus) -> bool {
+    match app.state {
+        // The last good revision runs, and `raptor status` finds no problem.
         AppState::RolledBack => app.services.iter().all(ServiceReport::is_ready),
         state => state == AppState::Ready,
-    };
-    let ready = apps.iter().filter(is_ready).count();
-    format!("{members}, and {} ready.", count(ready, apps.len(), "app", ["is", "are"]))
+    }
+}
+
+/// Counts the tasks that the services want, because a dead member reports none. Jobs do not count.
+fn task_share(apps: &[AppStatus]) -> Option<Share> {
+    let mut share = Share::default();
+    for service in apps.iter().flat_map(|app| &app.services).filter(|service| service.job.is_none())
+    {
+        let wanted = service.replicas()? as usize;
+        share.wanted += wanted;
+        share.ready += service.serving_count().min(wanted);
+    }
+    Some(share)
 }
 
 #[cfg(test)]
@@ -60,7 +92,7 @@ mod tests {
     #[test]
     fn overview_has_the_problems_apart_from_the_warnings() {
         let service = json!({
-            "service": "web", "ready": 1, "replicas": 2, "kind": "free", "published": [], "note": "",
+            "service": "web", "ready": 0, "replicas": 2, "kind": "free", "published": [], "note": "",
             "tasks": [],
         });
         let app = json!({
@@ -72,7 +104,8 @@ mod tests {
             json!({"rules": [rule], "actions": [], "waits": [{"code": "paused", "message": ""}]});
         let fleet = serde_json::from_value(fleet).unwrap();
         let overview = Overview::new(&status(), &fleet, &[serde_json::from_value(app).unwrap()]);
-        assert_eq!(overview.summary, "1 of 1 member answers, and 0 of 1 app is ready.");
+        assert_eq!(overview.summary, "shop/web is down: its tasks are on their way");
+        assert_eq!(overview.tasks, Some(Share { ready: 0, wanted: 2 }));
         assert_eq!(overview.problems[0].command.as_deref(), Some("service inspect shop/web"));
         assert_eq!(overview.warnings[0].command.as_deref(), Some("config set fleet.paused false"));
         assert!(overview.paused);

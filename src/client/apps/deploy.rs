@@ -408,8 +408,9 @@ impl Deployment {
         let revision = self.attempt.revision();
         let event =
             |verb| AuditEvent::new(EventKind::Deploy, app, &format!("{verb} {app} {revision}"));
-        journal::write_document(session, client, &request, Some(event("started to deploy")))
-            .await?;
+        // The secrets in this request belong to the deploy, and get no events of their own.
+        client.write(&request).await?;
+        journal::record(session, client, vec![event("started to deploy")]).await;
         if detach {
             let started =
                 DeployOutcome { result: DeployResult::Started, status: None, error: None };

@@ -121,7 +121,9 @@ pub async fn plan_removal(
 
         let data = if deleted.is_empty() { "" } else { " with its data" };
         let event = AuditEvent::new(EventKind::Deploy, &app, &format!("removed {app}{data}"));
-        journal::write_document(session, &client, &request, Some(event)).await?;
+        // The secrets in this request belong to the app, and get no events of their own.
+        client.write(&request).await?;
+        journal::record(session, &client, vec![event]).await;
         let mut warned = BTreeSet::new();
         let is_gone = |status: Option<&AppStatus>| {
             let Some(left) = status else {

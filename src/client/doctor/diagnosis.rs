@@ -184,7 +184,13 @@ impl Machine {
         let reported = self.agent.iter().flat_map(|agent| &agent.details);
         let reported = reported.filter(|problem| problem.kind != ProblemKind::Member);
         if !self.target.member.as_ref().is_some_and(|member| member.role.is_worker()) {
-            return reported.cloned().collect();
+            // `raptor status` may have put a headline in front of the message.
+            let is_shared = |problem: &Problem| {
+                shared.iter().any(|known| {
+                    known.reason == problem.reason && known.subjects == problem.subjects
+                })
+            };
+            return reported.filter(|problem| !is_shared(problem)).cloned().collect();
         }
 
         // A worker is only believed about itself, and only where no full member has worded the problem.
@@ -782,19 +788,26 @@ impl<'a> Judge<'a> {
         let is_meant = |it: &&Machine| cluster.only.as_ref().is_none_or(|only| only == it.name());
         let shared = cluster.status.as_ref().map_or(&[][..], |status| status.details.as_slice());
         let mut all: BTreeSet<Problem> = shared.iter().cloned().collect();
+        let ungrouped: Vec<Problem> =
+            shared.iter().flat_map(Problem::and_consequences).cloned().collect();
         for machine in cluster.machines.iter().filter(is_meant) {
-            all.extend(machine.own_problems(shared));
+            all.extend(machine.own_problems(&ungrouped));
         }
 
+        let is_about = |problem: &Problem, name| {
+            problem.and_consequences().any(|part| part.is_about_member(name))
+        };
         for problem in &all {
-            if cluster.only.as_ref().is_none_or(|only| problem.is_about_member(only)) {
+            if cluster.only.as_ref().is_none_or(|only| is_about(problem, only)) {
                 self.told(problem);
             }
         }
     }
 
     fn told(&mut self, problem: &Problem) {
-        if self.has_found_cause_of_silence(problem) {
+        // A finding about a machine does not say which services suffer, so it cannot replace such a problem.
+        let is_replaceable = problem.consequences.is_empty();
+        if is_replaceable && self.has_found_cause_of_silence(problem) {
             return;
         }
 
@@ -816,7 +829,7 @@ impl<'a> Judge<'a> {
         for machine in machines {
             is_explained &= machine.is_some_and(|machine| self.explain(result, machine, problem));
         }
-        if is_explained {
+        if is_explained && is_replaceable {
             return;
         }
 

@@ -157,6 +157,7 @@ fn service_states(apps: &[AppStatus]) -> States {
                 "state": app.state,
                 "revision": app.revision,
                 "ready": service.counts.map(|counts| counts.ready),
+                "serving": service.counts.map(|_| service.serving_count()),
                 "replicas": service.replicas(),
             });
             states.insert(format!("{}/{}", app.app, service.service), state);

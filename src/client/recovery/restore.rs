@@ -412,8 +412,8 @@ fn drill_name(cluster: &Name) -> Name {
     Name::from_hostname(&format!("{stem}{DRILL_SUFFIX}"))
 }
 
-/// Turns off in `document` everything that members do by themselves: pauses the rules, removes hooks
-/// and backup targets, and orders no certificates from others.
+/// Turns off in `document` everything that members do by themselves: pauses the rules, removes hooks,
+/// backup targets and notification targets, and orders no certificates from others.
 fn disable_automation(session: &Session, document: &mut Value) -> Result<(), CommandError> {
     // Hooks in this home's own file would run, too.
     let own = configuration::loaded(session, None)?.config.hooks;
@@ -425,6 +425,8 @@ fn disable_in_document<'h>(document: &mut Value, own_hooks: impl Iterator<Item =
     let config = object(document, CONFIG);
     if let Some(config) = config.as_object_mut() {
         config.remove("backup");
+        // A drill must not wake anybody, and its heartbeat must not hide the death of the real cluster.
+        config.remove("notify");
     }
     // The spare hosts belong to the real cluster.
     if let Some(compute_types) = config.get_mut("compute_types").and_then(Value::as_object_mut) {
@@ -449,7 +451,7 @@ fn object<'v>(value: &'v mut Value, key: &str) -> &'v mut Value {
 fn drill_next_steps(session: &Session) -> String {
     let command = drill_command(session);
     format!(
-        "this is a drill: its rules are paused, its hooks and scheduled backups are off\n\
+        "this is a drill: its rules are paused, its hooks, notifications and scheduled backups are off\n\
          `{command} status` shows its status\n`{}` removes it",
         drill_removal(session)
     )

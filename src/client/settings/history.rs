@@ -10,7 +10,7 @@ use crate::session::Session;
 use crate::settings::source::ConfigSource;
 use crate::settings::write::{self, ConfigEdit, ConfigWrite};
 
-/// Returns the change `id`, or the last change.
+/// Returns the change `id`, or the last change of the configuration.
 ///
 /// # Errors
 ///
@@ -19,7 +19,7 @@ pub async fn entry(client: &ApiClient, id: Option<String>) -> Result<HistoryEntr
     let id = if let Some(id) = id {
         id
     } else {
-        let latest = client.call(&GetDocumentLog { limit: Some(1) }).await?;
+        let latest = client.call(&GetDocumentLog { limit: Some(1), only_config: true }).await?;
         latest.into_iter().next().ok_or_else(|| CommandError::user("nothing was changed yet"))?.id
     };
 

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::configuration;
 use crate::error::CommandError;
+use crate::journal::{self, AuditEvent};
 use crate::machines::compute_types::check_available;
 use crate::machines::needs::check_pair;
 use crate::machines::replacements::ask_for_privileges;
@@ -156,7 +157,9 @@ pub async fn set_paused(
 
     if after != before {
         let note = format!("set {}", change.path());
-        client.write(&WriteRequest { note, changes: vec![fields::config_change(&change)] }).await?;
+        let event = AuditEvent::config_change(&note);
+        let request = WriteRequest { note, changes: vec![fields::config_change(&change)] };
+        journal::write_document(session, client, &request, Some(event)).await?;
     }
     Ok(())
 }

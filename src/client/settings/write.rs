@@ -21,6 +21,7 @@ use crate::change::{PlannedChange, Prepared};
 use crate::configuration::{self, trust};
 use crate::connect::reconnect_members::warn_if_cut_off;
 use crate::error::{CommandError, ErrorKind};
+use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 use crate::settings::source::ConfigSource;
 
@@ -126,7 +127,8 @@ pub(crate) fn plan_with(
         WritePlan { request: request.clone(), lines },
         async move {
             warn_if_cut_off(session, &connection);
-            connection.client.write(&request).await?;
+            let event = AuditEvent::config_change(&request.note);
+            journal::write_document(session, &connection.client, &request, Some(event)).await?;
             for problem in configuration::problems(session, &after)?.iter().take(FAULTS_SHOWN) {
                 session
                     .note(&format!("still invalid: {}", configuration_problems::to_text(problem)));

@@ -22,6 +22,7 @@ use crate::confirm::confirm;
 use crate::connect::agent::Connection;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
+use crate::journal;
 use crate::machines::throwaway;
 use crate::session::Session;
 use crate::volumes::{VolumePlan, find_member, groups_with, until_interrupted};
@@ -146,7 +147,9 @@ pub(crate) async fn recover_all(
     let mut all = Recoveries { recovered: Vec::new(), errors };
     for volume in lost_volumes(client).await? {
         let (what, from) = (format!("{volume} to be unpacked"), Some(from.clone()));
-        let request = RecoverVolume { volume: volume.clone(), target, is_dry_run: false, from };
+        let operator = Some(journal::operator());
+        let request =
+            RecoverVolume { volume: volume.clone(), target, is_dry_run: false, from, operator };
         match until_interrupted(&what, async { Ok(client.call(&request).await) }, interrupt).await?
         {
             Ok(recovery) => {

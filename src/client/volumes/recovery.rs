@@ -17,6 +17,7 @@ use crate::confirm::confirm;
 use crate::connect::agent::Connection;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
+use crate::journal;
 use crate::session::Session;
 use crate::volumes::history::NAMES_MAX;
 use crate::volumes::{find_member, name_with_paths, until_interrupted};
@@ -121,7 +122,8 @@ pub async fn recover(
 ) -> Result<PlannedChange<'_, RecoveryReport, RecoveryReport>, CommandError> {
     let members = connection.client.members().await?;
     let target = node.map(|name| find_member(&members, &name).map(|it| it.id)).transpose()?;
-    let mut request = RecoverVolume { volume, target, is_dry_run: true, from };
+    let operator = Some(journal::operator());
+    let mut request = RecoverVolume { volume, target, is_dry_run: true, from, operator };
     let planned =
         announced("the members to list their copies", connection.client.call(&request)).await?;
     let previous = members.iter().find(|member| member.id == planned.plan.previous_owner);

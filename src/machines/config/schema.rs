@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raptor_model::gateway::{HTTP_PORT, HTTPS_PORT};
+use raptor_model::notification::NotifyFormat;
 use raptor_model::route_options::AddressRange;
-use raptor_model::{FleetLimits, Hooks, LinkMode, Name, ScalingRules};
+use raptor_model::{FleetLimits, Hooks, LinkMode, Name, ScalingRules, Timestamp};
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
@@ -66,6 +67,8 @@ pub struct Config {
     pub volumes: VolumesConfig,
     /// Commands to run after events, by name.
     pub hooks: Hooks,
+    /// Who is told about problems; `raptor notify` writes this. Only settings in the replicated document count.
+    pub notify: NotifyConfig,
     /// What this machine lets the cluster do on it. Only its own file can set this.
     pub accept: AcceptConfig,
     /// Your own values: stored and replicated, and otherwise ignored by raptor.
@@ -97,6 +100,7 @@ impl Default for Config {
             gateway: GatewayConfig::default(),
             volumes: VolumesConfig::default(),
             hooks: Hooks::new(),
+            notify: NotifyConfig::default(),
             accept: AcceptConfig::default(),
             user: Map::new(),
         }
@@ -205,6 +209,30 @@ pub struct BackupTarget {
     /// Every full member must reach it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub volumes: bool,
+}
+
+/// Who is told about problems.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct NotifyConfig {
+    /// The URLs that get messages or heartbeats, by name.
+    pub targets: BTreeMap<String, NotifyTarget>,
+    /// No messages are sent before this time, such as `2030-01-31T12:00:00Z`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(with = "Option<String>"))]
+    pub muted_until: Option<Timestamp>,
+}
+
+/// A URL that gets messages or heartbeats.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct NotifyTarget {
+    /// What the URL expects.
+    pub format: NotifyFormat,
+    /// The cluster's secret that holds the URL.
+    pub secret: String,
 }
 
 /// The encrypted overlay network.

@@ -20,7 +20,7 @@ use crate::config::home::Home;
 const HARMLESS: [(&str, &str); 14] = [
     // They choose among types, which need trust themselves.
     ("", "default_compute_type default_server_type"),
-    ("", "version user rules fleet release accept"),
+    ("", "version user rules fleet notify release accept"),
     ("cluster", "name"),
     ("mesh", "listen rings ping_interval_ms link_timeout_ms mtu ipv4_range port_mapping"),
     ("mesh", "engine network link_mode parent"),

@@ -180,15 +180,20 @@ fn holder(layer: &Value, path: &FieldPath) -> Option<FieldPath> {
 /// Whether `path` is in an entry that is ignored completely.
 fn is_whole(path: &FieldPath) -> bool {
     match path.keys() {
-        [section, key, _, ..] if section == "backup" => key == "targets",
+        [section, key, _, ..] if has_targets(section) => key == "targets",
         [section, _, ..] => WHOLE_ENTRIES.contains(&section.as_str()),
         _ => false,
     }
 }
 
+/// Whether the entries of `section` are one level deeper, under the key `targets`.
+fn has_targets(section: &str) -> bool {
+    matches!(section, "backup" | "notify")
+}
+
 /// The entry that contains `path`.
 fn whole(path: &FieldPath) -> FieldPath {
-    let depth = if path.keys().first().is_some_and(|section| section == "backup") { 3 } else { 2 };
+    let depth = if path.keys().first().is_some_and(|section| has_targets(section)) { 3 } else { 2 };
     FieldPath::from_keys(path.keys().iter().take(depth).cloned()).unwrap_or_default()
 }
 

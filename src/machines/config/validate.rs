@@ -54,6 +54,7 @@ pub(super) fn validate(config: &Config, modules: &ModuleVariables) -> Vec<Proble
     check.fleet(config);
     check.artefacts(config);
     check.backup(config);
+    check.notify(config);
     check.certificates(config);
     check.hooks(config);
     check.problems
@@ -174,6 +175,17 @@ impl Validator {
         for (name, target) in &config.backup.targets {
             if target.url.is_empty() {
                 self.refuse(&["backup", "targets", name, "url"], "it is empty".to_owned());
+            }
+        }
+    }
+
+    fn notify(&mut self, config: &Config) {
+        for (name, target) in &config.notify.targets {
+            if let Err(error) = name.parse::<Name>() {
+                self.refuse(&["notify", "targets", name], error.to_string());
+            }
+            if let Err(error) = target.secret.parse::<Name>() {
+                self.refuse(&["notify", "targets", name, "secret"], error.to_string());
             }
         }
     }

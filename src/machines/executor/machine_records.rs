@@ -245,6 +245,7 @@ mod tests {
             joined_at: Timestamp::from_millis(0),
             labels: std::collections::BTreeMap::new(),
             restarting_for_ms: None,
+            last_seen_at: None,
             ipv4: None,
             inside: None,
             stand_in: false,

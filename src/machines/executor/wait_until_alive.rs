@@ -276,6 +276,7 @@ mod tests {
                 joined_at: raptor_model::Timestamp::from_millis(0),
                 labels: [].into(),
                 restarting_for_ms: None,
+                last_seen_at: None,
                 ipv4: None,
                 inside: None,
                 stand_in: false,

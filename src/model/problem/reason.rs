@@ -116,7 +116,13 @@ reasons! {
         CannotFailOver,
         WitnessBesideOwner,
     ]
-    Service: [TooFewReady, StoppedListening, PluginMissing]
+    Service: [
+        /// No task of the service is ready.
+        ServiceDown,
+        TooFewReady,
+        StoppedListening,
+        PluginMissing,
+    ]
     Task: [TaskRestarts, TaskNotStopped, ProcessesUnreadable]
     Job: [JobFailed, JobOutcomeUnknown, JobMissed, JobSkipped]
     Port: [
@@ -144,6 +150,7 @@ reasons! {
         RestoreUnfinished,
     ]
     Bans: [BansNotEnforced, BansNotLifted, BansNotSaved, BanListLost, BanListFull, LoginsUnread]
+    Notify: [NotificationFails, NotificationsMuted]
     Module: [
         ModuleUnhealthy,
         /// A module does not work because Docker does not respond.
@@ -161,4 +168,30 @@ reasons! {
         #[serde(other)]
         Unknown,
     ]
+}
+
+impl Reason {
+    /// Returns whether the members among the problem's subjects have run before, and are unreachable now.
+    pub fn is_outage(self) -> bool {
+        matches!(
+            self,
+            Self::MemberFailed | Self::MemberSuspect | Self::MemberLeft | Self::MemberRestarting
+        )
+    }
+
+    /// Returns whether the members disagree about such a problem, because only one of them can see it.
+    pub fn is_local(self) -> bool {
+        matches!(self.kind(), ProblemKind::Clock | ProblemKind::Journal)
+            || matches!(
+                self,
+                Self::MemberIsolated
+                    | Self::MemberCopied
+                    | Self::FactsRejected
+                    | Self::ParentUnusable
+                    | Self::DocumentNotReceived
+                    | Self::DocumentRepaired
+                    | Self::LocalFileInvalid
+                    | Self::AcceptNotApplied
+            )
+    }
 }

@@ -33,6 +33,7 @@ pub enum SubjectKind {
     Rule,
     ComputeType,
     BackupTarget,
+    NotifyTarget,
     Secret,
     RecoveryKey,
     /// Its name is a path in the configuration.

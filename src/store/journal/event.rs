@@ -17,7 +17,7 @@ const ID_LENGTH_MAX: usize = 64;
 const ABSENT: u16 = u16::MAX;
 
 /// The place of a kind is its number in the format.
-const KINDS: [EventKind; 11] = [
+const KINDS: [EventKind; 14] = [
     EventKind::Note,
     EventKind::User,
     EventKind::Machine,
@@ -29,6 +29,9 @@ const KINDS: [EventKind; 11] = [
     EventKind::Ban,
     EventKind::Upgrade,
     EventKind::Volume,
+    EventKind::Config,
+    EventKind::Problem,
+    EventKind::Notification,
 ];
 
 /// How many kinds there can be, with those of newer versions.
@@ -126,6 +129,9 @@ impl SignedEvent {
         for text in [Some(&content.id)].into_iter().chain(texts(content)) {
             put_field(&mut bytes, text.map(String::as_bytes));
         }
+        if let Some(detail) = detail_json(content) {
+            put_field(&mut bytes, Some(&detail));
+        }
         let message = [cluster.as_bytes().as_slice(), &bytes].concat();
         bytes.extend(key.sign(SigningDomain::Journal, &message).to_bytes());
         Self::decode(&bytes)
@@ -163,8 +169,14 @@ fn texts(content: &NewEvent) -> [Option<&String>; 4] {
     [content.operator.as_ref(), Some(&content.subject), Some(&content.text), content.error.as_ref()]
 }
 
+fn detail_json(content: &NewEvent) -> Option<Vec<u8>> {
+    serde_json::to_vec(content.detail.as_ref()?).ok()
+}
+
 fn check(content: &NewEvent) -> Result<(), EventError> {
-    if texts(content).into_iter().flatten().map(String::len).sum::<usize>() > EVENT_SIZE_MAX {
+    let text_size: usize = texts(content).into_iter().flatten().map(String::len).sum();
+    let detail_size = detail_json(content).map_or(0, |json| json.len());
+    if text_size + detail_size > EVENT_SIZE_MAX {
         return Err(EventError::Oversized);
     }
     let id = &content.id;
@@ -192,13 +204,20 @@ fn read_fields(reader: &mut Reader<'_>) -> Option<(EventHeader, NewEvent)> {
         time: Timestamp::from_millis(reader.u64()?),
         members_until: Timestamp::from_millis(reader.u64()?),
     };
-    let mut text = || match u16::from_le_bytes(*reader.array()?) {
+    let mut field = || match u16::from_le_bytes(*reader.array()?) {
         ABSENT => Some(None),
         length => String::from_utf8(reader.take(length.into())?.to_vec()).ok().map(Some),
     };
-    let (id, operator, subject, text, error) = (text()??, text()?, text()??, text()??, text()?);
+    let id = field()??;
+    let operator = field()?;
+    let subject = field()??;
+    let text = field()??;
+    let error = field()?;
+    // Most events end before this field.
+    let detail = field().flatten().and_then(|json| serde_json::from_str(&json).ok());
+
     let kind = kind_of(header.series.kind);
-    Some((header, NewEvent { id, kind, operator, subject, text, error }))
+    Some((header, NewEvent { id, kind, operator, subject, text, error, detail }))
 }
 
 pub(super) fn read_series(reader: &mut Reader<'_>) -> Option<SeriesId> {

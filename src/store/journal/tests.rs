@@ -19,7 +19,7 @@ fn writer(author: &AuthorKey) -> Option<NodeId> {
 
 fn content(kind: EventKind, id: &str, size: usize) -> NewEvent {
     let (id, subject, text) = (id.to_owned(), "s".to_owned(), "x".repeat(size));
-    NewEvent { id, kind, operator: None, subject, text, error: None }
+    NewEvent::new(id, kind, subject, text)
 }
 
 fn sign(journal: &Journal, author: u64, now: Timestamp, content: &NewEvent) -> SignedEvent {

@@ -32,7 +32,7 @@ fn events(sandbox: &Sandbox, member: &str, kind: EventKind) -> Result<Vec<Event>
 fn send(sandbox: &Sandbox, member: &str, name: &str) {
     let (id, subject, text) = (format!("id-{name}"), name.to_owned(), "v2".to_owned());
     let operator = Some("ann@desk".to_owned());
-    let event = NewEvent { id, kind: EventKind::User, operator, subject, text, error: None };
+    let event = NewEvent { operator, ..NewEvent::new(id, EventKind::User, subject, text) };
     call(sandbox, member, &event).unwrap();
 }
 

@@ -185,7 +185,7 @@ fn a_dry_run_prints_the_plan_and_changes_nothing() {
     assert!(sandbox.files().is_empty(), "{:?}", sandbox.files());
 
     sandbox.spawn(2);
-    let documents = || sandbox.raptor(["config", "log", "-o", "json"]).success().stdout;
+    let documents = || sandbox.raptor(["config", "log", "--all", "-o", "json"]).success().stdout;
     let before = (documents(), sandbox.members().len());
     let dry = |words: &[&str], expected: &str| {
         sandbox.raptor(words).arg("--dry-run").success().stdout_is(expected);

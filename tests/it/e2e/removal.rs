@@ -161,7 +161,7 @@ fn prune_destroys_failed_members() {
         .raptor_at("local-1", ["status"])
         .run()
         .status(1)
-        .stdout_contains("problem: local-2 failed: no member can reach it");
+        .stdout_contains("problem: local-2 has been unreachable since");
     sandbox
         .raptor_at("local-1", ["ssh", "local-2"])
         .run()

@@ -92,7 +92,7 @@ fn secrets_are_encrypted_for_members_and_list_former_readers() {
     for words in [
         &["config", "show"][..],
         &["config", "export"],
-        &["config", "log"],
+        &["config", "log", "--all"],
         &["status"],
         &["secret", "ls", "-o", "json"],
     ] {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::commands::describe;
+use super::notifications::{check_all_resolved, check_messages};
 use crate::history::{parse_number, reject};
 use crate::machine::engine::TaskEventKind;
 use crate::workload::{App, JOB, SERVER, version_of};
@@ -29,6 +30,14 @@ pub fn check_condition(world: &World, condition: &str) -> Result<(), String> {
                 "another output",
             )
         }
+        ["messages", count] => count_is(world.checker.messages.len(), count),
+        [verb @ ("message" | "no-message"), ref text @ ..] => {
+            let last = world.checker.messages.last().map_or("", |last| &last.notification.text);
+            let is_sent = last.contains(&world.with_names(&text.join(" ")));
+            require(is_sent == (verb == "message"), format!("{last:?}"))
+        }
+        ["all-resolved"] => check_all_resolved(world),
+        ["messages-match-faults"] => check_messages(world),
         ["members", count] => count_is(world.survivors().len(), count),
         [verb @ ("is" | "is-not"), left, right] => {
             require((world.find(left) == world.find(right)) == (verb == "is"), "the opposite")

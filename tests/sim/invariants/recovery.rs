@@ -70,7 +70,9 @@ pub fn check_recovery(world: &mut World) -> Verdict {
         }
 
         // Data comes first, because a member with data cannot be removed.
-        problems.sort_by_key(|problem| problem.kind != ProblemKind::Volume);
+        problems.sort_by_key(|problem| {
+            problem.and_consequences().all(|part| part.kind != ProblemKind::Volume)
+        });
         let mut remedies = problems.iter().map(|problem| remedy(world, problem));
         let operations = remedies.find(|operations| !operations.is_empty()).unwrap_or_default();
         if operations.is_empty() && world.has_rule() {
@@ -363,7 +365,7 @@ fn check_gaps_are_announced(world: &World, problems: &[Problem]) -> Verdict {
     for app in App::ALL {
         let ledger = &world.checker.writes;
         let missing = &ledger.missing_from_server(world, app) & &ledger.expected(world, app);
-        let is_announced = problems.iter().any(|problem| {
+        let is_announced = problems.iter().flat_map(Problem::and_consequences).any(|problem| {
             !problem.is_warning() && problem.subjects.contains(&Subject::volume(app.volume()))
         });
         if !missing.is_empty() && !is_announced {

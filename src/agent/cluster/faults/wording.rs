@@ -23,6 +23,9 @@ const CHECK_LOAD: &str =
 
 const FREE_HTTP_PORTS: &str = "set certificates.http_port and certificates.https_port in its own file, or stop the other program";
 
+const CHECK_TARGET: &str = "raptor keeps trying; `raptor notify add NAME URL` replaces a wrong URL, and \
+    `raptor notify test` tries it now";
+
 /// The words for one fault.
 struct Wording {
     reason: Reason,
@@ -279,6 +282,14 @@ impl Fault {
             Self::StoresUnreadable { cause } => {
                 Wording::on_members(Reason::StoresUnreadable, cause.clone())
                     .remedy("mount or repair that disk")
+            }
+
+            Self::NotificationFails { target, cause } => {
+                let text = format!("{names} cannot notify {target}: {cause}");
+                Wording::sentence(Reason::NotificationFails, text)
+                    .remedy(CHECK_TARGET)
+                    .about(SubjectKind::NotifyTarget, target)
+                    .warning_if(true)
             }
 
             Self::Panicked { at, location, is_repeated } => {

@@ -10,7 +10,7 @@ use crate::journal::JournalHandle;
 
 fn event(kind: EventKind, id: &str) -> NewEvent {
     let (id, subject, text) = (id.to_owned(), "name".to_owned(), "text".to_owned());
-    NewEvent { id, kind, operator: Some("ann@desk".to_owned()), subject, text, error: None }
+    NewEvent { operator: Some("ann@desk".to_owned()), ..NewEvent::new(id, kind, subject, text) }
 }
 
 fn note(id: &str) -> NewEvent {

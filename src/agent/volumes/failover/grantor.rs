@@ -386,7 +386,13 @@ async fn fail_over(agent: &VolumeContext, id: &StoreId, lease: Lease) -> Result<
         .map(|it| it.name)
         .min_by_key(|it| *it == project_volume(&id.app))
         .unwrap_or_default();
-    let request = RecoverVolume { volume, target: Some(standby), is_dry_run: false, from: None };
+    let request = RecoverVolume {
+        volume,
+        target: Some(standby),
+        is_dry_run: false,
+        from: None,
+        operator: None,
+    };
     let prepared = prepare(agent, &request).await?;
     let RecoveryPlan { app, previous_owner, owner, .. } = &prepared.plan;
     if (app, *previous_owner, *owner, prepared.tenure)

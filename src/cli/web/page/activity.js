@@ -8,6 +8,7 @@ import { Card, Command, Empty, Failure, PageHead, Shape } from "./widgets.js";
 
 const GROUPS = {
   Notes: ["note"],
+  Problems: ["problem"],
   Machines: ["machine", "upgrade"],
   Apps: ["deploy", "rollback", "volume"],
   Commands: ["exec", "ssh"],
@@ -24,7 +25,7 @@ export function eventRow({ id, time, member, operator, kind, subject, text, erro
       <time datetime=${time} title=${time}>${clock(time)}</time>
       <span class="chip">${kind}</span>
       <p>
-        <bdi class="who" title="Signed by ${member}">${operator ?? member}</bdi>${" "}
+        ${kind !== "problem" && html`<bdi class="who" title="Signed by ${member}">${operator ?? member}</bdi>${" "}`}
         ${kind === "user" && html`sent <bdi><code>${subject}</code></bdi>${" "}`}
         <bdi class="text">${text}</bdi>
         ${error && html` <span class="state bad"><${Shape} tone="bad" /><bdi>${error}</bdi></span>`}

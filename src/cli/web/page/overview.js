@@ -5,34 +5,45 @@ import { eventRow } from "./activity.js";
 import { href } from "./address.js";
 import { count, milliseconds, sentence } from "./format.js";
 import { Ring } from "./map.js";
-import { apps, events, graph, isLive, members, overview, tasks } from "./store.js";
+import { events, graph, isLive, members, overview } from "./store.js";
 import { html } from "./vendor/preact.js";
 import { Card, Command, prose, Shape } from "./widgets.js";
 
 const EVENTS_SHOWN = 6;
 
+// `share` is null if it is unknown. A missing part looks broken only while there is a problem, and not during a deploy.
+function shareTile(name, page, share) {
+  const hasProblems = overview.value.problems.length > 0;
+  const isShort = !share || share.ready < share.wanted;
+  const value = share ? html`${share.ready}<small> of ${share.wanted}</small>` : "unknown";
+  return { name, page, value, tone: hasProblems && isShort ? "broken" : "" };
+}
+
 function Tiles() {
-  const share = (all, isGood) => html`${all.filter(isGood).length}<small> of ${all.length}</small>`;
   const roundTrips = members.value.map((member) => member.rtt_ms).filter((time) => time !== null);
   const slowest = roundTrips.length > 0 ? Math.max(...roundTrips) : null;
+  const alive = members.value.filter((member) => member.status === "alive").length;
   const tiles = [
-    ["Members alive", "members", share(members.value, (member) => member.status === "alive")],
-    ["Apps ready", "apps", share(apps.value, (app) => app.state === "ready")],
-    ["Tasks ready", "apps", share(tasks.value, (task) => task.state === "ready")],
-    ["Links", "map", graph.value.links.length],
-    ["Slowest route", "map", milliseconds(slowest)],
+    shareTile("Members alive", "members", { ready: alive, wanted: members.value.length }),
+    shareTile("Apps ready", "apps", overview.value.apps),
+    shareTile("Tasks ready", "apps", overview.value.tasks),
+    { name: "Links", page: "map", value: graph.value.links.length },
+    { name: "Slowest route", page: "map", value: milliseconds(slowest) },
   ];
-  const tile = ([name, page, value]) =>
-    html`<a class="card tile" href=${href(page)}><span>${name}</span> <strong>${value}</strong></a>`;
+  const tile = ({ name, page, value, tone = "" }) =>
+    html`<a class="card tile ${tone}" href=${href(page)}><span>${name}</span> <strong>${value}</strong></a>`;
   return html`<div class="tiles">${tiles.map(tile)}</div>`;
 }
 
+const consequenceRow = ({ message }) => html`<li>${prose(message)}</li>`;
+
 function Problems({ title, tone, problems }) {
-  const row = ({ message, remedy, command }) => html`
+  const row = ({ message, remedy, command, consequences = [] }) => html`
     <li>
       <${Shape} tone=${tone} />
       <div>
         <p class="message">${prose(message)}</p>
+        ${consequences.length > 0 && html`<ul class="consequences">${consequences.map(consequenceRow)}</ul>`}
         <p class="muted">${prose(sentence(remedy))}</p>
         ${command && html`<${Command} words=${command} />`}
       </div>
@@ -69,7 +80,7 @@ export function Overview() {
   return html`
     <div class="verdict ${tone}">
       <p class="state ${tone}"><${Shape} tone=${tone} />${verdict}</p>
-      <h1 tabindex="-1">${headline}</h1>
+      <h1 tabindex="-1">${prose(headline)}</h1>
     </div>
     <${Tiles} />
     <div class="split wide">

@@ -80,7 +80,7 @@ pub(crate) fn reviewed(
 fn removable_depth(path: &[&str]) -> Option<usize> {
     match path {
         [CONFIG, "hooks" | "modules" | "artefacts", _, ..] => Some(3),
-        [CONFIG, "backup", "targets", _, ..] => Some(4),
+        [CONFIG, "backup" | "notify", "targets", _, ..] => Some(4),
         [VOLUMES, _, "histories", _, "generations" | "checks", _, ..] => Some(6),
         [UPGRADES, _, ..] => Some(2),
         [MACHINES, _, field, ..] if ENDINGS.contains(field) => Some(3),

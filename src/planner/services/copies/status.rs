@@ -144,17 +144,8 @@ impl<'a> Assessment<'a> {
             by_copy.entry(self.describe_copy(volume)).or_default().push(volume);
         }
         for (copy, volumes) in by_copy {
-            let (first, names) = (&volumes[0].name, names(volumes.iter().copied()));
-            let remedy = if copy.is_some() {
-                format!("`raptor volume recover {first}` starts from that copy")
-            } else {
-                format!(
-                    "bring a member back, or run `raptor volume create {first} --node NAME`, which begins with \
-                     an empty volume, or with the old files if that member has any"
-                )
-            };
-            let copy = copy.unwrap_or_else(|| "No member that answers has a copy".to_owned());
-            let outlook = match self.failover_outlook(group) {
+            let first = volumes[0];
+            let failover = match self.failover_outlook(group) {
                 Some(FailoverOutlook::Expected { standby, at }) => {
                     let time = at.time_of_day(self.now);
                     format!(". It fails over to {} at about {time}", self.name(standby))
@@ -164,10 +155,41 @@ impl<'a> Assessment<'a> {
                 }
                 None => String::new(),
             };
-            let message = format!("{names}: {state}. {copy}{outlook}");
+            let copy = copy.unwrap_or_else(|| "No member that answers has a copy".to_owned());
+            let message = format!("{}: {state}. {copy}{failover}", names(volumes.iter().copied()));
             let subjects = self.subjects(volumes, group.owner);
-            self.problems.push(Problem::new(Reason::OwnerUnreachable, subjects, message, remedy));
+            self.problems.push(self.recovery_problem(first, group.owner, subjects, message));
         }
+    }
+
+    /// Returns the problem of a volume whose owner is unreachable, with the remedy that loses the fewest writes.
+    fn recovery_problem(
+        &self,
+        volume: &AppVolume,
+        owner: NodeId,
+        subjects: Vec<Subject>,
+        message: String,
+    ) -> Problem {
+        let name = &volume.name;
+        let condition = match self.members.get(&owner) {
+            Some(owner) => format!("if {} will not return, ", owner.name),
+            None => String::new(),
+        };
+
+        let Some((_, snapshot)) = latest_copy(self.record, volume, self.stores()) else {
+            let remedy = format!(
+                "{condition}`raptor volume create {name} --node NAME` begins with an empty volume, or with \
+                 the old files if that member has any"
+            );
+            return Problem::new(Reason::OwnerUnreachable, subjects, message, remedy);
+        };
+
+        let command = format!("volume recover {name}");
+        let remedy = format!(
+            "{condition}`raptor {command}` continues from the copy of {}, without the later writes",
+            snapshot.current_at.time_of_day(self.now)
+        );
+        Problem::new(Reason::OwnerUnreachable, subjects, message, remedy).offering(&command)
     }
 
     fn describe_copy(&self, volume: &AppVolume) -> Option<String> {
@@ -307,8 +329,11 @@ impl<'a> Assessment<'a> {
         if let Some(copy) = self.describe_copy(volume) {
             problem(
                 format!("{name} is missing on {owner}. {copy}"),
-                format!("`raptor volume recover {name}` brings that copy back"),
+                format!(
+                    "`raptor volume recover {name}` brings that copy back, without the later writes"
+                ),
             )
+            .offering(&format!("volume recover {name}"))
         } else if self.members.values().any(|member| member.report.is_none()) {
             problem(
                 format!("{name} is missing on {owner}, and no reachable member has a copy"),

@@ -88,7 +88,12 @@ impl HistoryWriter {
     }
 }
 
-pub fn read_history(folder: &Path, limit: usize) -> Vec<HistoryEntry> {
+/// Returns the newest `limit` entries for which `is_wanted` holds, newest first.
+pub fn read_history(
+    folder: &Path,
+    limit: usize,
+    is_wanted: impl Fn(&HistoryEntry) -> bool,
+) -> Vec<HistoryEntry> {
     let mut entries = Vec::new();
     for number in numbers(folder).into_iter().rev() {
         if entries.len() >= limit {
@@ -96,15 +101,14 @@ pub fn read_history(folder: &Path, limit: usize) -> Vec<HistoryEntry> {
         }
         let text = fs::read(path_of(folder, number)).unwrap_or_default();
         let lines = text.split(|byte| *byte == b'\n').rev();
-        entries.extend(lines.filter_map(parse).take(limit - entries.len()));
+        entries.extend(lines.filter_map(parse).filter(&is_wanted).take(limit - entries.len()));
     }
     entries
 }
 
 /// The entry whose id starts with `id`; none if there are several, or none.
 pub fn find_entry(folder: &Path, id: &str) -> Option<HistoryEntry> {
-    let mut found =
-        read_history(folder, usize::MAX).into_iter().filter(|entry| entry.id.starts_with(id));
+    let mut found = read_history(folder, usize::MAX, |entry| entry.id.starts_with(id)).into_iter();
     let first = found.next().filter(|_| !id.is_empty())?;
     found.all(|other| other.id == first.id).then_some(first)
 }
@@ -165,7 +169,7 @@ mod tests {
             .map(|file| file.unwrap().metadata().unwrap().len())
             .sum();
         assert!(size < 18 * 1024, "{size}");
-        let newest = read_history(folder.path(), 3);
+        let newest = read_history(folder.path(), 3, |_| true);
         assert_eq!(newest, [entry(499), entry(498), entry(497)]);
         assert_eq!(find_entry(folder.path(), &entry(490).id), Some(entry(490)));
         assert_eq!(find_entry(folder.path(), "00"), None);
@@ -173,7 +177,7 @@ mod tests {
         let later = now.after(limits.age * 2);
         let mut writer = HistoryWriter::new(folder.path(), limits);
         writer.append(&[entry(500)], later).unwrap();
-        assert!(read_history(folder.path(), usize::MAX).len() < 10);
+        assert!(read_history(folder.path(), usize::MAX, |_| true).len() < 10);
     }
 
     #[test]
@@ -187,7 +191,7 @@ mod tests {
             let mut flipped = content.clone();
             flipped[index] ^= 1;
             fs::write(&path, &flipped).unwrap();
-            assert!(!read_history(folder.path(), 9).is_empty(), "byte {index}");
+            assert!(!read_history(folder.path(), 9, |_| true).is_empty(), "byte {index}");
         }
     }
 }

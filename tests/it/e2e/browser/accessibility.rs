@@ -74,7 +74,7 @@ fn damage(shop: &Shop, browser: &Browser, ui: &Ui) {
     let is_idle = |name: &&str| shop.service("web")["nodes"][0] != *name;
     sandbox.kill_machine(["local-2", "local-3"].into_iter().find(is_idle).unwrap());
     browser.open(&ui.page("overview"));
-    browser.wait_for(".problems .message", " failed: no member");
+    browser.wait_for(".problems .message", " has been unreachable since");
 }
 
 fn assert_parses(sandbox: &Sandbox, line: &str) {

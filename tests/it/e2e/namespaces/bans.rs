@@ -201,7 +201,7 @@ fn bans_outlive_reboots_and_end_without_the_agent() {
     let flood = (0..10_000).map(|number| Ipv4Addr::from_bits(0x0b00_0000 + number).to_string());
     a.raptor(&sandbox).args(["net", "ban", "add", "-q", "--source", "flood"]).args(flood).success();
     wait_for_rules(&sandbox, b, " expires ", 10_001);
-    let document = b.raptor(&sandbox).args(["config", "log"]).success().stdout;
+    let document = b.raptor(&sandbox).args(["config", "log", "--all"]).success().stdout;
     assert!(!document.contains("ban"), "{document}");
     b.agent = None;
     b.raptor(&sandbox).args(["agent", "protect", "--end"]).success();

@@ -82,7 +82,7 @@ fn plant(shop: &Shop, more: &str) {
     as_thief(sandbox, &["secret", "recovery", "--new"]).success();
     as_thief(sandbox, &["secret", "rm", "gone"]).success();
     // The thief marks these writes as reviewed.
-    let log = as_thief(sandbox, &["config", "log", "-o", "json"]).success().stdout_json();
+    let log = as_thief(sandbox, &["config", "log", "--all", "-o", "json"]).success().stdout_json();
     let ids: Vec<&Value> = log.as_array().unwrap().iter().map(|line| &line["id"]).collect();
     let thief = text(&as_thief(sandbox, &["status", "-o", "json"]).run().stdout_json()["node"]);
     let mark = json!({"change": "set", "path": format!("members.{thief}.reviewed"), "value": ids});

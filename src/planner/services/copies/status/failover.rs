@@ -110,7 +110,7 @@ impl Assessment<'_> {
             );
             let command = format!("raptor volume recover {}", group.volumes.first()?.name);
             let remedy = format!(
-                "bring back the missing members; if they are gone, `{command}` goes on with the data on {owner}"
+                "if the missing members will not return, `{command}` goes on with the data on {owner}"
             );
             self.problems.push(problem(Reason::LeaseExpired, message, &remedy));
         }

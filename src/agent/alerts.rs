@@ -1,0 +1,250 @@
+//! Records problems in the journal, and tells people about them (decision 70).
+//!
+//! Every agent runs the [`AlertController`], but it acts only on the coordinator. [`raptor_planner::alerts`] makes the
+//! decisions.
+
+pub(crate) mod delivery;
+mod event_log;
+mod formats;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::notify::DeliveryResult;
+use raptor_api::problems::cluster_problems;
+use raptor_api::request::{GetFleetPlan, ListApps};
+use raptor_api::{AgentError, AppState, AppStatus};
+use raptor_machines::config::{NotifyConfig, NotifyTarget};
+use raptor_model::notification::{Notification, NotifyFormat};
+use raptor_model::{AppRecords, NewEvent};
+use raptor_planner::alerts::{Observation, Outbox, Recipient, Tracker};
+use raptor_sys::clock::wall_clock;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::alerts::delivery::Notifier;
+use crate::alerts::event_log::EventLog;
+use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
+use crate::cluster::view::ClusterView;
+use crate::journal::JournalHandle;
+
+/// The time between two looks at the cluster's problems.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long the state of the apps or of the machines may take. It counts as unknown afterwards, as in `raptor status`.
+const STATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The least time between two messages to one target. What happens meanwhile shares the next message.
+const MESSAGE_INTERVAL: Duration = Duration::from_secs(10);
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
+
+const RETRY: Backoff = Backoff { first: Duration::from_secs(5), max: Duration::from_secs(120) };
+
+pub(crate) struct AlertController {
+    notifier: Notifier,
+    log: EventLog,
+    tracker: Tracker,
+    targets: BTreeMap<String, TargetState>,
+    /// At most one request for each target.
+    requests: JoinSet<FinishedRequest>,
+}
+
+/// When a target may get its next request.
+#[derive(Default)]
+struct TargetState {
+    /// The version of the URL to which the other fields apply.
+    url_version: Option<String>,
+    is_busy: bool,
+    consecutive_failures: u32,
+    not_before: Option<Instant>,
+}
+
+struct FinishedRequest {
+    target: String,
+    is_accepted: bool,
+    /// The pause before the next request, if this request was accepted.
+    interval: Duration,
+    receipts: Vec<NewEvent>,
+}
+
+impl Controller for AlertController {
+    const NAME: &'static str = "alerts";
+    type Input = Arc<NotifyConfig>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        Arc::clone(&view.document.notify)
+    }
+
+    async fn reconcile(&mut self, config: &Self::Input) -> ReconcileResult {
+        if self.notifier.sender().await? == Some(self.notifier.cluster.me()) {
+            self.check_problems(config).await?;
+            self.notifier
+                .forget_failures_unless(|target| config.targets.contains_key(target))
+                .await;
+        } else {
+            // The new coordinator finds out for itself which targets fail.
+            self.tracker = Tracker::default();
+            self.targets.retain(|_, state| state.is_busy);
+            self.log.forget_saved();
+            self.notifier.forget_failures_unless(|_| false).await;
+        }
+
+        self.log.save().await;
+        Ok(Requeue::After(CHECK_INTERVAL))
+    }
+
+    async fn next_event(&mut self) {
+        match self.requests.join_next().await {
+            Some(Ok(finished)) => self.finish_request(finished),
+            // A panic restarts the agent.
+            Some(Err(_)) | None => std::future::pending().await,
+        }
+    }
+}
+
+impl AlertController {
+    pub(crate) fn new(notifier: Notifier, journal: JournalHandle) -> Self {
+        Self {
+            log: EventLog::new(journal, notifier.cluster.clone()),
+            notifier,
+            tracker: Tracker::default(),
+            targets: BTreeMap::new(),
+            requests: JoinSet::new(),
+        }
+    }
+
+    /// Records the problems that have begun or ended, and starts the requests that are due.
+    async fn check_problems(&mut self, config: &NotifyConfig) -> Result<(), AgentError> {
+        // A receipt must be saved before anything that can take long, in case this member dies.
+        self.log.save().await;
+
+        let observation = self.observe().await?;
+        self.log.refresh().await;
+        let events = self.tracker.update(&observation, self.log.history());
+        self.log.add(events);
+
+        self.targets.retain(|name, state| state.is_busy || config.targets.contains_key(name));
+        for (name, target) in &config.targets {
+            self.serve_target(name, target, config, &observation);
+        }
+        Ok(())
+    }
+
+    /// Collects the same problems as `raptor status`.
+    async fn observe(&self) -> Result<Observation, AgentError> {
+        let Notifier { cluster, api, .. } = &self.notifier;
+        let (fleet, apps) = tokio::join!(
+            api.call_within(STATE_TIMEOUT, cluster.me(), &GetFleetPlan),
+            api.call_within(STATE_TIMEOUT, cluster.me(), &ListApps),
+        );
+        let agent = cluster.agent_status().await?;
+        let apps = apps.ok().map(|apps| without_new_services(apps, &cluster.apps()));
+
+        Ok(Observation {
+            now: wall_clock(),
+            problems: cluster_problems(&agent, fleet.ok().as_ref(), apps.as_deref()),
+            isolated_observer: agent.may_be_cut_off().then_some(agent.name),
+        })
+    }
+
+    fn serve_target(
+        &mut self,
+        name: &str,
+        target: &NotifyTarget,
+        config: &NotifyConfig,
+        observation: &Observation,
+    ) {
+        let recipient = self.recipient(name, target);
+        let state = self.targets.entry(name.to_owned()).or_default();
+        let url_version = recipient.as_ref().map(|recipient| recipient.url_version.clone());
+        if state.url_version != url_version {
+            *state = TargetState { url_version, is_busy: state.is_busy, ..TargetState::default() };
+        }
+        if state.is_busy || state.not_before.is_some_and(|time| Instant::now() < time) {
+            return;
+        }
+
+        // Without its secret, the request fails at once. That makes `raptor status` warn before a message is lost.
+        let Some(recipient) = recipient.filter(|_| target.format != NotifyFormat::Heartbeat) else {
+            return self.start_request(name, None, Vec::new(), HEARTBEAT_INTERVAL);
+        };
+
+        let outbox = Outbox {
+            origin: &self.notifier.origin(),
+            observation,
+            tracker: &self.tracker,
+            history: self.log.history(),
+            muted_until: config.muted_until,
+        };
+        if let Some(message) = outbox.next_message(&recipient) {
+            self.start_request(
+                name,
+                Some(message.notification),
+                message.receipts,
+                MESSAGE_INTERVAL,
+            );
+        }
+    }
+
+    /// Returns `None` if the secret with the target's URL does not exist.
+    fn recipient(&self, name: &str, target: &NotifyTarget) -> Option<Recipient> {
+        let document = self.notifier.cluster.document();
+        let (version, value) = document.secrets.get(target.secret.as_str())?.current()?;
+        Some(Recipient {
+            name: name.to_owned(),
+            // Two targets may share a secret.
+            url_version: format!("{name}/{version}"),
+            added_at: value.set_at,
+        })
+    }
+
+    fn start_request(
+        &mut self,
+        name: &str,
+        notification: Option<Notification>,
+        receipts: Vec<NewEvent>,
+        interval: Duration,
+    ) {
+        let state = self.targets.entry(name.to_owned()).or_default();
+        state.is_busy = true;
+        let attempt = state.consecutive_failures;
+
+        let notifier = self.notifier.clone();
+        let target = name.to_owned();
+        self.requests.spawn(async move {
+            let result = notifier.deliver(&target, notification, attempt).await;
+            let is_accepted = matches!(result, DeliveryResult::Accepted { .. });
+            FinishedRequest { target, is_accepted, interval, receipts }
+        });
+    }
+
+    fn finish_request(&mut self, finished: FinishedRequest) {
+        let state = self.targets.entry(finished.target).or_default();
+        state.is_busy = false;
+
+        if finished.is_accepted {
+            state.consecutive_failures = 0;
+            state.not_before = Some(Instant::now() + finished.interval);
+            self.log.add(finished.receipts);
+        } else {
+            state.not_before = Some(Instant::now() + RETRY.delay(state.consecutive_failures));
+            state.consecutive_failures = state.consecutive_failures.saturating_add(1);
+        }
+    }
+}
+
+/// Leaves out the services that a running deploy starts for the first time. A slow download of their images is no
+/// outage. If the deploy fails, that is a problem of the app.
+fn without_new_services(mut apps: Vec<AppStatus>, records: &AppRecords) -> Vec<AppStatus> {
+    for app in apps.iter_mut().filter(|app| app.state == AppState::Deploying) {
+        let last_good = records
+            .get(&app.app)
+            .and_then(|record| record.spec(record.observed.last_good.as_ref()?));
+        app.services.retain(|service| {
+            last_good.as_ref().is_some_and(|spec| spec.services.contains_key(&service.service))
+        });
+    }
+    apps
+}

@@ -1,0 +1,49 @@
+//! The HTTP requests that the agent makes to notification targets.
+
+use std::time::Duration;
+
+use raptor_api::notify::DeliveryError;
+use raptor_model::root_cause::innermost;
+use reqwest::{Method, Url};
+
+/// How long a target may take to respond, including the time to connect.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// It is shorter than [`RESPONSE_TIMEOUT`], so that the sender knows when it has sent nothing.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// This type does not implement `Debug`, because its URL is a secret.
+pub struct WebhookRequest {
+    pub method: Method,
+    pub url: Url,
+    /// The values contain only visible ASCII characters and spaces.
+    pub headers: Vec<(&'static str, String)>,
+    pub body: String,
+}
+
+/// Sends `request` over the real network. A redirect counts as a rejection.
+///
+/// # Errors
+///
+/// Fails unless the response has a status from 200 to 299.
+pub(crate) async fn send(request: WebhookRequest) -> Result<(), DeliveryError> {
+    let not_sent =
+        |error: &dyn std::error::Error| DeliveryError::NotSent { cause: innermost(error) };
+    let builder = raptor_sys::http::client(raptor_sys::http::is_loopback(&request.url));
+    let builder = builder.map_err(|error| not_sent(&error))?;
+    let builder = builder.connect_timeout(CONNECT_TIMEOUT).timeout(RESPONSE_TIMEOUT);
+    let client = builder.build().map_err(|error| not_sent(&error))?;
+
+    let mut outgoing = client.request(request.method, request.url).body(request.body);
+    for (name, value) in request.headers {
+        outgoing = outgoing.header(name, value);
+    }
+
+    // The body of a response is never shown, because some servers repeat the URL in it.
+    match outgoing.send().await.map_err(reqwest::Error::without_url) {
+        Ok(response) if response.status().is_success() => Ok(()),
+        Ok(response) => Err(DeliveryError::Rejected { status: response.status().as_u16() }),
+        Err(error) if error.is_connect() || error.is_builder() => Err(not_sent(&error)),
+        Err(error) => Err(DeliveryError::NoResponse { cause: innermost(&error) }),
+    }
+}

@@ -1,0 +1,205 @@
+//! Groups problems by their root cause, so that two dead machines are one problem and not five.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_model::{Problem, ProblemKind, Reason, Subject, SubjectKind};
+
+use crate::member_overview::restart_advice;
+use crate::problems::RESUME_HEALING;
+
+/// The services and volumes that each service needs.
+pub(super) type Dependencies = BTreeMap<Subject, BTreeSet<Subject>>;
+
+/// The most remedies of consequences that one remedy repeats.
+const CURES_MAX: usize = 3;
+
+/// Moves each problem that another problem explains into the `consequences` of its root cause.
+///
+/// The result and each list of consequences are sorted with the worst problem first.
+pub(super) fn group_by_cause(problems: &[Problem], dependencies: &Dependencies) -> Vec<Problem> {
+    let direct_cause = |effect: &Problem| {
+        let is_cause =
+            |cause: &Problem| !cause.is_warning() && explains(cause, effect, dependencies);
+        problems.iter().position(is_cause)
+    };
+    let causes: Vec<Option<usize>> = problems.iter().map(direct_cause).collect();
+
+    let mut groups = BTreeMap::<usize, Vec<Problem>>::new();
+    for (index, problem) in problems.iter().enumerate() {
+        let root = root_cause(index, &causes);
+        let consequences = groups.entry(root).or_default();
+        if root != index {
+            consequences.push(problem.clone());
+        }
+    }
+
+    let mut grouped: Vec<Problem> = groups
+        .into_iter()
+        .map(|(root, consequences)| with_consequences(problems[root].clone(), consequences))
+        .collect();
+    grouped.sort_by_key(|problem| (problem.severity, impact(problem)));
+    grouped
+}
+
+/// Follows `causes` from `index` to a problem without a cause. A problem that leads into a cycle is its own root.
+fn root_cause(index: usize, causes: &[Option<usize>]) -> usize {
+    let mut current = index;
+    for _ in 0..causes.len() {
+        match causes[current] {
+            Some(cause) => current = cause,
+            None => return current,
+        }
+    }
+    index
+}
+
+/// Returns whether mending `cause` is the way to mend `effect`.
+fn explains(cause: &Problem, effect: &Problem, dependencies: &Dependencies) -> bool {
+    let shares =
+        |kind| cause.names_of(kind).any(|name| effect.names_of(kind).any(|other| other == name));
+    let is_needed = || {
+        let mut needs = effect.subjects.iter().filter_map(|subject| dependencies.get(subject));
+        needs.any(|needs| !needs.is_disjoint(&cause.subjects))
+    };
+
+    match (cause.reason, effect.reason) {
+        (
+            reason,
+            Reason::MemberIsolated
+            | Reason::NoFullMember
+            | Reason::RuleNotMet
+            | Reason::RuleCannotReplace
+            | Reason::FleetWaits
+            | Reason::LeaseExpired
+            | Reason::CannotFailOver
+            | Reason::TooFewStandbys
+            | Reason::AppsUnknown,
+        ) => reason.is_outage(),
+        (reason, _) if reason.is_outage() => {
+            needs_member(effect.reason) && shares(SubjectKind::Member)
+        }
+
+        (
+            Reason::EngineUnreachable,
+            Reason::ServiceDown | Reason::TooFewReady | Reason::ModuleLacksEngine,
+        )
+        | (
+            Reason::DiskFull,
+            Reason::ServiceDown
+            | Reason::TooFewReady
+            | Reason::ChangesNotSaved
+            | Reason::JournalIncomplete
+            | Reason::JournalNotSaved
+            | Reason::CopyBehind,
+        ) => shares(SubjectKind::Member),
+
+        (Reason::OwnerUnreachable, Reason::BackupIsNewer) => shares(SubjectKind::Volume),
+        (
+            Reason::OwnerUnreachable
+            | Reason::VolumeMissing
+            | Reason::LeaseExpired
+            | Reason::ServiceDown
+            | Reason::JobFailed,
+            Reason::ServiceDown | Reason::TooFewReady,
+        ) => is_needed(),
+
+        // The message of the service already has the error of its task.
+        (Reason::ServiceDown | Reason::TooFewReady, Reason::TaskRestarts) => {
+            shares(SubjectKind::Service)
+        }
+        _ => false,
+    }
+}
+
+/// Returns whether a problem with this reason arises when one of its members is unreachable.
+fn needs_member(reason: Reason) -> bool {
+    matches!(
+        reason,
+        Reason::ServiceDown
+            | Reason::TooFewReady
+            | Reason::OwnerUnreachable
+            | Reason::CopyBehind
+            | Reason::NewOwnerNotCopied
+            | Reason::JobOutcomeUnknown
+            | Reason::TasksUnknown
+    )
+}
+
+/// How much users notice of a problem. The worst compares as least.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Impact {
+    Theft,
+    ServiceDown,
+    ServiceDegraded,
+    Other,
+}
+
+fn impact(problem: &Problem) -> Impact {
+    let own_impact = |problem: &Problem| match problem.reason {
+        _ if problem.kind == ProblemKind::Theft => Impact::Theft,
+        Reason::ServiceDown => Impact::ServiceDown,
+        Reason::TooFewReady => Impact::ServiceDegraded,
+        _ => Impact::Other,
+    };
+    problem.and_consequences().map(own_impact).min().unwrap_or(Impact::Other)
+}
+
+fn with_consequences(mut cause: Problem, mut consequences: Vec<Problem>) -> Problem {
+    // A service that has lost its data comes before the services that only wait for that service.
+    let is_indirect = |problem: &Problem| {
+        !problem.names_of(SubjectKind::Member).any(|member| cause.is_about_member(member))
+    };
+    consequences.sort_by_key(|problem| (problem.severity, impact(problem), is_indirect(problem)));
+
+    if cause.kind != ProblemKind::Service
+        && let Some(headline) = headline(&consequences)
+    {
+        cause.message = format!("{headline}: {}", cause.message);
+    }
+    if cause.reason.is_outage() {
+        add_cures(&mut cause, &consequences);
+    }
+    Problem { consequences, ..cause }
+}
+
+/// Describes the worst consequence if it concerns a service, as in "shop/db is down".
+fn headline(consequences: &[Problem]) -> Option<String> {
+    let worst = consequences.first().filter(|worst| !worst.is_warning())?;
+    let service = worst.names_of(SubjectKind::Service).next()?;
+    match worst.reason {
+        Reason::ServiceDown => Some(format!("{service} is down")),
+        Reason::TooFewReady => Some(format!("{service} has too few tasks")),
+        _ => None,
+    }
+}
+
+/// Adds the remedies that help if the unreachable members do not return.
+fn add_cures(outage: &mut Problem, consequences: &[Problem]) {
+    let needs_recovery = |problem: &&Problem| {
+        matches!(
+            problem.reason,
+            Reason::OwnerUnreachable | Reason::BackupIsNewer | Reason::LeaseExpired
+        )
+    };
+    let recoveries: Vec<&Problem> = consequences.iter().filter(needs_recovery).collect();
+
+    // The outage's own remedy ends with `prune`, which rejects a member whose volumes have not been recovered.
+    if !recoveries.is_empty() {
+        let members: Vec<&str> = outage.names_of(SubjectKind::Member).collect();
+        let mut steps = vec![restart_advice(&members)];
+        steps.extend(recoveries.iter().take(CURES_MAX).map(|problem| problem.remedy.clone()));
+        if recoveries.len() > CURES_MAX {
+            steps.push("`raptor status` then names the next volumes".to_owned());
+        }
+        outage.remedy = steps.join("; ");
+        outage.command = recoveries.iter().find_map(|problem| problem.command.clone());
+    }
+
+    for problem in consequences {
+        if problem.reason == Reason::MemberIsolated
+            || problem.command.as_deref() == Some(RESUME_HEALING)
+        {
+            outage.remedy = format!("{}; {}", outage.remedy, problem.remedy);
+        }
+    }
+}

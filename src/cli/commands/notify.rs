@@ -1,0 +1,224 @@
+//! `raptor notify`: who is told about problems.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use raptor_api::notify::DeliveryResult;
+use raptor_client::connect::agent;
+use raptor_client::display::{format_duration, parse_duration, printable};
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::notify::{NotifyChange, PlannedNotifyChange, TargetRow, Targets, TestResult};
+use raptor_model::Name;
+use raptor_model::notification::NotifyFormat;
+use raptor_store::secrets::VALUE_SIZE_MAX;
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
+use zeroize::Zeroizing;
+
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Table, Text};
+use crate::cli::terminal;
+
+/// Get a message when something breaks: ntfy, Slack, Discord or your own webhook
+///
+/// The cluster sends a message when a problem of `raptor status` has lasted for a minute, when the problem
+/// is over, and when a rule creates or destroys a machine. If the sending member dies, another full member
+/// takes over.
+#[derive(Debug, Subcommand)]
+#[command(after_long_help = "Examples:
+  raptor notify add phone https://ntfy.sh/my-secret-topic
+  raptor notify test
+  raptor notify mute 2h")]
+pub enum NotifyCommand {
+    Add(AddArguments),
+    /// List the targets, and show which of them fail
+    #[command(after_long_help = "Examples:
+  raptor notify ls")]
+    Ls,
+    /// Send a test message from the cluster, even while it is muted
+    #[command(after_long_help = "Examples:
+  raptor notify test
+  raptor notify test phone")]
+    Test {
+        /// Target [default: all targets]
+        name: Option<Name>,
+    },
+    /// Remove a target and its URL
+    #[command(after_long_help = "Examples:
+  raptor notify rm phone")]
+    Rm {
+        /// Target
+        name: Name,
+    },
+    /// Send no messages for some time, such as during maintenance
+    ///
+    /// Problems that still exist afterwards are sent then. Heartbeats continue.
+    #[command(after_long_help = "Examples:
+  raptor notify mute 2h
+  raptor notify mute off")]
+    Mute {
+        /// How long: 30m, 2h or 1d; `off` ends a mute
+        #[arg(value_parser = parse_mute_duration)]
+        duration: Duration,
+    },
+}
+
+/// Add a target, or replace its URL
+///
+/// The URL is stored as the secret notify-NAME. A full member must be able to reach the URL; this computer
+/// does not have to.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor notify add phone https://ntfy.sh/my-secret-topic
+  raptor notify add team - --format slack < webhook-url.txt
+  raptor notify add watchdog https://hc-ping.com/UUID --heartbeat")]
+pub struct AddArguments {
+    /// Name of the target
+    name: Name,
+
+    /// URL to call; `-` reads it from standard input, which keeps it out of your shell's history
+    url: String,
+
+    /// What the URL expects [default: recognised from the hosts of ntfy, Slack and Discord, otherwise json]
+    #[arg(long)]
+    format: Option<MessageFormat>,
+
+    /// Send no messages, but call the URL every minute, so that an outside service notices when all
+    /// machines are down
+    #[arg(long, conflicts_with = "format")]
+    heartbeat: bool,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum MessageFormat {
+    Ntfy,
+    Slack,
+    Discord,
+    Json,
+}
+
+impl From<MessageFormat> for NotifyFormat {
+    fn from(format: MessageFormat) -> Self {
+        match format {
+            MessageFormat::Ntfy => Self::Ntfy,
+            MessageFormat::Slack => Self::Slack,
+            MessageFormat::Discord => Self::Discord,
+            MessageFormat::Json => Self::Json,
+        }
+    }
+}
+
+fn parse_mute_duration(text: &str) -> Result<Duration, String> {
+    match text {
+        "off" | "0" | "0s" => Ok(Duration::ZERO),
+        _ => parse_duration(text),
+    }
+}
+
+pub async fn run(globals: &GlobalOptions, command: NotifyCommand) -> CommandResult<'_> {
+    let targets = Targets::read(agent::open(globals).await?).await?;
+    Ok(match command {
+        NotifyCommand::Add(arguments) => {
+            let next_step = format!("`raptor notify test {}` tries it", arguments.name);
+            outcome(add(globals, targets, arguments).await?, Some(next_step))
+        }
+        NotifyCommand::Ls => targets.list().await?.into(),
+        NotifyCommand::Test { name } => targets.test(name.as_ref())?.into(),
+        NotifyCommand::Rm { name } => outcome(targets.remove(globals, &name)?, None),
+        NotifyCommand::Mute { duration } => outcome(targets.mute(globals, duration)?, None),
+    })
+}
+
+async fn add(
+    globals: &GlobalOptions,
+    targets: Targets,
+    arguments: AddArguments,
+) -> Result<PlannedNotifyChange<'_>, CommandError> {
+    let AddArguments { name, url, format, heartbeat } = arguments;
+    let url = if url == "-" {
+        terminal::ask_text(&format!("URL of {name}: "), VALUE_SIZE_MAX)?
+    } else {
+        Zeroizing::new(url)
+    };
+    let format = if heartbeat { Some(NotifyFormat::Heartbeat) } else { format.map(Into::into) };
+    targets.add(globals, &name, url, format).await
+}
+
+fn outcome(change: PlannedNotifyChange<'_>, next_step: Option<String>) -> Outcome<'_> {
+    Outcome::change(change.plan, async move {
+        Ok(Saved { written: change.perform.await?.note, next_step }.into())
+    })
+}
+
+#[derive(Debug, Serialize)]
+struct Saved {
+    written: String,
+    #[serde(skip)]
+    next_step: Option<String>,
+}
+
+impl Report for Saved {
+    fn text(&self, text: &mut Text) {
+        text.note(format!("saved for the whole cluster: {}", self.written));
+        if let Some(next_step) = &self.next_step {
+            text.note(next_step);
+        }
+    }
+}
+
+impl Report for NotifyChange {
+    fn text(&self, text: &mut Text) {
+        text.line(&self.note);
+    }
+}
+
+impl Report for Vec<TargetRow> {
+    fn text(&self, text: &mut Text) {
+        if self.is_empty() {
+            text.note("there are no notification targets; `raptor notify add NAME URL` adds one");
+            return;
+        }
+
+        let now = wall_clock();
+        let mut table = Table::new(["Target", "Format", "Last message", "Note"]);
+        for row in self {
+            let last_message =
+                row.last_message_at.map(|time| format!("{} ago", format_duration(now.since(time))));
+            let mute =
+                row.muted_until.map(|until| format!("muted until {}", until.minute_of_day(now)));
+            let notes: Vec<String> = mute.into_iter().chain(row.failure.clone()).collect();
+            table.push([
+                row.name.clone(),
+                row.format.to_string(),
+                last_message.unwrap_or_default(),
+                notes.join("; "),
+            ]);
+        }
+        text.push(table.render());
+    }
+}
+
+impl Report for Vec<TestResult> {
+    fn text(&self, text: &mut Text) {
+        for TestResult { target, result } in self {
+            match result {
+                DeliveryResult::Accepted { member } => {
+                    text.line(format!("{target}: accepted the test from {member}"));
+                }
+                DeliveryResult::Failed(error) => {
+                    text.line(printable(&format!("{target}: failed: {error}")));
+                }
+            }
+        }
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        let has_failed = |test: &&TestResult| matches!(test.result, DeliveryResult::Failed(_));
+        match self.iter().filter(has_failed).count() {
+            0 => ExitStatus::DONE,
+            failed if failed == self.len() => ExitStatus::FAILED,
+            _ => ExitStatus::PARTIAL,
+        }
+    }
+}

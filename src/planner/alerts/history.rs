@@ -1,0 +1,102 @@
+//! What the journal says about problems, machines and delivered messages.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_model::event::ProblemStart;
+use raptor_model::notification::MachineChange;
+use raptor_model::{Event, EventDetail, ProblemKey, Timestamp};
+
+use crate::alerts::FLAP_WINDOW;
+
+/// One occurrence of a problem, from its beginning to its end.
+#[derive(Debug, Clone)]
+pub(super) struct Episode {
+    /// The id of the event that recorded the beginning.
+    pub(super) id: String,
+    pub(super) start: ProblemStart,
+    /// The problem's message at the beginning.
+    pub(super) text: String,
+    /// `None` while the problem lasts.
+    pub(super) end: Option<EpisodeEnd>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct EpisodeEnd {
+    /// The id of the event that recorded the end.
+    pub(super) id: String,
+    pub(super) at: Timestamp,
+}
+
+/// An index of the events that have an [`EventDetail`].
+#[derive(Debug, Default)]
+pub struct History {
+    /// The episodes of each problem, oldest first. After a network partition, several can be open.
+    episodes: BTreeMap<ProblemKey, Vec<Episode>>,
+    pub(super) machines: Vec<MachineChange>,
+    /// The ids of the events that have been reported to each version of a target's URL.
+    delivered: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl History {
+    /// The order of `events` does not matter, and an event may occur twice.
+    pub fn new<'a>(events: impl IntoIterator<Item = &'a Event>) -> Self {
+        let events: BTreeMap<&String, &Event> =
+            events.into_iter().map(|event| (&event.content.id, event)).collect();
+
+        let mut history = Self::default();
+        let mut episodes = Vec::new();
+        let mut ends = BTreeMap::new();
+        for (&id, event) in &events {
+            let id = id.clone();
+            let text = event.content.text.clone();
+            match &event.content.detail {
+                Some(EventDetail::ProblemBegan(start)) => {
+                    episodes.push(Episode { id, start: start.clone(), text, end: None });
+                }
+                Some(EventDetail::ProblemEnded { began, at }) => {
+                    ends.insert(began, EpisodeEnd { id, at: *at });
+                }
+                Some(EventDetail::MachineCreated | EventDetail::MachineDestroyed) => {
+                    history.machines.push(MachineChange { id, message: text, time: event.time });
+                }
+                Some(EventDetail::Delivered { url_version, events }) => {
+                    let delivered = history.delivered.entry(url_version.clone()).or_default();
+                    delivered.extend(events.iter().cloned());
+                }
+                Some(EventDetail::Unknown) | None => {}
+            }
+        }
+
+        history.machines.sort_by_key(|change| change.time);
+        episodes.sort_by_key(|episode| episode.start.at);
+        for mut episode in episodes {
+            episode.end = ends.remove(&episode.id);
+            history.episodes.entry(episode.start.key.clone()).or_default().push(episode);
+        }
+        history
+    }
+
+    pub(super) fn episodes(&self) -> impl Iterator<Item = &Episode> {
+        self.episodes.values().flatten()
+    }
+
+    /// Returns the episodes of `key`, oldest first.
+    pub(super) fn episodes_of(&self, key: &ProblemKey) -> &[Episode] {
+        self.episodes.get(key).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn open_episodes_of(&self, key: &ProblemKey) -> impl Iterator<Item = &Episode> {
+        self.episodes_of(key).iter().filter(|episode| episode.end.is_none())
+    }
+
+    /// Returns whether `episode` began soon after the end of an earlier episode of the same problem.
+    pub(super) fn is_flapping(&self, episode: &Episode) -> bool {
+        let start = &episode.start;
+        let mut ends = self.episodes_of(&start.key).iter().filter_map(|other| other.end.as_ref());
+        ends.any(|end| end.at <= start.at && start.at.since(end.at) < FLAP_WINDOW)
+    }
+
+    pub(super) fn is_delivered(&self, url_version: &str, event_id: &str) -> bool {
+        self.delivered.get(url_version).is_some_and(|events| events.contains(event_id))
+    }
+}

@@ -1,0 +1,194 @@
+//! Selects what one target has not been told yet.
+
+use std::time::Duration;
+
+use raptor_model::notification::{FiringProblem, MachineChange, Notification, ResolvedProblem};
+use raptor_model::{EventDetail, EventKind, NewEvent, Problem, Reason, Timestamp};
+
+use crate::alerts::history::{Episode, EpisodeEnd, History};
+use crate::alerts::tracker::{Observation, Tracker};
+use crate::alerts::wording::{self, Entries, Origin};
+use crate::alerts::{NOTIFY_AFTER, derived_id};
+
+/// How long a new coordinator waits before its first message. Its predecessor may still be sending, and the receipt
+/// needs time to arrive.
+const HANDOVER_TIME: Duration = Duration::from_secs(15);
+
+/// A message that goes out anyway also takes the problems that would be due within this time.
+const GROUP_AHEAD: Duration = Duration::from_secs(20);
+
+/// How long the end of a problem, or the change of a machine, is worth a message.
+const NEWS_LIFETIME: Duration = Duration::from_hours(24);
+
+/// The most ids in one receipt, which must fit into an event.
+const RECEIPT_IDS_MAX: usize = 150;
+
+/// A target that gets messages.
+#[derive(Debug, Clone)]
+pub struct Recipient {
+    pub name: String,
+    /// See [`EventDetail::Delivered`].
+    pub url_version: String,
+    /// When the URL was set.
+    pub added_at: Timestamp,
+}
+
+/// A message, and the events that must enter the journal once the target has accepted it.
+#[derive(Debug, Clone)]
+pub struct OutgoingMessage {
+    pub notification: Notification,
+    pub receipts: Vec<NewEvent>,
+}
+
+/// All that decides which messages are due. `tracker` and `history` must be up to date with `observation`.
+pub struct Outbox<'a> {
+    pub origin: &'a Origin,
+    pub observation: &'a Observation,
+    pub tracker: &'a Tracker,
+    pub history: &'a History,
+    pub muted_until: Option<Timestamp>,
+}
+
+struct EndedEpisode<'a> {
+    episode: &'a Episode,
+    end: &'a EpisodeEnd,
+}
+
+impl<'a> Outbox<'a> {
+    /// Returns one message with everything that is due for `recipient`, or `None` if nothing is due.
+    pub fn next_message(&self, recipient: &Recipient) -> Option<OutgoingMessage> {
+        let is_muted = self.muted_until.is_some_and(|until| until > self.observation.now);
+        if is_muted || self.tracker.watch_time() < HANDOVER_TIME {
+            return None;
+        }
+
+        let problems = self.firing(recipient);
+        let ended = self.ended(recipient);
+        let machines = self.machines(recipient);
+
+        let mut reported: Vec<String> = Vec::new();
+        reported.extend(problems.iter().flat_map(|firing| firing.ids.iter().cloned()));
+        reported.extend(ended.iter().map(|ended| ended.end.id.clone()));
+        reported.extend(machines.iter().map(|change| change.id.clone()));
+        reported.sort();
+        if reported.is_empty() {
+            return None;
+        }
+
+        let is_unreported = |problem: &&Problem| {
+            !problem.is_warning() && problems.iter().all(|firing| firing.problem != **problem)
+        };
+        let entries = Entries {
+            remaining: self.observation.problems.iter().filter(is_unreported).collect(),
+            resolved: ended.iter().map(resolved_problem).collect(),
+            problems,
+            machines,
+        };
+
+        let id = derived_id(reported.iter().map(String::as_str));
+        let notification = wording::notification(id, self.origin, entries);
+        let receipts =
+            reported.chunks(RECEIPT_IDS_MAX).map(|ids| receipt(recipient, ids)).collect();
+        Some(OutgoingMessage { notification, receipts })
+    }
+
+    fn is_delivered(&self, recipient: &Recipient, event_id: &str) -> bool {
+        self.history.is_delivered(&recipient.url_version, event_id)
+    }
+
+    /// Returns whether `recipient` should hear of something that happened at `time` and is over.
+    fn is_news(&self, recipient: &Recipient, time: Timestamp) -> bool {
+        time >= recipient.added_at && self.muted_until.is_none_or(|until| time >= until)
+    }
+
+    fn is_recent(&self, time: Timestamp) -> bool {
+        self.observation.now.since(time) < NEWS_LIFETIME
+    }
+
+    /// Returns the problems that are due, in the words that `raptor status` has now.
+    fn firing(&self, recipient: &Recipient) -> Vec<FiringProblem> {
+        let mut firing = Vec::new();
+        let mut is_due = false;
+        for problem in &self.observation.problems {
+            let mut ids = Vec::new();
+            let mut undelivered_age = Duration::ZERO;
+            for key in problem.and_consequences().flat_map(Problem::keys) {
+                let episodes: Vec<&Episode> = self.history.open_episodes_of(&key).collect();
+                ids.extend(episodes.iter().map(|episode| episode.id.clone()));
+
+                // Both sides of a partition may have recorded the problem. One message is enough.
+                if !episodes.iter().any(|episode| self.is_delivered(recipient, &episode.id)) {
+                    let age = |episode: &&Episode| self.tracker.age(episode, self.observation.now);
+                    undelivered_age =
+                        episodes.iter().filter_map(age).fold(undelivered_age, Duration::max);
+                }
+            }
+
+            is_due |= undelivered_age >= NOTIFY_AFTER;
+            if undelivered_age + GROUP_AHEAD >= NOTIFY_AFTER {
+                firing.push(FiringProblem { ids, problem: problem.clone() });
+            }
+        }
+        if is_due { firing } else { Vec::new() }
+    }
+
+    /// Returns the ended episodes that are due, the worst first.
+    fn ended(&self, recipient: &Recipient) -> Vec<EndedEpisode<'a>> {
+        let mut due = Vec::new();
+        for episode in self.history.episodes() {
+            let is_announced = self.is_delivered(recipient, &episode.id);
+            let Some(end) = &episode.end else {
+                // Members return one after the other, and their services after them. All share one message.
+                if is_announced
+                    && self.tracker.is_ending(episode)
+                    && !self.history.is_flapping(episode)
+                {
+                    return Vec::new();
+                }
+                continue;
+            };
+
+            // The target, or all full members, may have been down for as long as the problem lasted.
+            let is_missed =
+                end.at.since(episode.start.at) >= NOTIFY_AFTER && self.is_news(recipient, end.at);
+            if (is_announced || is_missed)
+                && self.is_recent(end.at)
+                && !self.is_delivered(recipient, &end.id)
+            {
+                due.push(EndedEpisode { episode, end });
+            }
+        }
+
+        due.sort_by_key(|ended| ended.episode.start.key.reason != Reason::ServiceDown);
+        due
+    }
+
+    fn machines(&self, recipient: &Recipient) -> Vec<MachineChange> {
+        let is_due = |change: &&MachineChange| {
+            self.is_news(recipient, change.time)
+                && self.is_recent(change.time)
+                && !self.is_delivered(recipient, &change.id)
+        };
+        self.history.machines.iter().filter(is_due).cloned().collect()
+    }
+}
+
+fn resolved_problem(EndedEpisode { episode, end }: &EndedEpisode<'_>) -> ResolvedProblem {
+    ResolvedProblem {
+        id: episode.id.clone(),
+        key: episode.start.key.clone(),
+        message: wording::summary(episode, end.at),
+        began_at: episode.start.at,
+        ended_at: end.at,
+    }
+}
+
+fn receipt(recipient: &Recipient, event_ids: &[String]) -> NewEvent {
+    let Recipient { name, url_version, .. } = recipient;
+    let id = derived_id(event_ids.iter().chain([url_version]).map(String::as_str));
+    let event =
+        NewEvent::new(id, EventKind::Notification, name.clone(), format!("notified {name}"));
+    let detail =
+        EventDetail::Delivered { url_version: url_version.clone(), events: event_ids.to_vec() };
+    NewEvent { detail: Some(detail), ..event }
+}

@@ -1,0 +1,194 @@
+use raptor_model::notification::{Notification, NotificationStatus};
+use raptor_model::{Event, EventKind, NewEvent, Problem, Reason, Subject, Timestamp};
+
+use super::*;
+
+const STEP: Duration = Duration::from_secs(5);
+
+/// A coordinator with a journal, and a target that accepts every message.
+struct Sender {
+    now: Timestamp,
+    tracker: Tracker,
+    journal: Vec<Event>,
+    is_target_up: bool,
+}
+
+impl Sender {
+    fn new() -> Self {
+        let now = Timestamp::from_millis(1_000_000_000);
+        Self { now, tracker: Tracker::default(), journal: Vec::new(), is_target_up: true }
+    }
+
+    /// Observes `problems` for some time, and returns the messages that were sent meanwhile.
+    fn observe(&mut self, problems: &[Problem], seconds: u64) -> Vec<Notification> {
+        let origin = Origin { cluster: "lab".parse().unwrap(), sender: "a".parse().unwrap() };
+        let recipient = Recipient {
+            name: "pager".to_owned(),
+            url_version: "1".to_owned(),
+            added_at: Timestamp::default(),
+        };
+
+        let mut sent = Vec::new();
+        for _ in 0..seconds / STEP.as_secs() {
+            self.now = self.now.after(STEP);
+            let observation =
+                Observation { now: self.now, problems: problems.to_vec(), isolated_observer: None };
+            let events = self.tracker.update(&observation, &History::new(&self.journal));
+            self.record(events);
+
+            let outbox = Outbox {
+                origin: &origin,
+                observation: &observation,
+                tracker: &self.tracker,
+                history: &History::new(&self.journal),
+                muted_until: None,
+            };
+            if let Some(message) = outbox.next_message(&recipient).filter(|_| self.is_target_up) {
+                self.record(message.receipts);
+                sent.push(message.notification);
+            }
+        }
+        sent
+    }
+
+    fn record(&mut self, events: Vec<NewEvent>) {
+        for content in events {
+            self.journal.push(Event { time: self.now, member: "a".parse().unwrap(), content });
+        }
+    }
+
+    fn problem_texts(&self) -> Vec<&str> {
+        let problems = self.journal.iter().filter(|event| event.content.kind == EventKind::Problem);
+        problems.map(|event| event.content.text.as_str()).collect()
+    }
+}
+
+fn of_member(reason: Reason, member: &str) -> Problem {
+    Problem::new(reason, [Subject::member(member)], format!("{member}: {reason:?}"), "mend it")
+}
+
+fn of_service(reason: Reason) -> Problem {
+    Problem::new(
+        reason,
+        [Subject::service("shop", "db")],
+        format!("shop/db: {reason:?}"),
+        "mend it",
+    )
+}
+
+fn titles(messages: &[Notification]) -> Vec<&str> {
+    messages.iter().map(|message| message.title.as_str()).collect()
+}
+
+#[test]
+fn short_problem_is_recorded_but_not_sent_and_a_warning_is_neither() {
+    let mut sender = Sender::new();
+    let warning = of_member(Reason::DiskNearlyFull, "c").warning();
+
+    assert_eq!(sender.observe(&[of_member(Reason::MemberSuspect, "b")], 10), []);
+    assert_eq!(sender.observe(&[of_member(Reason::MemberFailed, "b")], 30), []);
+    assert_eq!(sender.observe(&[warning], 300), []);
+    assert_eq!(sender.problem_texts(), ["b is unreachable", "resolved: b was unreachable for 40s"]);
+}
+
+#[test]
+fn problems_that_begin_together_share_both_messages() {
+    let mut sender = Sender::new();
+    let problems = [of_member(Reason::DiskFull, "b"), of_service(Reason::ServiceDown)];
+
+    sender.observe(&problems[..1], 15);
+    let [firing] = &sender.observe(&problems, 300)[..] else { panic!() };
+    assert_eq!(firing.problems.len(), 2);
+
+    assert_eq!(sender.observe(&problems[1..], 30), []);
+    let [resolved] = &sender.observe(&[], 300)[..] else { panic!() };
+    assert_eq!(resolved.title, "Resolved: shop/db was down for 5m 30s");
+    assert_eq!(resolved.resolved.len(), 2);
+}
+
+#[test]
+fn problem_that_another_problem_hides_is_not_resolved() {
+    let apps_unknown = Problem::new(Reason::AppsUnknown, [], "unknown", "wait");
+    for (first, second) in [
+        (of_member(Reason::DiskFull, "b"), of_member(Reason::MemberFailed, "b")),
+        (of_service(Reason::TooFewReady), of_service(Reason::ServiceDown)),
+        (of_service(Reason::ServiceDown), apps_unknown),
+    ] {
+        let mut sender = Sender::new();
+        sender.observe(&[first], 100);
+
+        let [message] = &sender.observe(std::slice::from_ref(&second), 600)[..] else {
+            panic!("{second}")
+        };
+        assert_eq!(message.status, NotificationStatus::Firing);
+        assert_eq!(message.resolved, []);
+    }
+}
+
+#[test]
+fn slowly_flapping_problem_falls_silent_until_it_is_stable() {
+    let mut sender = Sender::new();
+    let problem = [of_service(Reason::ServiceDown)];
+
+    let mut messages = Vec::new();
+    for _ in 0..10 {
+        messages.extend(sender.observe(&problem, 90));
+        messages.extend(sender.observe(&[], 90));
+    }
+    assert_eq!(messages.len(), 3, "{:?}", titles(&messages));
+
+    let [last] = &sender.observe(&[], 300)[..] else { panic!() };
+    assert_eq!(last.status, NotificationStatus::Resolved);
+}
+
+#[test]
+fn problem_that_ended_while_the_target_was_down_is_reported_afterwards() {
+    let mut sender = Sender::new();
+    sender.is_target_up = false;
+    sender.observe(&[of_member(Reason::MemberFailed, "b")], 120);
+    sender.observe(&[], 100);
+
+    sender.is_target_up = true;
+    assert_eq!(titles(&sender.observe(&[], 100)), ["Resolved: b was unreachable for 2m"]);
+}
+
+#[test]
+fn successor_without_the_receipt_sends_the_same_id() {
+    let mut sender = Sender::new();
+    let problem = [of_member(Reason::MemberFailed, "b")];
+    let first = sender.observe(&problem, 70).remove(0);
+
+    // The successor has not even received the beginning.
+    sender.tracker = Tracker::default();
+    sender.journal.clear();
+    let [second] = &sender.observe(&problem, 300)[..] else { panic!() };
+    assert_eq!(second.id, first.id);
+}
+
+#[test]
+fn time_in_which_the_sender_was_suspended_does_not_count() {
+    let mut sender = Sender::new();
+    let problem = [of_member(Reason::MemberSuspect, "b")];
+
+    sender.observe(&problem, 5);
+    sender.now = sender.now.after(Duration::from_hours(1));
+    assert_eq!(sender.observe(&problem, 5), []);
+    assert_eq!(sender.journal, []);
+}
+
+#[test]
+fn largest_events_fit_into_the_journal() {
+    let members = (0..500).map(|number| Subject::member(format!("{number:063}")));
+    let problem = Problem::new(Reason::DiskFull, members, "\u{1f996}".repeat(5_000), "free space");
+
+    let mut sender = Sender::new();
+    sender.observe(&[problem], 70);
+    sender.observe(&[], 70);
+    for Event { content, .. } in &sender.journal {
+        let detail = serde_json::to_string(&content.detail).unwrap();
+        assert!(
+            content.subject.len() + content.text.len() + detail.len()
+                <= raptor_model::EVENT_SIZE_MAX
+        );
+    }
+}

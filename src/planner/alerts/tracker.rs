@@ -1,0 +1,220 @@
+//! Turns the changing list of problems into events that record when each problem began and ended.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_model::event::ProblemStart;
+use raptor_model::{
+    EventDetail, EventKind, Name, NewEvent, Problem, ProblemKey, ProblemKind, Reason, SubjectKind,
+    Timestamp,
+};
+use serde_json::json;
+
+use crate::alerts::history::{Episode, History};
+use crate::alerts::{END_AFTER, END_FLAPPING_AFTER, RECORD_AFTER, derived_id, wording};
+
+/// A longer time between two observations means that the agent was suspended, or that its clock has jumped.
+const OBSERVATION_GAP_MAX: Duration = Duration::from_secs(30);
+
+/// The most members that an event lists.
+const MEMBERS_MAX: usize = 8;
+
+/// The problems of the cluster at one time.
+#[derive(Debug, Clone)]
+pub struct Observation {
+    pub now: Timestamp,
+    /// The list of `raptor status`, with its warnings.
+    pub problems: Vec<Problem>,
+    /// The observing member, if it misses so many members that it may be cut off itself.
+    pub isolated_observer: Option<Name>,
+}
+
+impl Observation {
+    /// Returns the problems that the journal records.
+    ///
+    /// A consequence is recorded only if it concerns a service or a rule. The others, such as an outdated copy on a
+    /// dead member, add nothing to their cause.
+    fn recorded_problems(&self) -> impl Iterator<Item = &Problem> {
+        let is_own_news =
+            |problem: &&Problem| matches!(problem.kind, ProblemKind::Service | ProblemKind::Fleet);
+        let consequences = self.problems.iter().flat_map(|problem| &problem.consequences);
+
+        // The next coordinator could not see a local problem, and would report it as resolved.
+        let all = self.problems.iter().chain(consequences.filter(is_own_news));
+        all.filter(|problem| !problem.is_warning() && !problem.reason.is_local())
+    }
+
+    fn present_keys(&self) -> BTreeSet<ProblemKey> {
+        let all = self.problems.iter().flat_map(Problem::and_consequences);
+        all.filter(|problem| !problem.is_warning()).flat_map(Problem::keys).collect()
+    }
+}
+
+/// What one member has seen since it became the coordinator.
+#[derive(Debug, Default)]
+pub struct Tracker {
+    /// The times of the first and the last observation without a gap between them.
+    watched: Option<TimeSpan>,
+    /// When each present problem was first seen.
+    first_seen: BTreeMap<ProblemKey, Timestamp>,
+    /// When each open episode that is gone now was first missed, by its id.
+    gone_since: BTreeMap<String, Timestamp>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct TimeSpan {
+    first: Timestamp,
+    last: Timestamp,
+}
+
+impl Tracker {
+    /// Returns the events that `history` lacks. The caller must add them before the next call.
+    pub fn update(&mut self, observation: &Observation, history: &History) -> Vec<NewEvent> {
+        let now = observation.now;
+        self.note_observation(now);
+
+        let present = observation.present_keys();
+        self.first_seen.retain(|key, _| present.contains(key));
+        for key in &present {
+            self.first_seen.entry(key.clone()).or_insert(now);
+        }
+
+        let mut events = self.beginnings(observation, history);
+        events.extend(self.ends(now, &present, history));
+        events
+    }
+
+    /// Returns for how long this member has observed the cluster without a gap.
+    pub fn watch_time(&self) -> Duration {
+        self.watched.map_or(Duration::ZERO, |span| span.last.since(span.first))
+    }
+
+    /// Returns for how long the problem of `episode` has lasted, or `None` if the problem is not present now.
+    pub(super) fn age(&self, episode: &Episode, now: Timestamp) -> Option<Duration> {
+        // The clock of the member that recorded the beginning may be ahead.
+        let first_seen = *self.first_seen.get(&episode.start.key)?;
+        Some(now.since(first_seen.min(episode.start.at)))
+    }
+
+    /// Returns whether the problem of an open episode is gone, but not yet for long enough.
+    pub(super) fn is_ending(&self, episode: &Episode) -> bool {
+        self.gone_since.contains_key(&episode.id)
+    }
+
+    fn note_observation(&mut self, now: Timestamp) {
+        match &mut self.watched {
+            Some(span) if span.last <= now && now.since(span.last) <= OBSERVATION_GAP_MAX => {
+                span.last = now;
+            }
+            _ => {
+                *self =
+                    Self { watched: Some(TimeSpan { first: now, last: now }), ..Self::default() }
+            }
+        }
+    }
+
+    fn beginnings(&self, observation: &Observation, history: &History) -> Vec<NewEvent> {
+        let mut events = Vec::new();
+        let mut handled = BTreeSet::new();
+        for problem in observation.recorded_problems() {
+            for key in problem.keys() {
+                let Some(&at) = self.first_seen.get(&key) else { continue };
+                let is_recorded = history.open_episodes_of(&key).next().is_some();
+                if is_recorded || observation.now.since(at) < RECORD_AFTER {
+                    continue;
+                }
+                if !handled.insert(key.clone()) {
+                    continue;
+                }
+
+                let members = problem.names_of(SubjectKind::Member).take(MEMBERS_MAX);
+                let start = ProblemStart {
+                    key,
+                    at,
+                    members: members.map(str::to_owned).collect(),
+                    isolated_observer: observation.isolated_observer.clone(),
+                };
+                events.push(beginning(start, problem, history));
+            }
+        }
+        events
+    }
+
+    fn ends(
+        &mut self,
+        now: Timestamp,
+        present: &BTreeSet<ProblemKey>,
+        history: &History,
+    ) -> Vec<NewEvent> {
+        let mut events = Vec::new();
+        let mut gone_since = BTreeMap::new();
+        for episode in history.episodes().filter(|episode| episode.end.is_none()) {
+            if present.contains(&episode.start.key) || is_hidden(&episode.start, present) {
+                continue;
+            }
+
+            let since = self.gone_since.get(&episode.id).copied().unwrap_or(now);
+            let required =
+                if history.is_flapping(episode) { END_FLAPPING_AFTER } else { END_AFTER };
+            if now.since(since) >= required {
+                events.push(end(episode, since));
+            } else {
+                gone_since.insert(episode.id.clone(), since);
+            }
+        }
+        self.gone_since = gone_since;
+        events
+    }
+}
+
+/// Returns whether a problem may still exist, although another problem keeps it out of the list.
+///
+/// For example, a dead member no longer reports its full disk. That must not count as a cure.
+fn is_hidden(start: &ProblemStart, present: &BTreeSet<ProblemKey>) -> bool {
+    let key = &start.key;
+    let has = |reason| present.contains(&ProblemKey { reason, subject: None });
+    let has_for_subject = |reason| present.contains(&ProblemKey { reason, ..key.clone() });
+    let is_member_unreachable = || {
+        let outages = present.iter().filter(|key| key.reason.is_outage());
+        let mut unreachable = outages.filter_map(|key| key.subject.as_ref());
+        unreachable.any(|member| start.members.contains(&member.name))
+    };
+
+    match key.reason.kind() {
+        _ if key.reason.is_outage() => false,
+        ProblemKind::Fleet if key.reason != Reason::FleetStepFails => has(Reason::MachinesUnknown),
+        ProblemKind::Service | ProblemKind::Deploy | ProblemKind::Job => {
+            has(Reason::AppsUnknown) || has_for_subject(Reason::ServiceDown)
+        }
+        ProblemKind::Engine | ProblemKind::Volume | ProblemKind::Task | ProblemKind::Port => {
+            has(Reason::AppsUnknown) || is_member_unreachable()
+        }
+        _ => is_member_unreachable(),
+    }
+}
+
+fn beginning(start: ProblemStart, problem: &Problem, history: &History) -> NewEvent {
+    // Two members that record the same episode choose the same id, so the journal lists it once. The day tells it
+    // from an episode that has expired from the journal.
+    let earlier = history.episodes_of(&start.key);
+    let day = start.at.date_and_time();
+    let day = day.split(' ').next().unwrap_or(&day);
+    let key = json!(start.key).to_string();
+    let earlier_ids = earlier.iter().map(|episode| episode.id.as_str());
+    let id = derived_id([key.as_str(), day].into_iter().chain(earlier_ids));
+
+    let text = wording::beginning(&start, problem);
+    let event = NewEvent::new(id, EventKind::Problem, subject_name(&start.key), text);
+    NewEvent { detail: Some(EventDetail::ProblemBegan(start)), ..event }
+}
+
+fn end(episode: &Episode, at: Timestamp) -> NewEvent {
+    let id = derived_id([episode.id.as_str(), "end"]);
+    let text = format!("resolved: {}", wording::summary(episode, at));
+    let event = NewEvent::new(id, EventKind::Problem, subject_name(&episode.start.key), text);
+    NewEvent { detail: Some(EventDetail::ProblemEnded { began: episode.id.clone(), at }), ..event }
+}
+
+fn subject_name(key: &ProblemKey) -> String {
+    key.subject.as_ref().map(|subject| subject.name.clone()).unwrap_or_default()
+}

@@ -1,0 +1,136 @@
+//! The texts of the journal's events and of notifications.
+
+use std::time::Duration;
+
+use raptor_model::display::printable_prefix;
+use raptor_model::event::ProblemStart;
+use raptor_model::notification::{
+    FiringProblem, MachineChange, Notification, NotificationStatus, ResolvedProblem,
+};
+use raptor_model::{Name, Problem, Reason, Timestamp};
+
+use crate::alerts::history::Episode;
+
+/// The most characters of a problem's message that are repeated. A character has up to four bytes, and the text must
+/// fit into an event.
+const MESSAGE_LENGTH_MAX: usize = 600;
+
+/// The most lines of one list in the text of a notification.
+const LINES_MAX: usize = 6;
+
+/// Where a notification comes from.
+#[derive(Debug, Clone)]
+pub struct Origin {
+    pub cluster: Name,
+    pub sender: Name,
+}
+
+/// What a notification reports.
+#[derive(Debug, Default)]
+pub(super) struct Entries<'a> {
+    pub(super) problems: Vec<FiringProblem>,
+    pub(super) resolved: Vec<ResolvedProblem>,
+    pub(super) machines: Vec<MachineChange>,
+    /// The other current problems. They keep "resolved" from sounding as if all were well.
+    pub(super) remaining: Vec<&'a Problem>,
+}
+
+/// Returns the text of the event that records the beginning of `problem` for one subject.
+pub(super) fn beginning(start: &ProblemStart, problem: &Problem) -> String {
+    match &start.key.subject {
+        Some(member) if start.key.reason.is_outage() => match &start.isolated_observer {
+            Some(observer) => format!("{} is unreachable from {observer}", member.name),
+            None => format!("{} is unreachable", member.name),
+        },
+        _ => shortened(&problem.message),
+    }
+}
+
+/// Describes an episode that has ended, as in "shop/db was down for 12m 5s".
+pub(super) fn summary(episode: &Episode, ended_at: Timestamp) -> String {
+    let ProblemStart { key, at, isolated_observer, .. } = &episode.start;
+    let duration = humantime::format_duration(Duration::from_secs(ended_at.since(*at).as_secs()));
+    let name = key.subject.as_ref().map_or("", |subject| &subject.name);
+
+    let summary = match key.reason {
+        Reason::ServiceDown => format!("{name} was down for {duration}"),
+        Reason::TooFewReady => format!("{name} had too few tasks for {duration}"),
+        reason if reason.is_outage() => format!("{name} was unreachable for {duration}"),
+        _ => format!("{} (for {duration})", episode.text),
+    };
+    match isolated_observer {
+        Some(observer) => format!("{summary}, as seen from {observer}"),
+        None => summary,
+    }
+}
+
+/// Returns the message of `raptor notify test`.
+pub fn test_notification(id: String, origin: &Origin) -> Notification {
+    notification(id, origin, Entries::default())
+}
+
+pub(super) fn notification(id: String, origin: &Origin, entries: Entries<'_>) -> Notification {
+    let Entries { problems, resolved, machines, remaining } = entries;
+
+    let (status, title) = if let Some(firing) = problems.first() {
+        (NotificationStatus::Firing, shortened(&firing.problem.message))
+    } else if let Some(first) = resolved.first() {
+        (NotificationStatus::Resolved, format!("Resolved: {}", first.message))
+    } else if let Some(change) = machines.first() {
+        (NotificationStatus::Info, format!("raptor {}", change.message))
+    } else {
+        (NotificationStatus::Test, "This is a test of raptor's notifications".to_owned())
+    };
+
+    let mut paragraphs: Vec<String> =
+        problems.iter().map(|firing| paragraph(&firing.problem)).collect();
+    paragraphs.extend(list("Resolved:", resolved.iter().map(|entry| &entry.message)));
+    paragraphs.extend(list("Machines:", machines.iter().map(|change| &change.message)));
+    paragraphs.extend(list("Still open:", remaining.iter().map(|problem| &problem.message)));
+    if status == NotificationStatus::Test {
+        paragraphs.push(format!("{title}."));
+    }
+    paragraphs.push(format!("Sent by {} for the cluster {}.", origin.sender, origin.cluster));
+
+    Notification {
+        id,
+        cluster: origin.cluster.clone(),
+        sender: origin.sender.clone(),
+        status,
+        title,
+        text: paragraphs.join("\n\n"),
+        problems,
+        resolved,
+        machines,
+    }
+}
+
+/// The remedy comes before the consequences, because some services cut off a long message.
+fn paragraph(problem: &Problem) -> String {
+    let message = shortened(&problem.message);
+    let remedy = printable_prefix(&problem.remedy, usize::MAX);
+    let consequences = problem.consequences.iter().map(|consequence| &consequence.message);
+
+    let mut lines = vec![format!("Problem: {message}"), format!("What to do: {remedy}")];
+    lines.extend(list("Consequences:", consequences));
+    lines.join("\n")
+}
+
+/// Returns `None` if there are no `items`.
+fn list<'a>(heading: &str, items: impl ExactSizeIterator<Item = &'a String>) -> Option<String> {
+    let count = items.len();
+    if count == 0 {
+        return None;
+    }
+
+    let mut lines = vec![heading.to_owned()];
+    lines.extend(items.take(LINES_MAX).map(|item| format!("- {}", shortened(item))));
+    if count > LINES_MAX {
+        lines.push(format!("- and {} more", count - LINES_MAX));
+    }
+    Some(lines.join("\n"))
+}
+
+fn shortened(message: &str) -> String {
+    printable_prefix(message, MESSAGE_LENGTH_MAX)
+}
