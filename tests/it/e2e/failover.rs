@@ -114,7 +114,11 @@ volumes: {store: {}}
         if is_told { Ok(store) } else { Err(store.to_string()) }
     });
     assert_eq!((&store["ready"], &store["kind"]), (&0.into(), &"pinned".into()));
-    shop.sandbox.raptor(["status"]).run().status(1).stdout_contains("problem: shop/store is down: ");
+    shop.sandbox
+        .raptor(["status"])
+        .run()
+        .status(1)
+        .stdout_contains("problem: shop/store is down: ");
     stays(Duration::from_secs(2), "it starts nowhere else", || {
         let nodes = nodes(&shop, "store");
         if nodes.is_empty() { Ok(()) } else { Err(format!("{nodes:?}")) }

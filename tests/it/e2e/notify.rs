@@ -75,7 +75,11 @@ fn target_leaves_a_foreign_secret_alone_and_a_mute_is_visible() {
     let sandbox = Sandbox::new();
     sandbox.spawn(1);
     sandbox.raptor(["secret", "set", "notify-team"]).stdin("mine").success();
-    sandbox.raptor(["notify", "add", "team", "http://127.0.0.1/"]).run().status(1).stderr_contains("in use");
+    sandbox
+        .raptor(["notify", "add", "team", "http://127.0.0.1/"])
+        .run()
+        .status(1)
+        .stderr_contains("in use");
     sandbox.raptor(["secret", "get", "notify-team"]).success().stdout_is("mine\n");
 
     sandbox.raptor(["notify", "mute", "2h"]).success();
@@ -96,7 +100,8 @@ struct Ntfy {
 
 impl Ntfy {
     fn start(sandbox: &Sandbox) -> Self {
-        let binary = std::env::var("RAPTOR_TEST_NTFY").expect("./runtests.sh sets RAPTOR_TEST_NTFY");
+        let binary =
+            std::env::var("RAPTOR_TEST_NTFY").expect("./runtests.sh sets RAPTOR_TEST_NTFY");
         let address = format!("127.0.0.1:{}", closed_port());
         let mut server = sandbox.program(binary).args(["serve", "--listen-http", &address]).start();
         server.wait_for_stderr("Listening on");
@@ -123,7 +128,10 @@ fn ntfy_gets_one_message_when_two_of_three_members_die_and_one_when_they_return(
     sandbox.raptor(["notify", "add", "phone", &ntfy.topic_url, "--format", "ntfy"]).success();
 
     let tested = sandbox.raptor(["notify", "test", "-o", "json"]).success().stdout_json();
-    assert_eq!(ntfy.wait_for_message(&sandbox, 1)["title"], "This is a test of raptor's notifications");
+    assert_eq!(
+        ntfy.wait_for_message(&sandbox, 1)["title"],
+        "This is a test of raptor's notifications"
+    );
 
     let sender = text(&tested[0]["member"]);
     let other = if sender == "local-1" { "local-2" } else { "local-1" };
