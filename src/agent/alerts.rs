@@ -140,11 +140,14 @@ impl AlertController {
             api.call_within(STATE_TIMEOUT, cluster.me(), &ListApps),
         );
         let agent = cluster.agent_status().await?;
+        let deploying = apps.iter().flatten().filter(|app| app.state == AppState::Deploying);
+        let deploying_apps = deploying.map(|app| app.app.clone()).collect();
         let apps = apps.ok().map(|apps| without_new_services(apps, &cluster.apps()));
 
         Ok(Observation {
             now: wall_clock(),
             problems: cluster_problems(&agent, fleet.ok().as_ref(), apps.as_deref()),
+            deploying_apps,
             isolated_observer: agent.may_be_cut_off().then_some(agent.name),
         })
     }

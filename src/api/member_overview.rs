@@ -134,8 +134,8 @@ pub struct MissingMember {
     pub member: Member,
     /// Whether a rule has created another machine in its place.
     pub is_replaced: bool,
-    /// Whether the document records data of services on it.
-    pub has_data: bool,
+    /// Whether `raptor prune` will ask for `--force`, because the member has data or may only be cut off.
+    pub needs_force: bool,
 }
 
 impl MissingMember {
@@ -255,9 +255,9 @@ fn removal_advice(members: &[&MissingMember]) -> String {
     };
 
     let (subject, object) = if members.len() == 1 { ("it", "it") } else { ("they", "them") };
-    if members.iter().any(|entry| entry.has_data) {
+    if members.iter().any(|entry| entry.needs_force) {
         format!(
-            "if {subject} will not return, `{command}` names the data on {object}, and how to give it up"
+            "if {subject} will not return, `{command}` shows the risk of removing {object}, and how to go on"
         )
     } else {
         format!("if {subject} will not return, `{command}` removes {object}")
@@ -411,7 +411,7 @@ mod tests {
     fn failed_member_that_has_been_replaced_says_so_and_is_a_warning() {
         let failed = Member { status: Status::Failed, ..members(&["web-1"]).remove(0) };
         let problem = |is_replaced| {
-            let missing = MissingMember { member: failed.clone(), is_replaced, has_data: false };
+            let missing = MissingMember { member: failed.clone(), is_replaced, needs_force: false };
             member_problems(&[missing], Timestamp::default()).remove(0)
         };
 
@@ -436,7 +436,7 @@ mod tests {
             members(&["a", "b", "c", "d", "e"]).into_iter().zip(states)
         {
             let member = Member { status, last_seen_at, ..member };
-            missing.push(MissingMember { member, is_replaced: false, has_data: false });
+            missing.push(MissingMember { member, is_replaced: false, needs_force: false });
         }
 
         let [outage] = &member_problems(&missing, at(8_000))[..] else { panic!() };

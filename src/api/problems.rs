@@ -89,8 +89,9 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
         let mut waits =
             fleet.waits.iter().filter(|wait| wait.rule.iter().all(|of| *of == rule.rule));
         let remedy = waits.find_map(fleet_remedy);
-        let not_met =
+        let mut not_met =
             problem(Reason::RuleNotMet, Some(rule_subject(&rule.rule)), rule.to_string(), remedy);
+        not_met.subjects.extend(rule.unreachable.iter().map(Subject::member));
         problems.push(not_met.warning_if(rule.alive >= rule.min));
     }
     // A rule that does not hold stands for what it waits for. Without rules, nobody has asked for anything.

@@ -7,6 +7,7 @@
 mod actions;
 mod board;
 pub(crate) mod browser;
+mod dialog_ui;
 mod error_response;
 mod guard;
 pub(crate) mod listener;

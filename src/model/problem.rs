@@ -155,8 +155,15 @@ impl Problem {
         // A suspected member soon counts as failed, but its outage is still the same.
         let reason = if self.reason.is_outage() { Reason::MemberFailed } else { self.reason };
 
+        // A module or an interface exists once on each member. A worker chooses those names, and could otherwise
+        // create any number of keys.
+        let is_on_member = |subject: &&Subject| {
+            matches!(subject.kind, SubjectKind::Module | SubjectKind::Interface)
+        };
+        let subjects = self.subjects.iter().filter(|subject| !is_on_member(subject));
+
         let (members, others): (Vec<&Subject>, Vec<&Subject>) =
-            self.subjects.iter().partition(|subject| subject.kind == SubjectKind::Member);
+            subjects.partition(|subject| subject.kind == SubjectKind::Member);
         let subjects = if others.is_empty() { members } else { others };
         if subjects.is_empty() {
             return vec![ProblemKey { reason, subject: None }];

@@ -12,7 +12,7 @@ use raptor_machines::config::usable::of_document;
 use raptor_model::pool::SpareState;
 use raptor_model::{
     AppRecord, AppRecords, Facts, Member, Moment, Name, NodeId, Problem, Reason, RequestId, Role,
-    ScalingRule, Status, Subject, Timestamp,
+    ScalingRule, Status, Subject, Timestamp, is_mass_failure,
 };
 use raptor_planner::machines::{Capacity, SeenMember};
 use raptor_planner::services::copies::last_copies;
@@ -255,12 +255,15 @@ impl Core {
             })
         };
 
+        let failed = members.iter().filter(|member| member.status == Status::Failed).count();
+        let may_be_cut_off = is_mass_failure(failed, alive.len() + members.len());
+
         let describe = |member: Member| {
             let own_rules: Vec<_> = rules.values().filter(|rule| rule.counts(&member)).collect();
             let is_replaced = !own_rules.is_empty()
                 && own_rules.iter().all(|rule| !is_short(rule) && has_successor(rule, &member));
-            let has_data = self.committed.data.contains_key(&member.id);
-            MissingMember { member, is_replaced, has_data }
+            let needs_force = may_be_cut_off || self.committed.data.contains_key(&member.id);
+            MissingMember { member, is_replaced, needs_force }
         };
         let missing: Vec<MissingMember> = members.into_iter().map(describe).collect();
         member_overview::member_problems(&missing, wall_clock())

@@ -1,6 +1,7 @@
 //! Groups problems by their root cause, so that two dead machines are one problem and not five.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::once;
 
 use raptor_model::{Problem, ProblemKind, Reason, Subject, SubjectKind};
 
@@ -55,8 +56,7 @@ fn root_cause(index: usize, causes: &[Option<usize>]) -> usize {
 
 /// Returns whether mending `cause` is the way to mend `effect`.
 fn explains(cause: &Problem, effect: &Problem, dependencies: &Dependencies) -> bool {
-    let shares =
-        |kind| cause.names_of(kind).any(|name| effect.names_of(kind).any(|other| other == name));
+    let shares = |kind| share_subject(cause, effect, kind);
     let is_needed = || {
         let mut needs = effect.subjects.iter().filter_map(|subject| dependencies.get(subject));
         needs.any(|needs| !needs.is_disjoint(&cause.subjects))
@@ -67,12 +67,7 @@ fn explains(cause: &Problem, effect: &Problem, dependencies: &Dependencies) -> b
             reason,
             Reason::MemberIsolated
             | Reason::NoFullMember
-            | Reason::RuleNotMet
-            | Reason::RuleCannotReplace
-            | Reason::FleetWaits
             | Reason::LeaseExpired
-            | Reason::CannotFailOver
-            | Reason::TooFewStandbys
             | Reason::AppsUnknown,
         ) => reason.is_outage(),
         (reason, _) if reason.is_outage() => {
@@ -107,6 +102,10 @@ fn explains(cause: &Problem, effect: &Problem, dependencies: &Dependencies) -> b
         (Reason::ServiceDown | Reason::TooFewReady, Reason::TaskRestarts) => {
             shares(SubjectKind::Service)
         }
+        (Reason::NeverReady, Reason::TaskRestarts) => {
+            let mut services = effect.subjects.iter().filter_map(Subject::app_name);
+            services.any(|app| cause.subjects.contains(&Subject::app(app)))
+        }
         _ => false,
     }
 }
@@ -121,6 +120,7 @@ fn needs_member(reason: Reason) -> bool {
             | Reason::CopyBehind
             | Reason::NewOwnerNotCopied
             | Reason::JobOutcomeUnknown
+            | Reason::RuleNotMet
             | Reason::TasksUnknown
     )
 }
@@ -146,9 +146,7 @@ fn impact(problem: &Problem) -> Impact {
 
 fn with_consequences(mut cause: Problem, mut consequences: Vec<Problem>) -> Problem {
     // A service that has lost its data comes before the services that only wait for that service.
-    let is_indirect = |problem: &Problem| {
-        !problem.names_of(SubjectKind::Member).any(|member| cause.is_about_member(member))
-    };
+    let is_indirect = |problem: &Problem| !share_subject(&cause, problem, SubjectKind::Member);
     consequences.sort_by_key(|problem| (problem.severity, impact(problem), is_indirect(problem)));
 
     if cause.kind != ProblemKind::Service
@@ -173,33 +171,52 @@ fn headline(consequences: &[Problem]) -> Option<String> {
     }
 }
 
-/// Adds the remedies that help if the unreachable members do not return.
+/// Adds the remedies of the consequences to the remedy of `outage`. Those that lose nothing come first.
 fn add_cures(outage: &mut Problem, consequences: &[Problem]) {
-    let needs_recovery = |problem: &&Problem| {
-        matches!(
-            problem.reason,
-            Reason::OwnerUnreachable | Reason::BackupIsNewer | Reason::LeaseExpired
-        )
+    let is_harmless_cure = |problem: &&Problem| {
+        problem.reason == Reason::MemberIsolated
+            || problem.command.as_deref() == Some(RESUME_HEALING)
     };
-    let recoveries: Vec<&Problem> = consequences.iter().filter(needs_recovery).collect();
+    let harmless_cures = consequences.iter().filter(is_harmless_cure);
+    let harmless_cures = harmless_cures.map(|problem| problem.remedy.clone());
+
+    let recoveries = recoveries(consequences);
+    if recoveries.is_empty() {
+        let steps: Vec<String> = once(outage.remedy.clone()).chain(harmless_cures).collect();
+        outage.remedy = steps.join("; ");
+        return;
+    }
 
     // The outage's own remedy ends with `prune`, which rejects a member whose volumes have not been recovered.
-    if !recoveries.is_empty() {
-        let members: Vec<&str> = outage.names_of(SubjectKind::Member).collect();
-        let mut steps = vec![restart_advice(&members)];
-        steps.extend(recoveries.iter().take(CURES_MAX).map(|problem| problem.remedy.clone()));
-        if recoveries.len() > CURES_MAX {
-            steps.push("`raptor status` then names the next volumes".to_owned());
-        }
-        outage.remedy = steps.join("; ");
+    let members: Vec<&str> = outage.names_of(SubjectKind::Member).collect();
+    let mut steps = vec![restart_advice(&members)];
+    steps.extend(harmless_cures);
+    steps.extend(recoveries.iter().take(CURES_MAX).map(|problem| problem.remedy.clone()));
+    if recoveries.len() > CURES_MAX {
+        steps.push("`raptor status` then names the next volumes".to_owned());
+    }
+    outage.remedy = steps.join("; ");
+
+    // A member that is only suspected usually responds again within seconds.
+    if outage.reason != Reason::MemberSuspect {
         outage.command = recoveries.iter().find_map(|problem| problem.command.clone());
     }
+}
 
-    for problem in consequences {
-        if problem.reason == Reason::MemberIsolated
-            || problem.command.as_deref() == Some(RESUME_HEALING)
-        {
-            outage.remedy = format!("{}; {}", outage.remedy, problem.remedy);
+/// Returns the consequences whose remedies continue without the unreachable members, one for each group of volumes.
+fn recoveries(consequences: &[Problem]) -> Vec<&Problem> {
+    let with_reason = |reason| consequences.iter().filter(move |problem| problem.reason == reason);
+
+    // A newer backup loses fewer writes than the copy of a member.
+    let mut recoveries: Vec<&Problem> = with_reason(Reason::BackupIsNewer).collect();
+    for problem in with_reason(Reason::OwnerUnreachable).chain(with_reason(Reason::LeaseExpired)) {
+        if !recoveries.iter().any(|better| share_subject(better, problem, SubjectKind::Volume)) {
+            recoveries.push(problem);
         }
     }
+    recoveries
+}
+
+fn share_subject(one: &Problem, other: &Problem, kind: SubjectKind) -> bool {
+    one.subjects.intersection(&other.subjects).any(|subject| subject.kind == kind)
 }

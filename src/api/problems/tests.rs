@@ -105,7 +105,7 @@ fn silent_engine_is_named_once_and_before_its_services() {
 }
 
 /// The members `b` and `c` are dead. `db` has lost its volume on `c`, and `web` needs `db`.
-fn problems_in_an_outage(volume_problem: Option<Problem>, others: &[AppStatus]) -> Vec<Problem> {
+fn problems_in_an_outage(volume_problems: Vec<Problem>, others: &[AppStatus]) -> Vec<Problem> {
     let members = ["b", "c"].map(Subject::member);
     let mut agent = agent();
     agent.set_problems(vec![Problem::new(
@@ -119,9 +119,9 @@ fn problems_in_an_outage(volume_problem: Option<Problem>, others: &[AppStatus]) 
     let api = json!({"service": "api", "ready": 0, "tasks": [], "depends_on": [Subject::service("shop", "db")]});
     let mut shop = app("degraded", &db);
     shop.services.extend(app("degraded", &api).services);
-    shop.problems.extend(volume_problem);
+    shop.problems.extend(volume_problems);
 
-    let rule = json!({"rule": "default", "alive": 1, "coming": 0, "min": 3, "note": ""});
+    let rule = json!({"rule": "default", "alive": 1, "coming": 0, "min": 3, "note": "", "unreachable": ["b", "c"]});
     let fleet =
         serde_json::from_value(json!({"rules": [rule], "actions": [], "waits": []})).unwrap();
     cluster_problems(&agent, Some(&fleet), Some(&[&[shop], others].concat()))
@@ -138,7 +138,7 @@ fn two_dead_machines_are_one_problem_with_the_worst_consequence_first() {
         "helps",
     );
 
-    let [outage] = &problems_in_an_outage(Some(volume), &[])[..] else { panic!() };
+    let [outage] = &problems_in_an_outage(vec![volume], &[])[..] else { panic!() };
     assert_eq!(outage.message, "shop/db is down: b and c are unreachable");
     assert_eq!(
         kinds(&outage.consequences),
@@ -152,6 +152,21 @@ fn two_dead_machines_are_one_problem_with_the_worst_consequence_first() {
 }
 
 #[test]
+fn newer_backup_replaces_the_remedy_that_would_lose_more_writes() {
+    let volume = Subject::volume("shop_db");
+    let orphan = Problem::new(
+        Reason::OwnerUnreachable,
+        [volume.clone(), Subject::member("c")],
+        "",
+        "begin empty",
+    );
+    let backup = Problem::new(Reason::BackupIsNewer, [volume], "", "use the backup").warning();
+
+    let remedy = problems_in_an_outage(vec![orphan, backup], &[]).remove(0).remedy;
+    assert!(remedy.ends_with("; use the backup") && !remedy.contains("empty"), "{remedy}");
+}
+
+#[test]
 fn unrelated_problem_is_not_blamed_on_an_outage() {
     let mut crashing = task("starting");
     crashing["node"] = json!("a");
@@ -160,7 +175,7 @@ fn unrelated_problem_is_not_blamed_on_an_outage() {
         ..app("degraded", &json!({"ready": 0, "tasks": [crashing]}))
     };
 
-    let problems = problems_in_an_outage(None, &[blog]);
+    let problems = problems_in_an_outage(Vec::new(), &[blog]);
     assert_eq!(kinds(&problems), ["Problem Member", "Problem Service"]);
     assert_eq!(problems[0].remedy, "prune");
     assert!(problems[1].message.starts_with("blog/db is down"), "{problems:?}");

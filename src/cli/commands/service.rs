@@ -245,7 +245,7 @@ pub async fn run(
         }
         ServiceCommand::History(one) => {
             let (app, _) = one.target.find(&apps)?;
-            Ok(history(&changer.client, &app.app).await?.into())
+            Ok(history(&changer.client, &app.app).await?.deploys.into())
         }
         ServiceCommand::Exec(arguments) => session::exec(globals, changer.client, &apps, arguments),
         ServiceCommand::Restart(one) => {

@@ -1,5 +1,6 @@
 //! The buttons of the page. Each does the work of its command.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::WriteRequest;
@@ -7,20 +8,24 @@ use raptor_client::apps::change::{
     AppService, Rollback, ServiceWrite, checked_replicas, restart, scale,
 };
 use raptor_client::apps::{ServiceSelector, check_app};
+use raptor_client::confirm::confirm;
 use raptor_client::connect::agent::Connection;
-use raptor_client::connect::reconnect_members::cut_off_warning;
+use raptor_client::connect::reconnect_members::warn_if_cut_off;
 use raptor_client::error::CommandError;
 use raptor_client::interrupt::interrupt;
 use raptor_client::journal;
 use raptor_client::machines::eviction::{Eviction, evicted_text};
 use raptor_client::network::probe::{self, PingSummary};
+use raptor_client::session::Session;
 use raptor_client::settings::rules;
+use raptor_client::volumes::recovery::PlannedRecovery;
 use raptor_model::NoProgress;
 use raptor_sys::task::spawn;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::network::hop_table;
+use crate::cli::web::dialog_ui::DialogUi;
 
 /// As `raptor net ping` and `raptor net trace` have by default, but without a second between two pings.
 const PINGS: u64 = 4;
@@ -29,92 +34,197 @@ const TRACE_HOPS_MAX: u8 = 32;
 const TRACE_PROBES: u8 = 3;
 
 #[derive(Debug, Deserialize)]
+pub struct ActionRequest {
+    #[serde(flatten)]
+    action: Action,
+    /// Asks only for the plan, like `--dry-run`.
+    #[serde(default)]
+    dry_run: bool,
+    /// The question of the plan, to which the user has agreed.
+    question: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
-pub enum Action {
-    Ping { member: String },
-    Trace { member: String },
-    Note { text: String },
+enum Action {
+    Ping {
+        member: String,
+    },
+    Trace {
+        member: String,
+    },
+    Note {
+        text: String,
+    },
     Pause,
     Resume,
-    PlanEviction { member: String },
-    Evict { member: String, confirm: String },
-    Restart { app: String, service: String },
-    Scale { app: String, service: String, replicas: u32 },
-    Rollback { app: String },
+    /// `confirm` is the name that the user has typed.
+    Evict {
+        member: String,
+        confirm: Option<String>,
+    },
+    Recover {
+        volume: String,
+    },
+    Restart {
+        app: String,
+        service: String,
+    },
+    Scale {
+        app: String,
+        service: String,
+        replicas: u32,
+    },
+    /// Without a `revision`, the app returns to the revision before the current one.
+    Rollback {
+        app: String,
+        revision: Option<String>,
+    },
 }
 
-#[derive(Debug, Serialize)]
-pub struct Done {
+/// The plan or the result of an action.
+#[derive(Debug, Default, Serialize)]
+pub struct ActionResponse {
+    /// Empty for a plan.
     message: String,
     lines: Vec<String>,
+    /// What the command would print to standard error, such as warnings.
+    notes: Vec<String>,
+    /// What the command would ask before it begins.
+    question: Option<String>,
 }
 
-impl Done {
-    /// A change, which the others may get late.
-    fn written(connection: &Connection, message: impl Into<String>) -> Self {
-        Self { message: message.into(), lines: Vec::from_iter(cut_off_warning(&connection.status)) }
+impl ActionResponse {
+    fn plan(lines: Vec<String>, question: Option<String>) -> Self {
+        Self { lines, question, ..Self::default() }
+    }
+
+    fn result(message: impl Into<String>, lines: Vec<String>) -> Self {
+        Self { message: message.into(), lines, ..Self::default() }
     }
 }
 
+type ActionResult = Result<ActionResponse, CommandError>;
+
+/// Plans or performs an action.
+///
+/// # Errors
+///
+/// Fails like the action's command, and if that command would ask a question to which the user has not agreed.
 pub async fn perform(
     globals: &GlobalOptions,
     connection: &Connection,
-    action: Action,
-) -> Result<Done, CommandError> {
+    request: ActionRequest,
+) -> ActionResult {
     // The status of the connection is as old as the connection.
-    let (client, endpoint) = (connection.client.clone(), connection.endpoint.clone());
+    let client = connection.client.clone();
+    let status = client.status().await?;
     let connection =
-        &Connection { status: client.status().await?, client, endpoint, parted: Vec::new() };
+        Connection { status, client, endpoint: connection.endpoint.clone(), parted: Vec::new() };
+
+    let ActionRequest { action, dry_run, question } = request;
+    let ui = DialogUi::new(question);
+    let session =
+        Session { ui: Arc::new(ui.clone()), yes: false, dry_run, ..globals.session.clone() };
+
+    if !matches!(action, Action::Ping { .. } | Action::Trace { .. }) {
+        warn_if_cut_off(&session, &connection);
+    }
+    let response = dispatch(&session, &connection, action).await?;
+    Ok(ActionResponse { notes: ui.take_messages(), ..response })
+}
+
+async fn dispatch(session: &Session, connection: &Connection, action: Action) -> ActionResult {
     match action {
         Action::Ping { member } => ping(connection, &member).await,
         Action::Trace { member } => trace(connection, &member).await,
-        Action::Note { text } => {
-            journal::send(globals, connection, &journal::new_note(&text)?).await?;
-            Ok(Done::written(connection, "The note is in the journal."))
-        }
-        Action::Pause => set_paused(globals, connection, true).await,
-        Action::Resume => set_paused(globals, connection, false).await,
-        Action::PlanEviction { member } => {
-            let eviction = Eviction::prepare(globals, connection, &member, false).await?;
-            eviction.evacuation.check()?;
-            Ok(Done { message: String::new(), lines: eviction.lines(&connection.status.cluster) })
-        }
-        Action::Evict { member, confirm } => {
-            let eviction = Eviction::prepare(globals, connection, &member, false).await?;
-            let name = eviction.name();
-            if confirm != name.as_str() {
-                return Err(CommandError::user(format!(
-                    "type {name} to confirm that it is to be evicted"
-                )));
-            }
-            eviction.perform(globals, connection).await?;
-            Ok(Done::written(connection, evicted_text(name.as_str())))
-        }
+        Action::Note { text } => write_note(session, connection, &text).await,
+        Action::Pause => set_paused(session, connection, true).await,
+        Action::Resume => set_paused(session, connection, false).await,
+        Action::Evict { member, confirm } => evict(session, connection, &member, confirm).await,
+        Action::Recover { volume } => recover(session, connection, volume).await,
         Action::Restart { app, service } => {
-            change(globals, connection, &app, &service, restart).await
+            change(session, connection, &app, &service, restart).await
         }
         Action::Scale { app, service, replicas } => {
             let replicas = checked_replicas(replicas)
                 .map_err(|error| CommandError::usage(error.to_string()))?;
-            change(globals, connection, &app, &service, |target| Ok(scale(target, replicas))).await
+            change(session, connection, &app, &service, |target| Ok(scale(target, replicas))).await
         }
-        Action::Rollback { app } => {
-            check_app(&connection.client.apps().await?, &app)?;
-            let rollback = Rollback::prepare(&connection.client, app, None).await?;
-            rollback.write(globals, &connection.client).await?;
-            let done = Done::written(connection, under_way(&rollback.request));
-            // The page follows the app by itself, but the journal needs the outcome.
-            let client = connection.client.clone();
-            let session = globals.session.clone();
-            spawn(
-                async move { rollback.finish(&session, &client, &NoProgress, &interrupt().1).await },
-            );
-            Ok(done)
-        }
+        Action::Rollback { app, revision } => roll_back(session, connection, app, revision).await,
     }
 }
 
-async fn ping(connection: &Connection, member: &str) -> Result<Done, CommandError> {
+async fn write_note(session: &Session, connection: &Connection, text: &str) -> ActionResult {
+    let note = journal::new_note(text)?;
+    if session.dry_run {
+        return Ok(ActionResponse::default());
+    }
+
+    journal::send(session, connection, &note).await?;
+    Ok(ActionResponse::result("The note is in the journal.", Vec::new()))
+}
+
+async fn evict(
+    session: &Session,
+    connection: &Connection,
+    member: &str,
+    typed_name: Option<String>,
+) -> ActionResult {
+    let eviction = Eviction::prepare(session, connection, member, false).await?;
+    eviction.evacuation.check()?;
+    let cluster = &connection.status.cluster;
+    if session.dry_run {
+        return Ok(ActionResponse::plan(eviction.lines(cluster), Some(eviction.question(cluster))));
+    }
+
+    let name = eviction.name().as_str();
+    if typed_name.as_deref() != Some(name) {
+        return Err(CommandError::user(format!("type {name} to confirm that it is to be evicted")));
+    }
+    confirm(session, &eviction.question(cluster)).await?;
+
+    let orphans = eviction.perform(session, connection).await?;
+    Ok(ActionResponse::result(
+        evicted_text(name),
+        orphans.iter().map(ToString::to_string).collect(),
+    ))
+}
+
+async fn recover(session: &Session, connection: &Connection, volume: String) -> ActionResult {
+    let recovery = PlannedRecovery::prepare(session, connection, volume, None, None).await?;
+    if session.dry_run {
+        // The question repeats the whole plan.
+        return Ok(ActionResponse::plan(Vec::new(), Some(recovery.question())));
+    }
+
+    let mut lines = recovery.perform(session, connection, &interrupt().1).await?.lines;
+    Ok(ActionResponse::result(lines.remove(0), lines))
+}
+
+async fn roll_back(
+    session: &Session,
+    connection: &Connection,
+    app: String,
+    revision: Option<String>,
+) -> ActionResult {
+    check_app(&connection.client.apps().await?, &app)?;
+    let rollback = Rollback::prepare(&connection.client, app, revision).await?;
+    if session.dry_run {
+        return Ok(plan_of(&rollback.request));
+    }
+
+    rollback.write(session, &connection.client).await?;
+    let response = under_way(&rollback.request);
+
+    // The page follows the app by itself, but the journal needs the outcome.
+    let client = connection.client.clone();
+    let session = session.clone();
+    spawn(async move { rollback.finish(&session, &client, &NoProgress, &interrupt().1).await });
+    Ok(response)
+}
+
+async fn ping(connection: &Connection, member: &str) -> ActionResult {
     let member = connection.member(member).await?;
     let (mut lines, mut rtts_ms) = (Vec::new(), Vec::new());
     for sequence in 1..=PINGS {
@@ -122,42 +232,53 @@ async fn ping(connection: &Connection, member: &str) -> Result<Done, CommandErro
         rtts_ms.extend(answer.rtt_ms);
         lines.push(answer.to_string());
     }
-    Ok(Done { message: PingSummary::new(member.name, PINGS, &rtts_ms).to_string(), lines })
+    Ok(ActionResponse::result(PingSummary::new(member.name, PINGS, &rtts_ms).to_string(), lines))
 }
 
-async fn trace(connection: &Connection, member: &str) -> Result<Done, CommandError> {
+async fn trace(connection: &Connection, member: &str) -> ActionResult {
     let member = connection.member(member).await?;
     let hops = probe::trace(&connection.client, &member, TRACE_HOPS_MAX, TRACE_PROBES).await?;
     let verb = if hops.iter().any(|hop| hop.is_end) { "answers" } else { "does not answer" };
     let message =
         format!("{} {verb}; this is the route from {}.", member.name, connection.status.name);
-    Ok(Done { message, lines: hop_table(&hops).lines().map(str::to_owned).collect() })
+    Ok(ActionResponse::result(message, hop_table(&hops).lines().map(str::to_owned).collect()))
 }
 
-async fn set_paused(
-    globals: &GlobalOptions,
-    connection: &Connection,
-    is_paused: bool,
-) -> Result<Done, CommandError> {
-    rules::set_paused(globals, &connection.client, is_paused).await?;
-    Ok(Done::written(connection, if is_paused { "Healing is paused." } else { "Healing goes on." }))
+async fn set_paused(session: &Session, connection: &Connection, is_paused: bool) -> ActionResult {
+    if session.dry_run {
+        return Ok(ActionResponse::plan(rules::describe_pause(is_paused), None));
+    }
+
+    rules::set_paused(session, &connection.client, is_paused).await?;
+    Ok(ActionResponse::result(
+        if is_paused { "Healing is paused." } else { "Healing goes on." },
+        Vec::new(),
+    ))
 }
 
 async fn change(
-    globals: &GlobalOptions,
+    session: &Session,
     connection: &Connection,
     app: &str,
     service: &str,
     plan: impl FnOnce(AppService<'_>) -> Result<ServiceWrite, CommandError>,
-) -> Result<Done, CommandError> {
+) -> ActionResult {
     let selector: ServiceSelector =
         format!("{app}/{service}").parse().map_err(CommandError::usage)?;
     let apps = connection.client.apps().await?;
     let write = plan(selector.find_service(&apps)?)?;
-    write.write(globals, &connection.client).await?;
-    Ok(Done::written(connection, under_way(&write.request)))
+    if session.dry_run {
+        return Ok(plan_of(&write.request));
+    }
+
+    write.write(session, &connection.client).await?;
+    Ok(under_way(&write.request))
 }
 
-fn under_way(request: &WriteRequest) -> String {
-    format!("The members now {}.", request.note)
+fn plan_of(request: &WriteRequest) -> ActionResponse {
+    ActionResponse::plan(vec![request.note.clone()], None)
+}
+
+fn under_way(request: &WriteRequest) -> ActionResponse {
+    ActionResponse::result(format!("The members now {}.", request.note), Vec::new())
 }

@@ -32,6 +32,8 @@ pub enum Route {
     Routes,
     Logs,
     Snapshots,
+    Revisions,
+    Usage,
     Simulate,
     Action,
 }
@@ -46,6 +48,8 @@ impl Route {
             ("GET", "/api/routes") => Self::Routes,
             ("GET", "/api/logs") => Self::Logs,
             ("GET", "/api/snapshots") => Self::Snapshots,
+            ("GET", "/api/revisions") => Self::Revisions,
+            ("GET", "/api/usage") => Self::Usage,
             ("POST", "/api/simulate") => Self::Simulate,
             ("POST", "/api/action") => Self::Action,
             _ => return None,

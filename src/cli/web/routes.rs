@@ -16,8 +16,11 @@ use include_dir::{Dir, include_dir};
 use raptor_api::LogsRequest;
 use raptor_api::request::GetMesh;
 use raptor_api::snapshots::ListSnapshots;
+use raptor_client::apps::history::history;
 use raptor_client::error::CommandError;
+use raptor_client::usage::{self, Scope};
 use raptor_mesh::simulator::{Scenario, simulate};
+use raptor_model::Name;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::sync::lock;
 use raptor_sys::task::{spawn, spawn_blocking};
@@ -101,8 +104,16 @@ struct RoutesQuery {
 }
 
 #[derive(Deserialize)]
-struct SnapshotsQuery {
+struct AppQuery {
     app: String,
+}
+
+/// Has either `node` or `app`.
+#[derive(Deserialize)]
+struct UsageQuery {
+    node: Option<Name>,
+    app: Option<String>,
+    since_s: u64,
 }
 
 #[derive(Deserialize)]
@@ -138,13 +149,19 @@ pub async fn answer(
         Route::Routes => routes(&server, query(&uri)?).await,
         Route::Logs => logs(&server, query(&uri)?).await,
         Route::Snapshots => {
-            let SnapshotsQuery { app } = query(&uri)?;
+            let AppQuery { app } = query(&uri)?;
             // It waits for members that hang, as a log does.
             let _permit = server.limits.logs.turn().await?;
             let mut list = server.relay.connection()?.client.call(&ListSnapshots).await?;
             list.stores.retain(|store| store.id.app == app);
             Ok(Json(list).into_response())
         }
+        Route::Revisions => {
+            let AppQuery { app } = query(&uri)?;
+            let _permit = server.limits.logs.turn().await?;
+            Ok(Json(history(&server.relay.connection()?.client, &app).await?).into_response())
+        }
+        Route::Usage => usage_history(&server, query(&uri)?).await,
         Route::Simulate => {
             let scenario: Scenario = read(body).await?;
             let permit = server.limits.simulations.turn().await?;
@@ -154,12 +171,12 @@ pub async fn answer(
                 .into_response())
         }
         Route::Action => {
-            let action = read(body).await?;
+            let request = read(body).await?;
             let permit = server.limits.actions.turn().await?;
             let connection = server.relay.connection()?;
             // A tab that closes must not part a change from its event in the journal.
             let running = spawn(async move {
-                (actions::perform(&server.globals, &connection, action).await, permit)
+                (actions::perform(&server.globals, &connection, request).await, permit)
             });
             let (done, _) = running.await.map_err(|error| CommandError::bug(error.to_string()))?;
             Ok(Json(done?).into_response())
@@ -190,6 +207,20 @@ async fn routes(
         Ok(view) => Ok(Json(view?).into_response()),
         Err(_) => Err(ErrorResponse::unavailable(format!("{name} does not answer"))),
     }
+}
+
+async fn usage_history(server: &Server, query: UsageQuery) -> Result<Response, ErrorResponse> {
+    let scope = match (query.node, query.app) {
+        (Some(node), None) => Scope::Member(node),
+        (None, Some(app)) => Scope::App(app),
+        _ => return Err(ErrorResponse::invalid("the request must name either a node or an app")),
+    };
+
+    // It waits for members that hang, as a log does.
+    let _permit = server.limits.logs.turn().await?;
+    let connection = server.relay.connection()?;
+    let history = usage::history(&connection, &scope, Duration::from_secs(query.since_s)).await?;
+    Ok(Json(history).into_response())
 }
 
 async fn logs(

@@ -407,7 +407,7 @@ impl Rollback {
 }
 
 /// The revision that ran before the desired one, or runs until that is ready.
-fn revision_before(record: &AppRecord) -> Option<&Revision> {
+pub(super) fn revision_before(record: &AppRecord) -> Option<&Revision> {
     let is_under_way = !record.observed.failed.contains_key(&record.intent.desired)
         && record.observed.last_good.as_ref() != Some(record.intent.desired.revision());
     if is_under_way {

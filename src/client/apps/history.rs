@@ -1,11 +1,15 @@
 //! The revisions that an app keeps, and the result of each attempt to deploy them.
 
+use std::collections::BTreeMap;
+
 use raptor_api::ApiClient;
 use raptor_api::deploy::records;
-use raptor_model::{AppRecord, Attempt, Timestamp};
+use raptor_model::service::Runtime;
+use raptor_model::{AppRecord, AppSpec, Attempt, Revision, Timestamp};
 use raptor_planner::services::{ChangeKind, ServiceChange, changes};
 use serde::Serialize;
 
+use crate::apps::change::revision_before;
 use crate::error::CommandError;
 
 #[derive(Debug, Serialize)]
@@ -18,16 +22,36 @@ pub struct HistoryRow {
     pub error: Option<String>,
     /// Against the revision that it has replaced; empty if that is not kept.
     pub changes: Vec<ServiceChange>,
+    /// The image of each service that runs in a container. It is empty if the revision is not kept.
+    pub images: BTreeMap<String, String>,
 }
 
-/// Returns the deploys of `app`, oldest first.
+#[derive(Debug, Serialize)]
+pub struct AppHistory {
+    /// Oldest first.
+    pub deploys: Vec<HistoryRow>,
+    /// The revision to which `raptor service rollback` returns, if there is one.
+    pub rollback_target: Option<Revision>,
+}
+
+/// Returns the deploys of `app`.
 ///
 /// # Errors
 ///
 /// Fails if the member does not respond.
-pub async fn history(client: &ApiClient, app: &str) -> Result<Vec<HistoryRow>, CommandError> {
+pub async fn history(client: &ApiClient, app: &str) -> Result<AppHistory, CommandError> {
     let record = records(&client.app_sections().await?).remove(app).unwrap_or_default();
-    Ok(rows(&record))
+    Ok(AppHistory { deploys: rows(&record), rollback_target: revision_before(&record).cloned() })
+}
+
+fn images(spec: &AppSpec) -> BTreeMap<String, String> {
+    let mut images = BTreeMap::new();
+    for (name, service) in &spec.services {
+        if let Runtime::Docker { image, .. } = &service.runtime {
+            images.insert(name.clone(), image.clone());
+        }
+    }
+    images
 }
 
 /// The oldest first.
@@ -65,7 +89,8 @@ fn rows(record: &AppRecord) -> Vec<HistoryRow> {
         }
         let (attempt, revision) = (attempt.clone(), revision.to_string());
         let (at, by) = (deploy.at, deploy.by.clone());
-        rows.push(HistoryRow { attempt, revision, at, by, state, error, changes });
+        let images = spec.map(images).unwrap_or_default();
+        rows.push(HistoryRow { attempt, revision, at, by, state, error, changes, images });
     }
     rows
 }

@@ -124,7 +124,7 @@ pub fn warn_if_cut_off(session: &Session, connection: &Connection) {
     }
 }
 
-pub fn cut_off_warning(status: &AgentStatus) -> Option<String> {
+fn cut_off_warning(status: &AgentStatus) -> Option<String> {
     status.may_be_cut_off().then(|| {
         format!(
             "{} does not reach {} of the {} members; those that still run learn of this change when the \

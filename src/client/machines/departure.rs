@@ -47,7 +47,7 @@ pub async fn evict(
     // Check the name before asking for confirmation.
     let eviction = Eviction::prepare(session, &connection, &node, force).await?;
     let cluster = connection.status.cluster.clone();
-    let question = eviction.evacuation.question(format!("evict {node} from {cluster}"));
+    let question = eviction.question(&cluster);
     let lines = eviction.lines(&cluster);
     let plan =
         EvictPlan { cluster, evict: node.clone(), evacuation: eviction.evacuation.clone(), lines };

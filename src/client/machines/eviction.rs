@@ -63,6 +63,11 @@ impl Eviction {
         lines
     }
 
+    /// Returns the question that the command and the web page ask before [`Self::perform`].
+    pub fn question(&self, cluster: &Name) -> String {
+        self.evacuation.question(format!("evict {} from {cluster}", self.name()))
+    }
+
     /// Moves the member's data away, and evicts it. Returns the volumes that the operator must recover.
     ///
     /// # Errors

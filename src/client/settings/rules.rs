@@ -150,7 +150,7 @@ pub async fn set_paused(
     client: &ApiClient,
     is_paused: bool,
 ) -> Result<(), CommandError> {
-    let change = FieldChange::Set { path: settings::fleet_paused(), value: json!(is_paused) };
+    let change = pause_change(is_paused);
     let before = client.sections(&CONFIG_SECTIONS).await?;
     let known = configuration::problems(session, &before)?;
     let after = write::validate_document(session, &before, &known, std::slice::from_ref(&change))?;
@@ -162,6 +162,16 @@ pub async fn set_paused(
         journal::write_document(session, client, &request, Some(event)).await?;
     }
     Ok(())
+}
+
+/// Returns the plan of [`set_paused`], as `raptor config set --dry-run` prints it.
+pub fn describe_pause(is_paused: bool) -> Vec<String> {
+    let lines = ConfigEdit::new(vec![pause_change(is_paused)], None).lines;
+    lines.iter().map(|line| line.trim_end().to_owned()).collect()
+}
+
+fn pause_change(is_paused: bool) -> FieldChange {
+    FieldChange::Set { path: settings::fleet_paused(), value: json!(is_paused) }
 }
 
 /// An empty list means `auto` too, and also fits a rule that selects one compute type.

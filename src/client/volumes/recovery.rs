@@ -112,6 +112,19 @@ pub struct RecoveryReport {
     pub lines: Vec<String>,
 }
 
+/// A recovery that the members have planned, and that has not begun.
+pub struct PlannedRecovery {
+    request: RecoverVolume,
+    planned: Recovery,
+    /// The plan, as `--dry-run` and the web page show it.
+    pub lines: Vec<String>,
+}
+
+/// Plans `raptor volume recover`.
+///
+/// # Errors
+///
+/// Fails like [`PlannedRecovery::prepare`].
 pub async fn recover(
     session: &Session,
     connection: Connection,
@@ -120,61 +133,115 @@ pub async fn recover(
     from: Option<String>,
     interrupt: Interrupt,
 ) -> Result<PlannedChange<'_, RecoveryReport, RecoveryReport>, CommandError> {
-    let members = connection.client.members().await?;
-    let target = node.map(|name| find_member(&members, &name).map(|it| it.id)).transpose()?;
-    let operator = Some(journal::operator());
-    let mut request = RecoverVolume { volume, target, is_dry_run: true, from, operator };
-    let planned =
-        announced("the members to list their copies", connection.client.call(&request)).await?;
-    let previous = members.iter().find(|member| member.id == planned.plan.previous_owner);
-    let lines = describe(&planned.plan, previous.map(|member| &member.name));
-    // A recovery must work whatever else does not.
-    let mut images = connection.client.call(&ListImages).await.unwrap_or_default();
-    images.retain(|_| request.from.is_none());
-    session.warn_all(&caveats(&planned.plan, &members, &images));
-    let apps = if request.from.is_none() { connection.client.apps().await.ok() } else { None };
-    let copies = apps.iter().flatten().flat_map(|app| &app.volumes);
-    if let Some((target, at)) =
-        copies.filter(|it| it.volume == request.volume).find_map(CopyStatus::newer_backup)
-    {
-        let time = at.time_of_day(wall_clock());
-        session.note(&format!(
-            "warning: {target} has a newer copy, from {time}; `--from {target}` uses it"
-        ));
+    let recovery = PlannedRecovery::prepare(session, &connection, volume, node, from).await?;
+    let plan = RecoveryReport { recovery: recovery.planned.clone(), lines: recovery.lines.clone() };
+    Ok(PlannedChange::new(
+        plan,
+        async move { recovery.perform(session, &connection, &interrupt).await },
+    ))
+}
+
+impl PlannedRecovery {
+    /// Plans to give `volume` to the member `node`, or to the member with the best copy. `from` names a backup target
+    /// whose copies are used instead. This warns of each reason to bring the old owner back.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the volume's owner is reachable, or if there is no copy.
+    pub async fn prepare(
+        session: &Session,
+        connection: &Connection,
+        volume: String,
+        node: Option<Name>,
+        from: Option<String>,
+    ) -> Result<Self, CommandError> {
+        let client = &connection.client;
+        let members = client.members().await?;
+        let target =
+            node.map(|name| find_member(&members, &name).map(|member| member.id)).transpose()?;
+        let operator = Some(journal::operator());
+        let request = RecoverVolume { volume, target, is_dry_run: true, from, operator };
+        let planned = announced("the members to list their copies", client.call(&request)).await?;
+
+        // A recovery must work even if the images or the apps cannot be listed.
+        let mut images = client.call(&ListImages).await.unwrap_or_default();
+        images.retain(|_| request.from.is_none());
+        session.warn_all(&caveats(&planned.plan, &members, &images));
+
+        let apps = if request.from.is_none() { client.apps().await.ok() } else { None };
+        let copies = apps.iter().flatten().flat_map(|app| &app.volumes);
+        if let Some((target, at)) =
+            copies.filter(|copy| copy.volume == request.volume).find_map(CopyStatus::newer_backup)
+        {
+            let time = at.time_of_day(wall_clock());
+            session.note(&format!(
+                "warning: {target} has a newer copy, from {time}; `--from {target}` uses it"
+            ));
+        }
+
+        let previous = members.iter().find(|member| member.id == planned.plan.previous_owner);
+        let lines = describe(&planned.plan, previous.map(|member| &member.name));
+        let request =
+            RecoverVolume { target: Some(planned.plan.owner), is_dry_run: false, ..request };
+        Ok(Self { request, planned, lines })
     }
-    (request.target, request.is_dry_run) = (Some(planned.plan.owner), false);
-    Ok(PlannedChange::new(RecoveryReport { recovery: planned, lines: lines.clone() }, async move {
-        confirm(session, &format!("{}. Go on", lines.join(". "))).await?;
-        if let Some(target) = request.from.clone() {
+
+    /// Returns what [`Self::perform`] asks first.
+    pub fn question(&self) -> String {
+        format!("{}. Go on", self.lines.join(". "))
+    }
+
+    /// Asks for confirmation, unpacks the copies, and waits until the services are ready.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the user declines, or if a copy cannot be unpacked.
+    pub async fn perform(
+        self,
+        session: &Session,
+        connection: &Connection,
+        interrupt: &Interrupt,
+    ) -> Result<RecoveryReport, CommandError> {
+        let client = &connection.client;
+        confirm(session, &self.question()).await?;
+
+        if let Some(target) = self.request.from.clone() {
             let request = FetchAppFiles { target };
-            let fetching = connection.client.call(&request);
+            let fetching = client.call(&request);
             session.warn_all(
-                &until_interrupted("project folders and images", fetching, &interrupt).await?,
+                &until_interrupted("project folders and images", fetching, interrupt).await?,
             );
         }
-        let recovering = connection.client.call(&request);
-        let recovery = until_interrupted("the copy to be unpacked", recovering, &interrupt).await?;
+
+        let recovering = client.call(&self.request);
+        let recovery = until_interrupted("the copy to be unpacked", recovering, interrupt).await?;
         let Recovery { plan, restored } = &recovery;
         session.warn_all(&restored.warnings);
+
         let awaited = plan.services.iter().filter(|_| plan.stranded.is_empty());
         let services: Vec<_> = awaited.map(|name| (plan.app.clone(), name.clone())).collect();
         let awaited = (services.as_slice(), &plan.owner_name);
-        session.warn_all(&unready_services(&connection.client, awaited, &interrupt).await?);
-        let mut unpacked = plan.clone();
-        unpacked.volumes.retain(|volume| !restored.shared.contains(&volume.name));
-        let mut lines = describe(&unpacked, None);
-        lines.extend(
-            restored
-                .shared
-                .iter()
-                .map(|it| format!("{it} is on the same engine, and keeps its data")),
-        );
-        lines[0] = format!("{} is recovered on {}", plan.app, plan.owner_name);
-        lines.extend(
-            restored.saved_as.iter().map(|name| format!("What was there is kept as {name}")),
-        );
+        session.warn_all(&unready_services(client, awaited, interrupt).await?);
+
+        let lines = describe_result(&recovery);
         Ok(RecoveryReport { recovery, lines })
-    }))
+    }
+}
+
+fn describe_result(Recovery { plan, restored }: &Recovery) -> Vec<String> {
+    let mut unpacked = plan.clone();
+    unpacked.volumes.retain(|volume| !restored.shared.contains(&volume.name));
+
+    let mut lines = describe(&unpacked, None);
+    lines[0] = format!("{} is recovered on {}", plan.app, plan.owner_name);
+    lines.extend(
+        restored
+            .shared
+            .iter()
+            .map(|name| format!("{name} is on the same engine, and keeps its data")),
+    );
+    lines.extend(restored.saved_as.iter().map(|name| format!("What was there is kept as {name}")));
+    lines
 }
 
 #[cfg(test)]

@@ -60,6 +60,12 @@ impl Subject {
         Self::new(SubjectKind::Service, format_args!("{app}/{service}"))
     }
 
+    /// Returns the name of the app if this is an app or a service.
+    pub fn app_name(&self) -> Option<&str> {
+        let is_of_app = matches!(self.kind, SubjectKind::App | SubjectKind::Service);
+        self.name.split('/').next().filter(|_| is_of_app)
+    }
+
     pub fn volume(name: impl Display) -> Self {
         Self::new(SubjectKind::Volume, name)
     }

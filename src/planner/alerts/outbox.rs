@@ -17,6 +17,9 @@ const HANDOVER_TIME: Duration = Duration::from_secs(15);
 /// A message that goes out anyway also takes the problems that would be due within this time.
 const GROUP_AHEAD: Duration = Duration::from_secs(20);
 
+/// How long the end of a problem may wait for the ends of other problems.
+const RESOLVED_DELAY_MAX: Duration = Duration::from_mins(3);
+
 /// How long the end of a problem, or the change of a machine, is worth a message.
 const NEWS_LIFETIME: Duration = Duration::from_hours(24);
 
@@ -135,16 +138,13 @@ impl<'a> Outbox<'a> {
     /// Returns the ended episodes that are due, the worst first.
     fn ended(&self, recipient: &Recipient) -> Vec<EndedEpisode<'a>> {
         let mut due = Vec::new();
+        let mut is_more_expected = false;
         for episode in self.history.episodes() {
             let is_announced = self.is_delivered(recipient, &episode.id);
             let Some(end) = &episode.end else {
-                // Members return one after the other, and their services after them. All share one message.
-                if is_announced
+                is_more_expected |= is_announced
                     && self.tracker.is_ending(episode)
-                    && !self.history.is_flapping(episode)
-                {
-                    return Vec::new();
-                }
+                    && !self.history.is_flapping(episode);
                 continue;
             };
 
@@ -157,6 +157,14 @@ impl<'a> Outbox<'a> {
             {
                 due.push(EndedEpisode { episode, end });
             }
+        }
+
+        // Members return one after the other, and their services after them. All share one message.
+        let can_wait = |ended: &EndedEpisode<'_>| {
+            self.observation.now.since(ended.end.at) < RESOLVED_DELAY_MAX
+        };
+        if is_more_expected && due.iter().all(can_wait) {
+            return Vec::new();
         }
 
         due.sort_by_key(|ended| ended.episode.start.key.reason != Reason::ServiceDown);

@@ -1,5 +1,7 @@
+use std::collections::BTreeSet;
+
 use raptor_model::notification::{Notification, NotificationStatus};
-use raptor_model::{Event, EventKind, NewEvent, Problem, Reason, Subject, Timestamp};
+use raptor_model::{Event, EventKind, NewEvent, Problem, Reason, Subject, SubjectKind, Timestamp};
 
 use super::*;
 
@@ -11,12 +13,19 @@ struct Sender {
     tracker: Tracker,
     journal: Vec<Event>,
     is_target_up: bool,
+    deploying_apps: BTreeSet<String>,
 }
 
 impl Sender {
     fn new() -> Self {
         let now = Timestamp::from_millis(1_000_000_000);
-        Self { now, tracker: Tracker::default(), journal: Vec::new(), is_target_up: true }
+        Self {
+            now,
+            tracker: Tracker::default(),
+            journal: Vec::new(),
+            is_target_up: true,
+            deploying_apps: BTreeSet::new(),
+        }
     }
 
     /// Observes `problems` for some time, and returns the messages that were sent meanwhile.
@@ -31,8 +40,12 @@ impl Sender {
         let mut sent = Vec::new();
         for _ in 0..seconds / STEP.as_secs() {
             self.now = self.now.after(STEP);
-            let observation =
-                Observation { now: self.now, problems: problems.to_vec(), isolated_observer: None };
+            let observation = Observation {
+                now: self.now,
+                problems: problems.to_vec(),
+                deploying_apps: self.deploying_apps.clone(),
+                isolated_observer: None,
+            };
             let events = self.tracker.update(&observation, &History::new(&self.journal));
             self.record(events);
 
@@ -191,4 +204,48 @@ fn largest_events_fit_into_the_journal() {
                 <= raptor_model::EVENT_SIZE_MAX
         );
     }
+}
+
+#[test]
+fn failed_app_is_not_resolved_while_it_is_deployed_again() {
+    let mut sender = Sender::new();
+    sender
+        .observe(&[Problem::new(Reason::NeverReady, [Subject::app("shop")], "never", "fix")], 100);
+
+    sender.deploying_apps.insert("shop".to_owned());
+    assert_eq!(sender.observe(&[], 300), []);
+    sender.deploying_apps.clear();
+    assert_eq!(sender.observe(&[], 60).len(), 1);
+}
+
+#[test]
+fn consequences_that_outlast_their_cause_are_no_new_alarm() {
+    for (cause, consequence, seconds) in [
+        (of_service(Reason::ServiceDown), of_service(Reason::TaskRestarts), 600),
+        (of_member(Reason::MemberFailed, "b"), of_member(Reason::CopyBehind, "c"), 30),
+    ] {
+        let mut sender = Sender::new();
+        sender.observe(&[Problem { consequences: vec![consequence.clone()], ..cause }], 300);
+
+        let mut messages = sender.observe(&[consequence], seconds);
+        messages.extend(sender.observe(&[], 300));
+        let statuses: Vec<_> = messages.iter().map(|message| message.status).collect();
+        assert_eq!(statuses, [NotificationStatus::Resolved], "{:?}", titles(&messages));
+    }
+}
+
+#[test]
+fn module_problem_is_sent_once_for_each_member_whatever_its_name() {
+    let of_module = |member, module: u32| {
+        let subjects = [Subject::member(member), Subject::new(SubjectKind::Module, module)];
+        Problem::new(Reason::ModuleUnhealthy, subjects, member, "mend it")
+    };
+
+    let mut sender = Sender::new();
+    let mut messages = Vec::new();
+    for module in 0..10 {
+        messages.extend(sender.observe(&[of_module("worker", module)], 100));
+    }
+    messages.extend(sender.observe(&[of_module("worker", 9), of_module("b", 9)], 100));
+    assert_eq!(titles(&messages), ["worker", "b"]);
 }

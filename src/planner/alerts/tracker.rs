@@ -5,16 +5,21 @@ use std::time::Duration;
 
 use raptor_model::event::ProblemStart;
 use raptor_model::{
-    EventDetail, EventKind, Name, NewEvent, Problem, ProblemKey, ProblemKind, Reason, SubjectKind,
-    Timestamp,
+    EventDetail, EventKind, Name, NewEvent, Problem, ProblemKey, ProblemKind, Reason, Subject,
+    SubjectKind, Timestamp,
 };
 use serde_json::json;
 
 use crate::alerts::history::{Episode, History};
-use crate::alerts::{END_AFTER, END_FLAPPING_AFTER, RECORD_AFTER, derived_id, wording};
+use crate::alerts::{
+    END_AFTER, END_FLAPPING_AFTER, NOTIFY_AFTER, RECORD_AFTER, derived_id, wording,
+};
 
 /// A longer time between two observations means that the agent was suspended, or that its clock has jumped.
 const OBSERVATION_GAP_MAX: Duration = Duration::from_secs(30);
+
+/// How long `raptor status` counts the restarts of a task as a problem.
+const RESTARTS_WINDOW: Duration = Duration::from_mins(10);
 
 /// The most members that an event lists.
 const MEMBERS_MAX: usize = 8;
@@ -25,6 +30,8 @@ pub struct Observation {
     pub now: Timestamp,
     /// The list of `raptor status`, with its warnings.
     pub problems: Vec<Problem>,
+    /// The apps whose deploy has neither succeeded nor failed yet.
+    pub deploying_apps: BTreeSet<String>,
     /// The observing member, if it misses so many members that it may be cut off itself.
     pub isolated_observer: Option<Name>,
 }
@@ -32,11 +39,12 @@ pub struct Observation {
 impl Observation {
     /// Returns the problems that the journal records.
     ///
-    /// A consequence is recorded only if it concerns a service or a rule. The others, such as an outdated copy on a
-    /// dead member, add nothing to their cause.
+    /// Most consequences add nothing to their cause, such as an outdated copy on a dead member.
     fn recorded_problems(&self) -> impl Iterator<Item = &Problem> {
-        let is_own_news =
-            |problem: &&Problem| matches!(problem.kind, ProblemKind::Service | ProblemKind::Fleet);
+        let is_own_news = |problem: &&Problem| {
+            matches!(problem.kind, ProblemKind::Service | ProblemKind::Fleet)
+                || problem.reason == Reason::AppsUnknown
+        };
         let consequences = self.problems.iter().flat_map(|problem| &problem.consequences);
 
         // The next coordinator could not see a local problem, and would report it as resolved.
@@ -74,13 +82,21 @@ impl Tracker {
         self.note_observation(now);
 
         let present = observation.present_keys();
-        self.first_seen.retain(|key, _| present.contains(key));
-        for key in &present {
-            self.first_seen.entry(key.clone()).or_insert(now);
+
+        // A consequence often outlasts its cause by some seconds. Its time begins only then.
+        let mut timed: BTreeSet<ProblemKey> =
+            observation.recorded_problems().flat_map(Problem::keys).collect();
+        timed.retain(|key| !repeats_crash_loop(key, history, now));
+        let is_open = |key: &&ProblemKey| history.open_episodes_of(key).next().is_some();
+        timed.extend(present.iter().filter(is_open).cloned());
+
+        self.first_seen.retain(|key, _| timed.contains(key));
+        for key in timed {
+            self.first_seen.entry(key).or_insert(now);
         }
 
         let mut events = self.beginnings(observation, history);
-        events.extend(self.ends(now, &present, history));
+        events.extend(self.ends(observation, &present, history));
         events
     }
 
@@ -142,14 +158,17 @@ impl Tracker {
 
     fn ends(
         &mut self,
-        now: Timestamp,
+        observation: &Observation,
         present: &BTreeSet<ProblemKey>,
         history: &History,
     ) -> Vec<NewEvent> {
+        let now = observation.now;
         let mut events = Vec::new();
         let mut gone_since = BTreeMap::new();
         for episode in history.episodes().filter(|episode| episode.end.is_none()) {
-            if present.contains(&episode.start.key) || is_hidden(&episode.start, present) {
+            if present.contains(&episode.start.key)
+                || is_hidden(&episode.start, present, observation)
+            {
                 continue;
             }
 
@@ -167,10 +186,29 @@ impl Tracker {
     }
 }
 
+/// Returns whether `key` only counts the restarts of a crash loop that was already reported as a problem of the service.
+fn repeats_crash_loop(key: &ProblemKey, history: &History, now: Timestamp) -> bool {
+    if key.reason != Reason::TaskRestarts {
+        return false;
+    }
+
+    let is_recent_and_long = |episode: &Episode| {
+        let end = episode.end.as_ref().map_or(now, |end| end.at);
+        end.since(episode.start.at) >= NOTIFY_AFTER && now.since(end) < RESTARTS_WINDOW
+    };
+    [Reason::ServiceDown, Reason::TooFewReady].into_iter().any(|reason| {
+        history.episodes_of(&ProblemKey { reason, ..key.clone() }).iter().any(is_recent_and_long)
+    })
+}
+
 /// Returns whether a problem may still exist, although another problem keeps it out of the list.
 ///
 /// For example, a dead member no longer reports its full disk. That must not count as a cure.
-fn is_hidden(start: &ProblemStart, present: &BTreeSet<ProblemKey>) -> bool {
+fn is_hidden(
+    start: &ProblemStart,
+    present: &BTreeSet<ProblemKey>,
+    observation: &Observation,
+) -> bool {
     let key = &start.key;
     let has = |reason| present.contains(&ProblemKey { reason, subject: None });
     let has_for_subject = |reason| present.contains(&ProblemKey { reason, ..key.clone() });
@@ -179,6 +217,12 @@ fn is_hidden(start: &ProblemStart, present: &BTreeSet<ProblemKey>) -> bool {
         let mut unreachable = outages.filter_map(|key| key.subject.as_ref());
         unreachable.any(|member| start.members.contains(&member.name))
     };
+
+    // Only the result of a deploy shows whether that deploy has helped.
+    let app = key.subject.as_ref().and_then(Subject::app_name);
+    if app.is_some_and(|app| observation.deploying_apps.contains(app)) {
+        return true;
+    }
 
     match key.reason.kind() {
         _ if key.reason.is_outage() => false,

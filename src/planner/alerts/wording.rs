@@ -18,6 +18,9 @@ const MESSAGE_LENGTH_MAX: usize = 600;
 /// The most lines of one list in the text of a notification.
 const LINES_MAX: usize = 6;
 
+/// The most problems whose remedies and consequences are in the text of a notification.
+const DESCRIBED_MAX: usize = 3;
+
 /// Where a notification comes from.
 #[derive(Debug, Clone)]
 pub struct Origin {
@@ -82,8 +85,18 @@ pub(super) fn notification(id: String, origin: &Origin, entries: Entries<'_>) ->
         (NotificationStatus::Test, "This is a test of raptor's notifications".to_owned())
     };
 
-    let mut paragraphs: Vec<String> =
-        problems.iter().map(|firing| paragraph(&firing.problem)).collect();
+    // A service may cut a long message off, so the reader must learn early how much there is.
+    let mut paragraphs = Vec::new();
+    if problems.len() > 1 {
+        paragraphs.push(format!(
+            "There are {} problems. `raptor status` lists them all.",
+            problems.len()
+        ));
+    }
+    let (described, others) = problems.split_at(problems.len().min(DESCRIBED_MAX));
+    paragraphs.extend(described.iter().map(|firing| paragraph(&firing.problem)));
+    paragraphs
+        .extend(list("Further problems:", others.iter().map(|firing| &firing.problem.message)));
     paragraphs.extend(list("Resolved:", resolved.iter().map(|entry| &entry.message)));
     paragraphs.extend(list("Machines:", machines.iter().map(|change| &change.message)));
     paragraphs.extend(list("Still open:", remaining.iter().map(|problem| &problem.message)));

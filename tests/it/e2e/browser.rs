@@ -8,6 +8,7 @@ mod apps;
 mod docker;
 mod login;
 mod map;
+mod outage;
 mod simulator;
 
 use std::io::Write as _;
@@ -77,10 +78,14 @@ fn paste(sandbox: &Sandbox, line: &str, options: &str) -> Run {
     sandbox.program("sh").args(["-c", &script, env!("CARGO_BIN_EXE_raptor")]).success()
 }
 
-/// What the command in the open dialog would do.
+/// Returns what the command in the open dialog would do, after checking that the dialog shows the same plan.
 fn plan_of_dialog(sandbox: &Sandbox, browser: &Browser) -> String {
     let line = browser.wait_for("dialog[open] .command code", "raptor ");
-    paste(sandbox, &line, "--dry-run").stdout.trim_end().to_owned()
+    let plan = paste(sandbox, &line, "--dry-run").stdout.trim_end().to_owned();
+    for step in plan.lines() {
+        browser.wait_for("dialog .plan", step);
+    }
+    plan
 }
 
 /// Agrees to the open dialog, and closes it when the action is done.

@@ -52,14 +52,14 @@ while (1) {
 
 const VOLUME: &str = "shop_data";
 
-struct Counter {
-    shop: Shop,
-    owner: String,
-    standby: String,
+pub(super) struct Counter {
+    pub(super) shop: Shop,
+    pub(super) owner: String,
+    pub(super) standby: String,
 }
 
 impl Counter {
-    fn deploy(members: usize, settings: &str) -> Self {
+    pub(super) fn deploy(members: usize, settings: &str) -> Self {
         let shop = Shop::new(members);
         shop.write("counter.pl", COUNTER);
         let outside = shop.sandbox.path().join("outside");
@@ -114,7 +114,7 @@ volumes: {{data: {{x-raptor: {{{settings}}}}}}}
     }
 
     /// Ends the owner's agent and all of its task.
-    fn cut_power(&self) {
+    pub(super) fn cut_power(&self) {
         let sandbox = &self.shop.sandbox;
         sandbox.kill_machine(&self.owner);
         let home = sandbox.machine(&self.owner).display().to_string();
@@ -221,7 +221,7 @@ fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
     fs::write(app.folder(owner).join("newer"), "write").unwrap();
     app.cut_power();
     let line = app.wait_for_problem(&format!("{standby} has a copy from"));
-    assert!(line.contains(&format!("{VOLUME}: {owner} has not answered since")), "{line}");
+    assert!(line.contains(&format!("{VOLUME}: {owner} is unreachable")), "{line}");
 
     sandbox.raptor(["volume", "recover", VOLUME]).run().status(1).stderr_contains("kept as a fork");
     app.volume("recover", &[]).success();

@@ -55,6 +55,7 @@ fn spawn_creates_a_cluster_of_three_members() {
         "rtt_ms",
         "ipv4",
         "joined_at",
+        "last_seen_at",
         "labels",
     ];
     for member in &members {

@@ -21,6 +21,8 @@ const PAGE_ROUTES: [&str; 6] = [
     "GET /api/routes",
     "GET /api/logs",
     "GET /api/snapshots",
+    "GET /api/revisions",
+    "GET /api/usage",
     "POST /api/simulate",
     "POST /api/action",
 ];
@@ -210,11 +212,16 @@ fn page_finds_a_cluster_outlives_its_members_and_serves_no_stranger() {
 
     sandbox.kill_machine(&first);
     let second = tab.wait_for_member(&first);
-    let is_named = |problem: &Value| text(&problem["message"]).contains(&format!("{first} failed"));
+    let is_named = |problem: &Value| {
+        text(&problem["message"]).contains(&format!("{first} has been unreachable"))
+    };
     tab.wait("overview", |now| now["problems"].as_array().unwrap().iter().any(is_named));
     tab.wait("graph", |now| now["links"].as_array().unwrap().len() == 1);
-    user.act(&json!({"action": "evict", "member": first, "confirm": second}), 400);
-    user.act(&json!({"action": "evict", "member": first, "confirm": first}), 200);
+    let evict = |confirm: &str, question: &str| json!({"action": "evict", "member": first, "confirm": confirm, "question": question});
+    let question = format!("evict {first} from default");
+    user.act(&evict(&second, &question), 400);
+    assert!(user.act(&evict(&first, "an older question"), 400).contains(&question));
+    user.act(&evict(&first, &question), 200);
     tab.wait("members", |now| now.as_array().unwrap().len() == 2);
 
     // Only the missing heartbeats show this.

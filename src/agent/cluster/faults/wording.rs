@@ -23,8 +23,8 @@ const CHECK_LOAD: &str =
 
 const FREE_HTTP_PORTS: &str = "set certificates.http_port and certificates.https_port in its own file, or stop the other program";
 
-const CHECK_TARGET: &str = "raptor keeps trying; `raptor notify add NAME URL` replaces a wrong URL, and \
-    `raptor notify test` tries it now";
+const CHECK_TARGET: &str = "`raptor notify add NAME URL` replaces a wrong URL; this warning stays until a \
+    message or `raptor notify test` succeeds";
 
 /// The words for one fault.
 struct Wording {

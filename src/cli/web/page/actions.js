@@ -1,14 +1,14 @@
 // Buttons that do something in the cluster. Each shows the command that does the same.
 
 import { call } from "./api.js";
-import { quote } from "./format.js";
+import { quote, sentence } from "./format.js";
 import { canAct, isLive } from "./store.js";
 import { html, signal, useEffect, useState } from "./vendor/preact.js";
 import { CloseButton, Command, Dialog, Failure, prose } from "./widgets.js";
 
 // An action has `label`, `title`, and `words` and `request` as functions of what was typed into its `field`.
-// One with an `effect` waits until the user has read that and agreed.
-// One with a `plan` sends that request first, and shows the command's own plan, or why the command would stop.
+// An action with an `effect` changes something. Its dialog first shows the plan and the question of its command, or
+// why the command would stop, and waits until the user has agreed. `planRequest` replaces `request` for that.
 
 export const ping = (member) => ({
   label: "Ping",
@@ -31,7 +31,7 @@ export const evict = (member) => ({
   isDangerous: true,
   field: { label: `Type ${member} to confirm`, value: "", isValid: (text) => text === member },
   words: () => `evict ${quote(member)}`,
-  plan: { action: "plan_eviction", member },
+  planRequest: { action: "evict", member },
   request: (confirm) => ({ action: "evict", member, confirm }),
 });
 
@@ -68,14 +68,21 @@ export const scale = (app, service, replicas) => ({
   request: (text) => ({ action: "scale", app, service, replicas: Number(text) }),
 });
 
-export const rollback = (app) => ({
+export const rollback = (app, revision) => ({
   label: "Roll back",
-  title: `Roll back ${app}`,
-  effect:
-    "The app returns to the revision that ran before this one, so a second rollback undoes the first. " +
-    "Its data stays as it is.",
-  words: () => `service rollback ${quote(app)}`,
-  request: () => ({ action: "rollback", app }),
+  title: `Roll back ${app} to ${revision}`,
+  effect: "The app returns to this revision. Its data stays as it is.",
+  words: () => `service rollback ${quote(app)} ${quote(revision)}`,
+  request: () => ({ action: "rollback", app, revision }),
+});
+
+export const recover = (volume) => ({
+  label: "Recover",
+  title: `Recover ${volume}`,
+  effect: "The app continues from the last copy, without the later writes. If you can, bring its machine back instead.",
+  isDangerous: true,
+  words: () => `volume recover ${quote(volume)}`,
+  request: () => ({ action: "recover", volume }),
 });
 
 const openAction = signal(null);
@@ -93,25 +100,39 @@ export function ActionButton({ action }) {
     >${action.label}${action.effect && "…"}</button>`;
 }
 
-/** `{lines, error}`. Both are missing until the server has responded. */
+/** Returns the response to a dry run of `request`, or `{error}`. It is null until the server has responded. */
 function usePlan(request) {
-  const [plan, setPlan] = useState(request ? {} : { lines: [] });
+  const key = JSON.stringify(request);
+  const [known, setKnown] = useState({});
   useEffect(() => {
-    if (request) call("/api/action", request).then(setPlan, (error) => setPlan({ error }));
-  }, []);
-  return plan;
+    if (!request) return undefined;
+    const stop = new AbortController();
+    call("/api/action", { ...request, dry_run: true }, stop.signal)
+      .catch((error) => ({ error }))
+      .then((plan) => stop.signal.aborted || setKnown({ key, plan }));
+    return () => stop.abort();
+  }, [key]);
+  return (known.key === key && known.plan) || null;
+}
+
+function Output({ lines = [], notes = [] }) {
+  return html`
+    ${lines.length > 0 && html`<pre>${lines.join("\n")}</pre>`}
+    ${notes.map((note) => html`<p class="notice">${prose(sentence(note))}</p>`)}`;
 }
 
 function ActionForm({ action }) {
   const { field, effect } = action;
-  const plan = usePlan(action.plan);
   const [text, setText] = useState(field?.value);
+  const isValid = !field || field.isValid(text);
+  const planRequest = action.planRequest ?? (effect && isValid ? action.request(text) : null);
+  const plan = usePlan(planRequest);
   const [{ isRunning, answer, error }, setProgress] = useState({});
   async function perform(event) {
     event?.preventDefault();
     if (isRunning || answer) return;
     setProgress({ isRunning: true });
-    const outcome = call("/api/action", action.request(text));
+    const outcome = call("/api/action", { ...action.request(text), question: plan?.question });
     setProgress(await outcome.then((answer) => ({ answer }), (error) => ({ error })));
   }
   useEffect(() => void (effect || perform()), []);
@@ -123,7 +144,7 @@ function ActionForm({ action }) {
         value=${text} onInput=${(event) => setText(event.target.value)}
       />
     </label>`;
-  const isReady = plan.lines && (!field || field.isValid(text));
+  const isReady = plan?.lines && isValid;
   const submit = effect && !answer && html`
     <button class="primary ${action.isDangerous ? "danger" : ""}" disabled=${!isReady}>
       ${action.label}
@@ -131,18 +152,18 @@ function ActionForm({ action }) {
   return html`
     <form onSubmit=${perform}>
       ${effect && html`<p>${effect}</p>`}
-      <div aria-live="polite" hidden=${!action.plan || Boolean(answer)}>
-        ${!plan.lines && !plan.error && html`<p class="muted">Checking its data…</p>`}
-        ${plan.lines?.length > 0 && html`<pre>${plan.lines.join("\n")}</pre>`}
+      <div aria-live="polite" class="plan" hidden=${!planRequest || Boolean(answer)}>
+        ${plan ? html`<${Output} ...${plan} />` : html`<p class="muted">Planning…</p>`}
+        ${plan?.question && html`<p class="question">${prose(plan.question)}?</p>`}
       </div>
       ${input}
       <${Command} words=${action.words(text)} />
       <div role="status" class="result">
         ${isRunning && html`<p class="muted">Working…</p>`}
         ${answer && html`<p>${prose(answer.message)}</p>`}
-        ${answer?.lines.length > 0 && html`<pre>${answer.lines.join("\n")}</pre>`}
+        ${answer && html`<${Output} ...${answer} />`}
       </div>
-      <${Failure} error=${error ?? plan.error} />
+      <${Failure} error=${error ?? plan?.error} />
       <div class="buttons end">
         <${CloseButton} text=${effect && !answer && !isRunning ? "Cancel" : "Close"} />${submit}
       </div>

@@ -1,12 +1,15 @@
 // Apps with their services, and one app with its tasks and its log.
 
-import { ActionButton, restart, rollback, scale } from "./actions.js";
+import { ActionButton, restart, scale } from "./actions.js";
 import { address, href } from "./address.js";
+import { AppUsage } from "./charts.js";
+import { count } from "./format.js";
 import { Logs } from "./logs.js";
-import { apps, canAct } from "./store.js";
+import { Revisions } from "./revisions.js";
+import { apps, brokenServices, canAct } from "./store.js";
 import { html } from "./vendor/preact.js";
 import { Snapshots, Volumes } from "./volumes.js";
-import { Age, Card, Command, Empty, MemberLink, PageHead, Shape, State, Table, toneOf } from "./widgets.js";
+import { Age, Card, Command, Empty, MemberLink, PageHead, prose, Shape, State, Table, toneOf } from "./widgets.js";
 
 /** More tasks than this are only counted. */
 const SHAPES_MAX = 12;
@@ -43,17 +46,20 @@ function serviceRow({ app }, report) {
   const { service, ready, replicas, published, unpublished, engine_problems, note, job, tasks } = report;
   const lately = tasks.find((task) => task.severity)?.note;
   const engines = (engine_problems ?? []).map(({ message, remedy }) => `${message}; ${remedy}`);
-  const notes = [note, lately, ...unpublished.map((port) => port.message), ...engines].filter(Boolean);
-  const count = ready === null ? "?" : `${ready} of ${replicas}`;
+  const oldTasks = tasks.filter((task) => task.state === "ready").length - ready;
+  const serving = !job && ready < replicas && oldTasks > 0 && `${count(oldTasks, "old task")} still serving`;
+  const notes = [note, serving, lately, ...unpublished.map((port) => port.message), ...engines].filter(Boolean);
+  const share = ready === null ? "?" : `${ready} of ${replicas}`;
+  const isBroken = brokenServices.value.has(`${app}/${service}`);
   const shapes = tasks.map((task) => html`<${Shape} tone=${toneOf(task.state)} />`);
   return html`
-    <tr key=${service}>
-      <th scope="row">${service}</th>
+    <tr key=${service} class=${isBroken ? "broken" : null}>
+      <th scope="row">${isBroken && html`<${Shape} tone="bad" />${" "}`}${service}</th>
       <td class="wrap">
         ${job
           ? html`<${Job} job=${job} />`
-          : html`<span class="ready">${count} ${shapes.length <= SHAPES_MAX && shapes}</span>`}
-        ${notes.map((text) => html`<div class="muted small">${text}</div>`)}
+          : html`<span class="ready">${share} ${shapes.length <= SHAPES_MAX && shapes}</span>`}
+        ${notes.map((text) => html`<div class="muted small">${prose(text)}</div>`)}
       </td>
       <td class="wrap">
         ${published.map((endpoint) => html`<${Published} endpoint=${endpoint} />`)}
@@ -75,8 +81,7 @@ function AppCard({ status, title }) {
   if (canAct.value) columns.push([html`<span class="unseen">Actions</span>`]);
   const aside = html`
     <${State} state=${state} />
-    <span class="muted small grow">revision <code>${revision}</code>${by && html` by <bdi>${by}</bdi>`}</span>
-    <${ActionButton} action=${rollback(app)} />`;
+    <span class="muted small grow">revision <code>${revision}</code>${by && html` by <bdi>${by}</bdi>`}</span>`;
   return html`
     <${Card} kind="flush app" title=${title} aside=${aside}>
       ${error && html`<p class="failure">${error}</p>`}
@@ -117,7 +122,9 @@ function App({ name }) {
       ? html`
         <div class="stack">
           <${AppCard} status=${status} title="Services" />
+          <${AppUsage} name=${name} />
           <${Tasks} status=${status} />
+          <${Revisions} key=${name} status=${status} />
           ${status.volumes?.length > 0 && html`
             <${Volumes} volumes=${status.volumes} />
             <${Snapshots} key=${name} app=${name} volumes=${status.volumes} />`}

@@ -1,12 +1,13 @@
 // The table of members.
 
 import { address, go, href } from "./address.js";
+import { MemberUsage } from "./charts.js";
 import { milliseconds } from "./format.js";
 import { Labels, MemberPanel } from "./member-panel.js";
 import { useRoutes } from "./mesh-view.js";
-import { connection, members, tasks } from "./store.js";
+import { connection, members, membersByName, tasks } from "./store.js";
 import { html, useState } from "./vendor/preact.js";
-import { Command, Empty, PageHead, State, Table } from "./widgets.js";
+import { Age, Command, Empty, PageHead, State, Table } from "./widgets.js";
 
 const COLUMNS = [
   "Name", "Status", "Reached", ["Round trip", "number optional"], ["Tasks", "number optional"],
@@ -25,6 +26,7 @@ function matches(member, filter) {
 
 function reached(member) {
   if (member.name === connection.value.member) return "answers this page";
+  if (member.last_seen_at) return html`last seen <${Age} time=${member.last_seen_at} /> ago`;
   if (member.status !== "alive" && member.status !== "suspect") return "–";
   if (member.via) return `through ${member.via}`;
   return member.rtt_ms === null ? "–" : "directly";
@@ -34,7 +36,7 @@ function row(member, taskCount, isSelected) {
   const { name } = member;
   const target = href("members", name);
   return html`
-    <tr key=${name} class=${isSelected ? "selected" : "clickable"} onClick=${() => go(target)}>
+    <tr key=${name} class="${isSelected ? "selected" : "clickable"} ${member.status === "failed" ? "broken" : ""}" onClick=${() => go(target)}>
       <th scope="row"><a href=${target} data-name=${name}>${name}</a></th>
       <td><${State} state=${member.status} /></td>
       <td>${reached(member)}</td>
@@ -70,6 +72,8 @@ export function Members() {
             : html`<${Empty} text="No member matches." />`}
         </div>
         <${Command} words="members -o wide" />
+        ${membersByName.value.has(selected) && html`
+          <${MemberUsage} name=${selected} apps=${(tasksOf.get(selected) ?? []).map((task) => task.app)} />`}
       </div>
       ${selected && html`
         <${MemberPanel} name=${selected} routes=${routes} addressOf=${(name) => href("members", name)} />`}

@@ -1,11 +1,11 @@
 // Is all well, and if not, what helps and who is on it?
 
-import { ActionButton, pause, resume } from "./actions.js";
+import { ActionButton, pause, recover, resume } from "./actions.js";
 import { eventRow } from "./activity.js";
 import { href } from "./address.js";
 import { count, milliseconds, sentence } from "./format.js";
 import { Ring } from "./map.js";
-import { events, graph, isLive, members, overview } from "./store.js";
+import { events, graph, isLive, members, overview, volumeToRecover } from "./store.js";
 import { html } from "./vendor/preact.js";
 import { Card, Command, prose, Shape } from "./widgets.js";
 
@@ -37,8 +37,11 @@ function Tiles() {
 
 const consequenceRow = ({ message }) => html`<li>${prose(message)}</li>`;
 
-function Problems({ title, tone, problems }) {
-  const row = ({ message, remedy, command, consequences = [] }) => html`
+function Problem({ problem, tone }) {
+  const { message, remedy, command, consequences = [] } = problem;
+  const volumes = [problem, ...consequences].map(volumeToRecover).filter(Boolean);
+  const button = (volume) => html`<${ActionButton} action=${{ ...recover(volume), label: `Recover ${volume}` }} />`;
+  return html`
     <li>
       <${Shape} tone=${tone} />
       <div>
@@ -46,9 +49,14 @@ function Problems({ title, tone, problems }) {
         ${consequences.length > 0 && html`<ul class="consequences">${consequences.map(consequenceRow)}</ul>`}
         <p class="muted">${prose(sentence(remedy))}</p>
         ${command && html`<${Command} words=${command} />`}
+        ${volumes.length > 0 && html`<div class="buttons">${volumes.map(button)}</div>`}
       </div>
     </li>`;
-  return html`<${Card} title=${title}><ul class="problems">${problems.map(row)}</ul><//>`;
+}
+
+function Problems({ title, tone, problems }) {
+  const rows = problems.map((problem) => html`<${Problem} problem=${problem} tone=${tone} />`);
+  return html`<${Card} title=${title} kind=${tone === "bad" ? "broken" : ""}><ul class="problems">${rows}</ul><//>`;
 }
 
 function Healing({ plan, paused }) {

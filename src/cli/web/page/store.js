@@ -41,6 +41,28 @@ export const tasks = computed(() =>
   ),
 );
 
+/** The problems of `raptor status` together with their consequences, but without the warnings. */
+const allProblems = computed(() =>
+  (overview.value?.problems ?? [])
+    .flatMap((problem) => [problem, ...(problem.consequences ?? [])])
+    .filter((problem) => problem.severity === "problem"),
+);
+
+/** Returns the names of the subjects of one `type`, such as "volume". */
+export function subjectNames(problem, type) {
+  return problem.subjects.filter((subject) => subject.type === type).map((subject) => subject.name);
+}
+
+/** Returns the volume for which `problem` offers `raptor volume recover`, if there is one. */
+export function volumeToRecover(problem) {
+  return subjectNames(problem, "volume").find((volume) => problem.command === `volume recover ${volume}`);
+}
+
+export const recoverableVolumes = computed(() => new Set(allProblems.value.map(volumeToRecover).filter(Boolean)));
+
+/** The services that have a problem, as `APP/SERVICE`. */
+export const brokenServices = computed(() => new Set(allProblems.value.flatMap((problem) => subjectNames(problem, "service"))));
+
 const TOPICS = { session, connection, overview, members, apps, graph, presence, lap };
 
 function addEvents(arrived) {

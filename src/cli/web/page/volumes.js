@@ -1,9 +1,10 @@
 // The copied volumes of an app, and their snapshots.
 
-import { call } from "./api.js";
+import { ActionButton, recover } from "./actions.js";
 import { bytes, clock, day, quote } from "./format.js";
-import { isLive, members } from "./store.js";
-import { html, useEffect, useState } from "./vendor/preact.js";
+import { useResource } from "./resource.js";
+import { members, recoverableVolumes } from "./store.js";
+import { html } from "./vendor/preact.js";
 import { Age, Card, Command, Empty, Failure, MemberLink, State, Table } from "./widgets.js";
 
 function copyState({ copied_at, protected_at, protected_by, is_late }) {
@@ -32,6 +33,7 @@ function volumeRow(copy) {
       <td class="wrap">
         <${State} state=${copyState(copy)} />
         ${forks.map((name) => html`<div class="muted small">fork <code>${name}</code></div>`)}
+        ${recoverableVolumes.value.has(volume) && html`<div><${ActionButton} action=${recover(volume)} /></div>`}
       </td>
       <td><${MemberLink} name=${owner} /></td>
       <td>${links.length > 0 ? links : "no other computer"}</td>
@@ -54,21 +56,6 @@ export function Volumes({ volumes }) {
     <//>`;
 }
 
-/** `{list, error}`. It asks again when the `volumes` tell of another snapshot. */
-function useSnapshots(app, volumes) {
-  const [answer, setAnswer] = useState({});
-  const news = JSON.stringify(volumes.map(({ copied_at, forks }) => [copied_at, forks]));
-  useEffect(() => {
-    if (!isLive.value) return undefined;
-    const stop = new AbortController();
-    call(`/api/snapshots?${new URLSearchParams({ app })}`, undefined, stop.signal)
-      .then((list) => ({ list }), (error) => ({ error }))
-      .then((fresh) => stop.signal.aborted || setAnswer(fresh));
-    return () => stop.abort();
-  }, [app, news, isLive.value]);
-  return answer;
-}
-
 /** An incomplete volume lacks paths that were too long, too deep or too large. */
 function snapshotVolume([name, { is_incomplete }]) {
   return html`<div key=${name}>${name} ${is_incomplete && html`<${State} state="incomplete" />`}</div>`;
@@ -89,7 +76,9 @@ function snapshotRow({ id, name, at, volumes, is_damaged, holder }) {
 }
 
 export function Snapshots({ app, volumes }) {
-  const { list, error } = useSnapshots(app, volumes);
+  // The list is requested again when a volume has another snapshot.
+  const version = JSON.stringify(volumes.map(({ copied_at, forks }) => [copied_at, forks]));
+  const { value: list, error } = useResource(`/api/snapshots?${new URLSearchParams({ app })}`, version);
   const rows = (list?.stores ?? [])
     .flatMap(({ holder, snapshots }) => snapshots.map((snapshot) => ({ ...snapshot, holder })))
     .sort((one, other) => Date.parse(other.at) - Date.parse(one.at));

@@ -223,6 +223,9 @@ pub struct RuleState {
     /// How many of the running members are stand-ins.
     #[serde(default)]
     pub stand_ins: u32,
+    /// The members that would count if they were reachable.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unreachable: BTreeSet<Name>,
     /// Only a plan for an operator has this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replacements: Option<Replacements>,
@@ -480,6 +483,7 @@ fn state(name: &str, rule: &ScalingRule, units: &[MachineState<'_>]) -> RuleStat
         max: rule.max,
         note: rule.note.clone(),
         stand_ins: 0,
+        unreachable: BTreeSet::new(),
         replacements: None,
     };
     for unit in units.iter().filter(|unit| rule.counts(*unit)) {
@@ -490,6 +494,11 @@ fn state(name: &str, rule: &ScalingRule, units: &[MachineState<'_>]) -> RuleStat
             }
             MachinePhase::Creating => state.coming += 1,
             MachinePhase::Destroying if unit.is_running() => state.leaving += 1,
+            MachinePhase::Unreachable { .. }
+            | MachinePhase::Restarting { .. }
+            | MachinePhase::Dead => {
+                state.unreachable.insert(unit.name.clone());
+            }
             _ => {}
         }
     }

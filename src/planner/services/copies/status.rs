@@ -134,10 +134,9 @@ impl<'a> Assessment<'a> {
 
     fn check_silent_owner(&mut self, group: &VolumeGroup) {
         let state = match self.members.get(&group.owner) {
-            Some(CopyMember { name, silent_since: Some(since), .. }) => {
-                format!("{name} has not answered since {}", since.time_of_day(self.now))
-            }
-            _ => "its member has left the cluster".to_owned(),
+            // The problem of the member says since when.
+            Some(owner) => format!("{} is unreachable", owner.name),
+            None => "its member has left the cluster".to_owned(),
         };
         let mut by_copy = BTreeMap::<_, Vec<&AppVolume>>::new();
         for volume in &group.volumes {
@@ -145,7 +144,9 @@ impl<'a> Assessment<'a> {
         }
         for (copy, volumes) in by_copy {
             let first = volumes[0];
-            let failover = match self.failover_outlook(group) {
+            let outlook = self.failover_outlook(group);
+            let fails_over = matches!(outlook, Some(FailoverOutlook::Expected { .. }));
+            let failover = match outlook {
                 Some(FailoverOutlook::Expected { standby, at }) => {
                     let time = at.time_of_day(self.now);
                     format!(". It fails over to {} at about {time}", self.name(standby))
@@ -158,7 +159,14 @@ impl<'a> Assessment<'a> {
             let copy = copy.unwrap_or_else(|| "No member that answers has a copy".to_owned());
             let message = format!("{}: {state}. {copy}{failover}", names(volumes.iter().copied()));
             let subjects = self.subjects(volumes, group.owner);
-            self.problems.push(self.recovery_problem(first, group.owner, subjects, message));
+            let mut problem = self.recovery_problem(first, group.owner, subjects, message);
+            if fails_over {
+                // A manual recovery would not wait until the owner has stopped writing.
+                problem.remedy =
+                    format!("wait for the failover; if it does not happen, and {}", problem.remedy);
+                problem.command = None;
+            }
+            self.problems.push(problem);
         }
     }
 

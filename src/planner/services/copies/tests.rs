@@ -262,14 +262,14 @@ fn status_says_how_old_the_copy_really_is() {
             None,
             vec![snapshot(4, 0)],
             8,
-            "Problem: shop_db: a has not answered since 14:07:00 UTC. b has a copy from 14:04:00 UTC; \
-             `raptor volume recover shop_db` starts",
+            "Problem: shop_db: a is unreachable. b has a copy from 14:04:00 UTC; if a will not return, \
+             `raptor volume recover shop_db` continues from the copy of 14:04:00 UTC, without the later writes",
         ),
         (
             None,
             Vec::new(),
             1500,
-            "since 2026-12-29 14:07:00 UTC. No member that answers has a copy",
+            "No member that answers has a copy; if a will not return, `raptor volume create shop_db",
         ),
         (
             Some(own.clone()),

@@ -41,10 +41,11 @@ fn app_is_watched_and_changed_from_the_page() {
     wait_for_tasks(&shop, &browser, 1);
     log_is_live_and_plain_text(&shop, &browser);
     new_snapshot_appears(&shop, &browser);
+    graph_shows_the_memory_of_each_service(&browser);
     restart_replaces_the_task(&shop, &browser);
     scale_starts_another_task(&shop, &browser);
     assert_silent_console(&browser);
-    rollback_says_why_not_and_then_brings_the_old_revision_back(&shop, &browser, &first);
+    rollback_is_offered_only_with_a_target(&shop, &browser, &first);
     restart_of_the_agent_doubles_nothing(&shop, &browser);
     assert_not_reloaded(&browser);
 }
@@ -102,6 +103,17 @@ fn new_snapshot_appears(shop: &Shop, browser: &Browser) {
     browser.wait_for("[aria-label=Snapshots] a", "local-1");
 }
 
+fn graph_shows_the_memory_of_each_service(browser: &Browser) {
+    // Each period makes the page ask again. Otherwise it would do so only once a minute.
+    let mut periods = ["6h", "1h"].into_iter().cycle();
+    wait_until(CONVERGENCE_LIMIT, "the first measurements", || {
+        browser.click(periods.next().unwrap());
+        let legend = browser.texts("[aria-label=Memory] .u-series").join(" ");
+        let is_drawn = ["news", "web", "iB"].iter().all(|part| legend.contains(part));
+        if is_drawn { Ok(()) } else { Err(legend) }
+    });
+}
+
 fn restart_replaces_the_task(shop: &Shop, browser: &Browser) {
     let old = wait_for_tasks(shop, browser, 1);
     browser.click("Restart shop/web");
@@ -123,18 +135,12 @@ fn scale_starts_another_task(shop: &Shop, browser: &Browser) {
     browser.wait_for(".log div", "web.2 one listens");
 }
 
-fn rollback_says_why_not_and_then_brings_the_old_revision_back(
-    shop: &Shop,
-    browser: &Browser,
-    first: &str,
-) {
-    browser.click("Roll back shop");
-    browser.click("Roll back");
-    browser.wait_for("dialog .failure", "only one revision");
-    browser.click("Cancel");
+fn rollback_is_offered_only_with_a_target(shop: &Shop, browser: &Browser, first: &str) {
+    browser.wait_for_all("[aria-label=Revisions] tbody th", &[first]);
+    browser.wait_for_count("[aria-label=Revisions] button", 0);
     let second = deploy(shop, "two");
     browser.wait_for(".app .card-head", &format!("ready revision {second}"));
-    browser.click("Roll back shop");
+    browser.click(&format!("Roll back shop to {first}"));
     assert_eq!(plan_of_dialog(&shop.sandbox, browser), format!("roll shop back to {first}"));
     agree(browser, "Roll back");
     browser.wait_for(".app .card-head", &format!("ready revision {first}"));

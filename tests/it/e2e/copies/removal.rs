@@ -115,8 +115,8 @@ fn page_follows_the_plan_of_the_command_for_a_volume_without_copies() {
     let mut ui = sandbox.raptor(["ui", "--no-browser", "--port", "0"]).start();
     let user = Client::log_in(&ui.lines(1)[0]);
     user.follow("/api/watch").wait_for_member("");
-    let plan = json!({"action": "plan_eviction", "member": app.owner});
-    let evict = json!({"action": "evict", "member": app.owner, "confirm": app.owner});
+    let plan = json!({"action": "evict", "member": app.owner, "dry_run": true});
+    let mut evict = json!({"action": "evict", "member": app.owner, "confirm": app.owner});
 
     let unused = app.folder(&app.owner).with_file_name("unused");
     fs::create_dir(&unused).unwrap();
@@ -128,7 +128,9 @@ fn page_follows_the_plan_of_the_command_for_a_volume_without_copies() {
 
     let printed = app.remove(&["evict", &app.owner, "--dry-run"]).success().stdout;
     let printed: Vec<&str> = printed.lines().collect();
-    assert_eq!(user.json("POST /api/action", &plan, 200)["lines"], json!(printed));
+    let planned = user.json("POST /api/action", &plan, 200);
+    assert_eq!(planned["lines"], json!(printed));
+    evict["question"] = planned["question"].clone();
     user.act(&evict, 200);
     assert!(app.folder(&app.standby).join("newer").exists());
     app.remove(&["destroy", &app.owner]).success();

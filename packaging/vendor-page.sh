@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Makes the web page's one library anew from npm. Only an update of it needs Node.js; a build does not.
+# Bundles the web page's libraries from npm. Only an update of them needs Node.js; a build does not.
 set -euo pipefail
 
 # Never below Preact 10.28.2, which took JSON objects for elements (CVE-2026-22028).
 LIBRARIES=(preact@11.3.0 @preact/signals@2.12.0 @preact/signals-core@1.15.0 htm@3.1.1)
+CHARTS=uplot@1.6.32
 BUNDLER=esbuild@0.28.2
 
 vendor=$(cd "$(dirname "$0")/../src/cli/web/page/vendor" && pwd)
@@ -11,7 +12,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
 
-npm install --silent --no-save --ignore-scripts --prefix . "${LIBRARIES[@]}" "$BUNDLER"
+npm install --silent --no-save --ignore-scripts --prefix . "${LIBRARIES[@]}" "$CHARTS" "$BUNDLER"
 cat >entry.js <<'END'
 import { h } from "preact";
 import htm from "htm";
@@ -22,14 +23,21 @@ export const html = htm.bind(h);
 END
 {
     echo "// ${LIBRARIES[*]}"
-    echo "// Made by packaging/vendor-preact.sh. MIT and Apache-2.0: see LICENSES."
+    echo "// Made by packaging/vendor-page.sh. MIT and Apache-2.0: see LICENSES."
     # The repository has no tabs. The only one here is in a string.
     node_modules/.bin/esbuild entry.js --bundle --minify --format=esm | sed 's/\t/\\t/g'
 } >"$vendor/preact.js"
 
-for library in "${LIBRARIES[@]}"; do
+{
+    echo "// $CHARTS"
+    echo "// Made by packaging/vendor-page.sh. MIT: see LICENSES."
+    node_modules/.bin/esbuild node_modules/uplot/dist/uPlot.esm.js --minify --format=esm
+} >"$vendor/uplot.js"
+node_modules/.bin/esbuild node_modules/uplot/dist/uPlot.min.css --minify >"$vendor/uplot.css"
+
+for library in "${LIBRARIES[@]}" "$CHARTS"; do
     printf '== %s\n\n' "$library"
     sed 's/[[:space:]]*$//' "node_modules/${library%@*}/LICENSE"
     echo
 done | cat -s | sed '${/^$/d}' >"$vendor/LICENSES"
-cd "$vendor" && sha256sum preact.js >SHA256SUMS
+cd "$vendor" && sha256sum preact.js uplot.js uplot.css >SHA256SUMS

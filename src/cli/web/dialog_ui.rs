@@ -1,0 +1,66 @@
+//! Lets an operation talk to the user of a dialog instead of the terminal of `raptor ui`.
+
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use raptor_client::error::CommandError;
+use raptor_client::ui::{DefaultChoice, MessageKind, Ui};
+use raptor_model::{NoProgress, Progress};
+use raptor_sys::sync::lock;
+
+/// Collects the messages of one action, and agrees only to the question that the dialog has shown. Clones share the
+/// messages.
+#[derive(Clone)]
+pub(super) struct DialogUi {
+    agreed_question: Option<String>,
+    messages: Arc<Mutex<Vec<String>>>,
+}
+
+impl DialogUi {
+    pub(super) fn new(agreed_question: Option<String>) -> Self {
+        Self { agreed_question, messages: Arc::default() }
+    }
+
+    pub(super) fn take_messages(&self) -> Vec<String> {
+        std::mem::take(&mut lock(&self.messages))
+    }
+}
+
+#[async_trait]
+impl Ui for DialogUi {
+    fn shows(&self, kind: MessageKind) -> bool {
+        matches!(kind, MessageKind::Note | MessageKind::Alert)
+    }
+
+    fn message(&self, kind: MessageKind, text: &str) {
+        if self.shows(kind) {
+            lock(&self.messages).push(text.to_owned());
+        }
+    }
+
+    fn quiet(&self) -> Arc<dyn Ui> {
+        Arc::new(self.clone())
+    }
+
+    fn progress(&self) -> Arc<dyn Progress> {
+        Arc::new(NoProgress)
+    }
+
+    fn can_confirm(&self) -> bool {
+        true
+    }
+
+    fn is_interactive(&self) -> bool {
+        false
+    }
+
+    async fn confirm(&self, question: &str, _: DefaultChoice) -> Result<(), CommandError> {
+        if self.agreed_question.as_deref() == Some(question) {
+            return Ok(());
+        }
+        Err(CommandError::user(format!(
+            "raptor has stopped, because you have not agreed to this: {question}?"
+        ))
+        .with_hint("open the dialog again for the current plan, or run the command in a terminal"))
+    }
+}
