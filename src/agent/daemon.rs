@@ -61,7 +61,9 @@ use crate::process::supervisor::Ending;
 use crate::ring::TickWatcher;
 use crate::server::context::AgentContext;
 use crate::server::peer_streams::PeerServer;
+use crate::server::prometheus::MetricsListener;
 use crate::tasks::retirement::{RetirementError, retire_tasks};
+use crate::usage::UsageRecorder;
 use crate::{bans, upgrade};
 
 const CHANNEL_CAPACITY: usize = 1024;
@@ -309,6 +311,10 @@ fn spawn_controllers(agent: &AgentContext, hooks: HookQueue) -> JoinSet<()> {
     ]);
     if agent.host().has_firewall() {
         tasks.spawn(bans::run(agent.bans(), driver.clone()).boxed());
+    }
+    if agent.host().has_usage_counters() {
+        tasks.spawn(driver.run(UsageRecorder::new(agent.usage().clone())));
+        tasks.spawn(driver.run(MetricsListener::new(agent.clone())));
     }
     tasks
 }

@@ -54,6 +54,10 @@ pub trait Host: Send + Sync {
     /// bans nor writes firewall rules.
     fn has_firewall(&self) -> bool;
 
+    /// Whether the machine has a kernel that counts the usage of CPU, memory, disk and network. Without one, all usage
+    /// is unknown, and the agent neither records a history nor opens the port for Prometheus.
+    fn has_usage_counters(&self) -> bool;
+
     /// The name or the path of Docker's client. It need not be installed.
     fn docker_binary(&self) -> &'static str;
 

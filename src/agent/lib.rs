@@ -25,4 +25,5 @@ pub mod secrets;
 pub mod server;
 pub mod tasks;
 pub mod upgrade;
+mod usage;
 pub mod volumes;

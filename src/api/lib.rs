@@ -27,6 +27,7 @@ pub mod snapshots;
 pub mod terminal_frame;
 pub mod transport;
 pub mod types;
+pub mod usage;
 pub mod volume_history;
 pub mod watch;
 

@@ -43,6 +43,10 @@ use crate::snapshots::{
     RestoreVolumes, Restored, RevokeLease, SnapshotList, SnapshotReceipt, StoreCheck, StoreSession,
     SuspendFailover, TakeSnapshot, VolumesBackedUp,
 };
+use crate::usage::{
+    ClusterUsage, GetOwnUsage, GetOwnUsageHistory, GetUsage, GetUsageHistory, OwnUsage,
+    UsageHistory,
+};
 use crate::{
     AdmitRequest, AgentError, AgentStatus, AppImage, AppReports, AppStatus, BootstrapInfo,
     BringImage, CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest,
@@ -112,6 +116,8 @@ routes! {
     GET    "/v1/status"                       GetStatus => AgentStatus, QUICK;
     GET    "/v1/controllers"                  ListControllers => Vec<ControllerStatus>, QUICK;
     GET    "/v1/metrics"                      GetMetrics => Vec<MetricFamily>, QUICK;
+    GET    "/v1/usage"                        GetUsage => ClusterUsage, SLOW;
+    GET    "/v1/usage/history"                GetUsageHistory => UsageHistory, SLOW;
     POST   "/v1/stop"                         StopAgent => (), SLOW;
 
     GET    "/v1/members"                      ListMembers => Vec<Member>, QUICK;
@@ -199,6 +205,8 @@ routes! {
 
     // Between members. Workers get only the requests in `agent/peers/worker_responses.rs`.
     GET    "/v1/mesh/own"                     GetOwnMesh => MeshView, QUICK;
+    GET    "/v1/usage/own"                    GetOwnUsage => OwnUsage, QUICK;
+    GET    "/v1/usage/own/history"            GetOwnUsageHistory => UsageHistory, QUICK;
     POST   "/v1/exec/own"                     RunProgram => JsonLines<ProgramEvent>, UNLIMITED;
     GET    "/v1/terminals/own"                OpenOwnTerminal => UpgradedStream, UNLIMITED, "raptor-terminal";
     GET    "/v1/ports/own/{port}"             OpenOwnPort => UpgradedStream, UNLIMITED;

@@ -62,6 +62,7 @@ pub enum Command {
     Image(commands::image::ImageCommand),
 
     Status(commands::status::StatusArguments),
+    Top(commands::top::TopArguments),
     Plan(commands::status::PlanArguments),
     Doctor(commands::doctor::DoctorArguments),
     Ui(commands::ui::UiArguments),

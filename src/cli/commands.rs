@@ -69,6 +69,7 @@ pub(crate) mod ssh;
 pub(crate) mod start;
 pub(crate) mod status;
 pub(crate) mod ticket;
+pub(crate) mod top;
 pub(crate) mod ui;
 pub(crate) mod upgrade;
 pub(crate) mod volume;
@@ -104,6 +105,7 @@ fn entry(command: Command) -> Entry {
         Command::Image(command) => Entry::new(command, image::run),
 
         Command::Status(arguments) => Entry::new(arguments, status::status),
+        Command::Top(arguments) => Entry::new(arguments, top::run),
         Command::Plan(arguments) => Entry::new(arguments, status::plan),
         Command::Doctor(arguments) => Entry::new(arguments, doctor::run).unchecked(),
         Command::Ui(arguments) => Entry::blocking(arguments, ui::run),

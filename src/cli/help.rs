@@ -13,7 +13,7 @@ use clap::{Arg, Command};
 const GROUPS: [(&str, &str); 5] = [
     ("Machines", "spawn slave join members ssh exec cp scale drain evict destroy prune clean"),
     ("Apps", "deploy run services logs service volume image"),
-    ("Cluster", "status plan ui events chat config secret backup restore upgrade doctor"),
+    ("Cluster", "status top plan ui events chat config secret backup restore upgrade doctor"),
     ("Network", "net"),
     ("Setup", "rule pool ticket context module compute artefact agent completion version"),
 ];

@@ -11,6 +11,7 @@ pub(crate) mod members;
 pub(crate) mod network;
 pub(crate) mod progress;
 mod table;
+pub(crate) mod usage;
 mod volumes;
 
 use std::fmt::Write as _;

@@ -35,4 +35,5 @@ pub mod tickets;
 pub mod transfer;
 pub mod ui;
 pub mod upgrade;
+pub mod usage;
 pub mod volumes;

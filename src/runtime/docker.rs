@@ -32,6 +32,7 @@ use raptor_model::{
 };
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError, Engine, HOME_LABEL, encode};
 use raptor_sys::engine_profile::EngineProfile;
+use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use serde::Deserialize;
 use serde_json::json;
@@ -42,7 +43,7 @@ use crate::docker::arguments::{ContainerArguments, container_name};
 use crate::docker::events::{ContainerCache, Events};
 use crate::docker::health::{HealthMonitors, OpenPorts};
 use crate::docker::status::Container;
-use crate::{LOG_QUEUE, TaskCause, TaskError, TaskRuntime};
+use crate::{ContainerSummary, LOG_QUEUE, TaskCause, TaskError, TaskRuntime};
 
 pub use archive::{ImageFile, ImageFiles};
 pub use images::{
@@ -87,6 +88,8 @@ struct Shared {
     open_ports: Mutex<OpenPorts>,
     has_adopted: AtomicBool,
     containers: Mutex<ContainerCache>,
+    /// The result of the latest listing. Unlike `containers`, it is never locked during a request to the engine.
+    summaries: std::sync::Mutex<Vec<ContainerSummary>>,
     events: Arc<Events>,
     /// Locked while networks are created: the engine takes two of the same name at once.
     networks: Mutex<()>,
@@ -127,6 +130,7 @@ impl DockerRuntime {
             networks: Mutex::default(),
             network_lock: settings.network_lock.clone(),
             containers: Mutex::default(),
+            summaries: std::sync::Mutex::default(),
             events: Arc::default(),
         };
         Self { shared: Arc::new(shared) }
@@ -309,6 +313,7 @@ impl DockerRuntime {
         // Held to the end: an older answer must not end the health checks of a newer container.
         let mut cache = shared.containers.lock().await;
         let containers = cache.list(engine, shared.node, &shared.events).await?;
+        *lock(&shared.summaries) = containers.iter().filter_map(Container::summary).collect();
         shared.health.update(engine, &containers, &shared.events.changes);
         if !shared.has_adopted.swap(true, Ordering::Relaxed) {
             shared.health.adopt().await;
@@ -438,7 +443,14 @@ impl TaskRuntime for DockerRuntime {
     }
 
     fn last_exit(&self, id: &TaskId) -> Option<TaskExit> {
-        self.shared.events.last_exit(id)
+        let summaries = lock(&self.shared.summaries);
+        let container = summaries.iter().find(|container| container.task == *id);
+        let memory_limit_bytes = container.and_then(|container| container.memory_limit_bytes);
+        self.shared.events.last_exit(id, memory_limit_bytes)
+    }
+
+    fn containers(&self) -> Vec<ContainerSummary> {
+        lock(&self.shared.summaries).clone()
     }
 
     async fn shared_network(

@@ -119,6 +119,11 @@ pub trait TaskRuntime: Send + Sync {
         None
     }
 
+    /// Returns the containers as the latest [`Self::list`] found them, without waiting for the engine.
+    fn containers(&self) -> Vec<ContainerSummary> {
+        Vec::new()
+    }
+
     /// Changes when the phase or health of a task does. Ports that a program opens cause no event.
     fn changes(&self) -> watch::Receiver<()>;
 
@@ -176,6 +181,19 @@ pub trait TaskRuntime: Send + Sync {
     async fn remove_networks(&self, _cluster: ClusterId, _app: &str) -> Result<(), TaskError> {
         Ok(())
     }
+}
+
+/// What is needed to measure the container of a task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ContainerSummary {
+    pub task: TaskId,
+    /// The engine's id of the container, which is part of the name of its cgroup.
+    pub id: String,
+    /// The container's first process, or `None` if the container is not running.
+    pub pid: Option<u32>,
+    /// False if the container uses the network of the host or of another container.
+    pub has_own_network: bool,
+    pub memory_limit_bytes: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

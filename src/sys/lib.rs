@@ -31,4 +31,5 @@ pub mod task;
 #[doc(hidden)]
 pub mod testing;
 pub mod untrusted_files;
+pub mod usage;
 pub mod wait;

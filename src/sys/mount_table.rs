@@ -17,6 +17,36 @@ struct MountEntry {
     root: PathBuf,
     mount_point: PathBuf,
     is_writable: bool,
+    file_system: String,
+    /// The options of the file system, joined by commas.
+    super_options: String,
+}
+
+/// A mounted cgroup hierarchy.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CgroupMount<'a> {
+    pub(crate) mount_point: &'a Path,
+    pub(crate) is_v2: bool,
+    /// The cgroup that appears at the mount point.
+    root: &'a Path,
+    /// With cgroup v1, these include the hierarchy's controllers.
+    super_options: &'a str,
+}
+
+impl CgroupMount<'_> {
+    /// Returns whether this is the hierarchy that `/proc/PID/cgroup` describes as `controllers`.
+    pub(crate) fn has(&self, controllers: &str) -> bool {
+        if self.is_v2 {
+            return controllers.is_empty();
+        }
+        let is_mounted = |name: &str| self.super_options.split(',').any(|option| option == name);
+        controllers.split(',').all(is_mounted)
+    }
+
+    /// Returns the directory of `cgroup`, or `None` if the mount shows another part of the hierarchy.
+    pub(crate) fn directory_of(&self, cgroup: &Path) -> Option<PathBuf> {
+        Some(self.mount_point.join(cgroup.strip_prefix(self.root).ok()?))
+    }
 }
 
 impl MountTable {
@@ -32,11 +62,18 @@ impl MountTable {
         for line in text.lines() {
             let fields: Vec<&str> = line.split(' ').collect();
             if let [_, _, device, root, mount_point, options, ..] = fields[..] {
+                // A variable number of optional fields precedes the separator.
+                let mut last_fields = fields.iter().skip_while(|field| **field != "-");
+                let file_system = last_fields.nth(1).copied().unwrap_or_default();
+                let super_options = last_fields.nth(1).copied().unwrap_or_default();
+
                 entries.push(MountEntry {
                     device: device.to_owned(),
                     root: unescape(root),
                     mount_point: unescape(mount_point),
                     is_writable: options.starts_with("rw"),
+                    file_system: file_system.to_owned(),
+                    super_options: super_options.to_owned(),
                 });
             }
         }
@@ -45,6 +82,16 @@ impl MountTable {
 
     pub fn mount_points(self) -> impl Iterator<Item = PathBuf> {
         self.entries.into_iter().map(|entry| entry.mount_point)
+    }
+
+    pub(crate) fn cgroups(&self) -> impl Iterator<Item = CgroupMount<'_>> {
+        let entries = self.entries.iter().filter(|entry| entry.file_system.starts_with("cgroup"));
+        entries.map(|entry| CgroupMount {
+            mount_point: &entry.mount_point,
+            is_v2: entry.file_system == "cgroup2",
+            root: &entry.root,
+            super_options: &entry.super_options,
+        })
     }
 
     /// The mount points of the writable file systems below the real path `directory`.

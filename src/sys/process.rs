@@ -100,6 +100,18 @@ pub fn group_members(group: i32) -> Vec<ProcessStat> {
 /// The members of these groups and all their descendants, which may have begun groups of their own.
 pub fn families(groups: &[i32]) -> BTreeSet<i32> {
     let all: Vec<Stat> = all().filter_map(|process| stat(process.pid)).collect();
+    families_among(&all, groups)
+}
+
+/// Returns `/proc/PID/stat` of every process. Unlike the result of [`stat`], it has the CPU time of all threads.
+pub(crate) fn all_stats() -> Vec<Stat> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+    pids.filter_map(|pid| Stat::from_file(format!("/proc/{pid}/stat")).ok()).collect()
+}
+
+/// Like [`families`], for a list of processes that was read before.
+pub(crate) fn families_among(all: &[Stat], groups: &[i32]) -> BTreeSet<i32> {
     let mut found = BTreeSet::new();
     loop {
         let is_new = |it: &&Stat| {

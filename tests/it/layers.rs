@@ -11,7 +11,7 @@ const AGENT_LAYERS: [&[&str]; 9] = [
     &["backups", "bans", "blobs", "journal", "net", "ring"],
     &["fleet", "ingress", "monitors"],
     &["tasks"],
-    &["scheduler", "upgrade"],
+    &["scheduler", "upgrade", "usage"],
     &["node", "volumes"],
     &["server"],
     &["daemon"],

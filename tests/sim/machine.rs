@@ -336,6 +336,10 @@ impl Host for Machine {
         false
     }
 
+    fn has_usage_counters(&self) -> bool {
+        false
+    }
+
     fn docker_binary(&self) -> &'static str {
         "/nonexistent/docker"
     }

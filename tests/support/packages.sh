@@ -30,6 +30,7 @@ clean_up() {
         case $package in
         openssh-server) disable_service ssh ;;
         nginx-light) disable_service nginx ;;
+        prometheus) disable_service prometheus ;;
         docker.io) disable_service docker ;;
         cloud-init) touch /etc/cloud/cloud-init.disabled ;;
         esac >&2 || echo "packages.sh: cannot disable the service of $package; check whether it runs" >&2

@@ -35,8 +35,10 @@ declare -A NEEDED_BY=(
     [chromedriver]="e2e::browser::"
     [chromium]="e2e::browser::"
     [cloud-init]="compute::cloud::user_data::"
-    [curl]="e2e::port_forwarding::proxy e2e::install:: e2e::services::routes:: e2e::diagnostics::metrics"
+    [curl]="e2e::port_forwarding::proxy e2e::install:: e2e::services::routes:: e2e::diagnostics::metrics
+        e2e::hosts::monitoring::prometheus"
     [dpkg]="e2e::install::debian_package"
+    [free]="e2e::hosts::monitoring::top"
     [git]="e2e::modules::"
     [ip]="e2e::namespaces:: e2e::hosts::"
     [jq]="e2e::hosts::driver_plugin::"
@@ -48,6 +50,7 @@ declare -A NEEDED_BY=(
     [perl]="e2e:: tests::sizes::watched"
     [ping]="e2e::namespaces::external:: e2e::namespaces::interface::"
     [pkill]="ssh::tests::connecting::"
+    [promtool]="e2e::hosts::monitoring::prometheus"
     [restic]="e2e::copies::snapshots_of e2e::copies::idle e2e::copies::offsite:: e2e::hosts::copies::databases"
     [script]="e2e::terminal:: e2e::chat:: e2e::hosts::"
     [ssh]="ssh:: release:: executor:: e2e::loopback:: e2e::install:: e2e::moto:: e2e::secrets::
@@ -67,6 +70,7 @@ declare -A PACKAGE_OF=(
     [nginx]=nginx-light [npm]=npm [pebble]=pebble [perl]=perl-base [ping]=iputils-ping [pkill]=procps
     [restic]=restic [script]=bsdutils [ssh]=openssh-client [sshd]=openssh-server [tcpdump]=tcpdump
     [bwrap]=bubblewrap [vagrant]=vagrant [wget]=wget [yggdrasil]=yggdrasil
+    [free]=procps [promtool]=prometheus
 )
 
 # The requirements that `set_up` provides, in the order in which they depend on each other.

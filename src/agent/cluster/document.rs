@@ -49,6 +49,8 @@ pub(crate) struct DocumentView {
     /// The document's layer of the configuration, without the user's own values, which raptor ignores.
     pub(crate) config: Arc<Value>,
     pub(crate) gateway: GatewayConfig,
+    /// The setting `metrics.port`, or `None` if the port is to stay closed.
+    pub(crate) metrics_port: Option<u16>,
     /// The artefacts of the configuration by name, or `None` if this version cannot read them.
     pub(crate) artefacts: Option<Arc<BTreeMap<String, Artefact>>>,
 
@@ -156,6 +158,8 @@ impl DocumentView {
         }
 
         self.gateway = of_document(&config, &["gateway"]).gateway;
+        let metrics = of_document(&config, &["metrics"]).metrics;
+        self.metrics_port = Some(metrics.port).filter(|port| *port != 0);
         self.artefacts = match config.get("artefacts") {
             Some(artefacts) => serde_json::from_value(strip(artefacts)).ok().map(Arc::new),
             None => Some(Arc::default()),

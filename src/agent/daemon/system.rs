@@ -64,6 +64,10 @@ impl Host for System {
         true
     }
 
+    fn has_usage_counters(&self) -> bool {
+        true
+    }
+
     fn docker_binary(&self) -> &'static str {
         "docker"
     }

@@ -11,9 +11,10 @@ use futures_util::stream::try_unfold;
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use raptor_api::bans::{CheckBans, CompareBans, PushBans};
+use raptor_api::metrics::MetricSample;
 use raptor_api::one_off::{RunProgress, StartRun};
 use raptor_api::request::{
-    CreateVolume, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs, GetOwnMesh,
+    CreateVolume, GetLastLines, GetMemberReport, GetMetrics, GetOwnCommand, GetOwnLogs, GetOwnMesh,
     ListOwnVolumes, OpenOwnPort, OpenOwnTerminal, PerformActions, ProgramEvent, RemoveOwnVolume,
     RunProgram, SurveyMember,
 };
@@ -21,9 +22,10 @@ use raptor_api::snapshots::{
     GetEngineId, RefuseData, RestoreSnapshots, Restored, SuspendFailover, TakeSnapshot,
 };
 use raptor_api::transport::{Body, RawRequest, RawResponse};
+use raptor_api::usage::{GetOwnUsage, GetOwnUsageHistory};
 use raptor_api::{
     AgentError, ClientError, FindImages, JsonLines, LogRecord, LogsRequest, MemberReport, MeshView,
-    PrefetchImage, Request, VolumeReport,
+    MetricFamily, PrefetchImage, Request, VolumeReport,
 };
 use raptor_model::manifest::{is_plain, location};
 use raptor_model::root_cause::innermost;
@@ -186,6 +188,13 @@ fn rule_for(request: &RawRequest) -> Option<Rule> {
         bound::<PerformActions>(request, bind_report),
         bound::<ListOwnVolumes>(request, bind_volumes),
         bound::<GetOwnMesh>(request, bind_mesh_view),
+        bound::<GetMetrics>(request, bind_metrics),
+        bound::<GetOwnUsage>(request, |worker, usage| {
+            usage.tasks.retain(|task| worker.grant.runs(task.id.app(), task.id.service()));
+        }),
+        bound::<GetOwnUsageHistory>(request, |worker, history| {
+            history.services.retain(|series| worker.grant.runs(&series.app, &series.service));
+        }),
         bound::<TakeSnapshot>(request, |worker, receipt| {
             receipt.holders.retain(|holder| *holder != worker.member.id);
         }),
@@ -375,6 +384,34 @@ fn bind_mesh_view(worker: &Worker, view: &mut MeshView) {
     view.node = worker.member.name.clone();
     view.id = worker.member.id;
     view.address = worker.member.id.address();
+}
+
+/// The text format has no escapes for names, so an invalid name could add arbitrary lines to a scrape.
+fn bind_metrics(worker: &Worker, families: &mut Vec<MetricFamily>) {
+    families.retain(|family| {
+        let has_prefix = family.name.starts_with("raptor_") || family.name.starts_with("process_");
+        has_prefix && is_metric_name(&family.name)
+    });
+    for family in families {
+        family.samples.retain(|sample| may_report(worker, sample));
+    }
+}
+
+/// Returns whether the labels of `sample` are valid, and name only apps and services that the worker has.
+fn may_report(worker: &Worker, sample: &MetricSample) -> bool {
+    sample.labels.iter().all(|(key, value)| match key.as_str() {
+        // Prometheus identifies the member by these labels.
+        "instance" | "job" => false,
+        "app" => worker.grant.apps.contains(value),
+        // Routes name their service as `APP/SERVICE`. Tasks have a separate label for their app.
+        "service" => value.split_once('/').is_none_or(|(app, _)| worker.grant.apps.contains(app)),
+        _ => is_metric_name(key),
+    })
+}
+
+fn is_metric_name(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_lowercase())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 #[cfg(test)]

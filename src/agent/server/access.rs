@@ -10,8 +10,9 @@ use raptor_api::blobs::{BlobKind, GetBlob};
 use raptor_api::fleet::PlanWithout;
 use raptor_api::one_off::{PlaceRun, StartRun};
 use raptor_api::request::{
-    CreateVolume, GetAppReports, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs,
-    GetOwnMesh, ListOwnVolumes, PerformActions, RemoveOwnVolume, RenewPresence, SurveyMember,
+    CreateVolume, GetAppReports, GetLastLines, GetMemberReport, GetMetrics, GetOwnCommand,
+    GetOwnLogs, GetOwnMesh, ListOwnVolumes, PerformActions, RemoveOwnVolume, RenewPresence,
+    SurveyMember,
 };
 use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
@@ -19,6 +20,7 @@ use raptor_api::snapshots::{
     ListOwnSnapshots, ListStoreFiles, MoveData, OpenStore, PlanMoves, PutStoreFile, RefuseData,
     RequestLease, RestoreSnapshots, RevokeLease, SuspendFailover, TakeSnapshot,
 };
+use raptor_api::usage::{GetOwnUsage, GetOwnUsageHistory};
 use raptor_api::{
     AgentError, BringImage, ExportImage, FindImages, FindLayers, PinImage, PlanRequest,
     PrefetchImage, Request,
@@ -60,6 +62,9 @@ static OF_MEMBERS: RouteList = routes_of![
     GetLastLines,
     GetOwnLogs,
     GetOwnMesh,
+    GetMetrics,
+    GetOwnUsage,
+    GetOwnUsageHistory,
     GetBlob,
     PlanRequest,
     PlaceRun,

@@ -46,6 +46,7 @@ use crate::server::routes::dispatch;
 use crate::tasks::data_guard::DataGuard;
 use crate::tasks::handle::TasksHandle;
 use crate::upgrade::UpgradeContext;
+use crate::usage::UsageMeter;
 use crate::volumes::{Copies, VolumeContext};
 
 /// The most connections that one member may have to ports of this machine. They last long, and must leave room for
@@ -83,6 +84,7 @@ struct AgentParts {
     scheduler: SchedulerHandle,
     download_errors: DownloadErrors,
     port_connections: PeerLimit,
+    usage: UsageMeter,
 }
 
 impl AgentContext {
@@ -115,6 +117,7 @@ impl AgentContext {
             client.clone(),
             vault,
         );
+        let usage = UsageMeter::new(Arc::clone(&host), home.clone(), features.tasks.clone());
 
         let parts = Arc::new_cyclic(|parts| AgentParts {
             api: MemberApi::new(
@@ -140,6 +143,7 @@ impl AgentContext {
             scheduler: SchedulerHandle::default(),
             download_errors: DownloadErrors::default(),
             port_connections: PeerLimit::new(CONNECTS_OF_ONE_MAX),
+            usage,
         });
         (Self { parts, caller: Caller::Owner, peer: None }, queue)
     }
@@ -314,12 +318,17 @@ impl AgentContext {
         &self.parts.data_guard
     }
 
+    pub(crate) fn usage(&self) -> &UsageMeter {
+        &self.parts.usage
+    }
+
     pub async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {
         let mut families = self.parts.handle.ask(Command::Metrics).await?;
         let computers = self.parts.cluster.observe().await?.computers;
         let protects = |standby| !computers.is_shared(standby, self.me());
         families.extend(self.parts.features.tasks.metrics(protects).await);
         families.extend(certificates::metrics(&self.parts.cluster.document(), self.vault()));
+        families.extend(self.usage().metrics().await?);
         families.extend(self.parts.ring.metrics());
         families.extend(self.journal().metrics());
         Ok(families)

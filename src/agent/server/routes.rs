@@ -50,7 +50,8 @@ use crate::peers::client::within;
 use crate::ring::{self, RingContext};
 use crate::server::context::AgentContext;
 use crate::server::{
-    access, apps, bans, evacuation, exec, files, fleet, remote_access, snapshots, volumes, watch,
+    access, apps, bans, evacuation, exec, files, fleet, remote_access, snapshots, usage, volumes,
+    watch,
 };
 
 /// How long open answers may take when the agent stops.
@@ -75,6 +76,7 @@ static ROUTER: LazyLock<Router> = LazyLock::new(|| {
         files::routes,
         fleet::routes,
         remote_access::routes,
+        usage::routes,
         watch::routes,
     ];
     parts.into_iter().fold(Routes::default(), |routes, add| add(routes)).into_router()

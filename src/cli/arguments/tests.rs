@@ -16,6 +16,7 @@ const UNDERSTOOD: &[&str] = &[
     "ticket revoke abc",
     "members --rejoin",
     "status",
+    "top shop --since 1h",
     "doctor --bundle web-1",
     "agent logs -f --tail 20 web-1",
     "events -f --kind exec --since 10m",

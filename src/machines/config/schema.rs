@@ -62,6 +62,8 @@ pub struct Config {
     pub certificates: CertificatesConfig,
     /// The gateways, which open the ports of services. Only settings in the replicated document count.
     pub gateway: GatewayConfig,
+    /// Metrics for Prometheus. Only settings in the replicated document count.
+    pub metrics: MetricsConfig,
     /// Copies of volumes. Only settings in the replicated document count.
     pub volumes: VolumesConfig,
     /// Commands to run after events, by name.
@@ -95,6 +97,7 @@ impl Default for Config {
             backup: BackupConfig::default(),
             certificates: CertificatesConfig::default(),
             gateway: GatewayConfig::default(),
+            metrics: MetricsConfig::default(),
             volumes: VolumesConfig::default(),
             hooks: Hooks::new(),
             accept: AcceptConfig::default(),
@@ -520,6 +523,15 @@ pub struct GatewayConfig {
     pub trusted_proxies: Vec<AddressRange>,
     /// The ports on which connections of these proxies begin with a header of the PROXY protocol.
     pub proxy_protocol_ports: Vec<u16>,
+}
+
+/// Metrics for Prometheus.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct MetricsConfig {
+    /// The TCP port on 127.0.0.1 at which each full member serves the metrics of all members; 0 opens no port.
+    pub port: u16,
 }
 
 /// Copies of volumes.

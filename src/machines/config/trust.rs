@@ -17,7 +17,7 @@ use crate::config::home::Home;
 
 /// Sections, and those of their keys that make no command run a program, read or delete a file, or send a
 /// credential. The document's `release` and `accept` are never used.
-const HARMLESS: [(&str, &str); 14] = [
+const HARMLESS: [(&str, &str); 15] = [
     // They choose among types, which need trust themselves.
     ("", "default_compute_type default_server_type"),
     ("", "version user rules fleet release accept"),
@@ -30,6 +30,7 @@ const HARMLESS: [(&str, &str); 14] = [
     ("spawn", "concurrent timeout_ms"),
     ("provision", "timeout_ms step_timeout_ms free_disk_mb clock_skew_ms"),
     ("backup", "every_ms"),
+    ("metrics", "port"),
     ("volumes", "max_rate"),
     ("certificates", "issuer directory directory_root contact http_port https_port"),
     ("gateway", "trusted_proxies proxy_protocol_ports"),

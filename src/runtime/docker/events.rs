@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::docker::status::{Container, NODE_LABEL, OUT_OF_MEMORY, TASK_LABEL};
+use crate::docker::status::{Container, NODE_LABEL, TASK_LABEL, out_of_memory_reason};
 
 /// The events that change a task's status. Others come with each health check.
 const EVENTS: [&str; 9] =
@@ -45,11 +45,17 @@ struct EventState {
     /// The ids of the containers with events. None if any may have had one.
     changed: Option<BTreeSet<String>>,
     /// By task. The engine forgets how a container ended when it starts it again.
-    exits: BTreeMap<String, TaskExit>,
+    exits: BTreeMap<String, ExitEvent>,
     /// The tasks that have run out of memory since their start.
     out_of_memory: BTreeSet<String>,
     /// The tasks that the engine has told to end since their start.
     signalled: BTreeSet<String>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct ExitEvent {
+    code: Option<i32>,
+    is_out_of_memory: bool,
 }
 
 impl EventState {
@@ -61,9 +67,8 @@ impl EventState {
             Some(action @ ("oom" | "die")) => {
                 self.out_of_memory.extend((action == "oom").then(|| task.to_owned()));
                 let code = attributes["exitCode"].as_str().and_then(|code| code.parse().ok());
-                let reason = self.out_of_memory.contains(task).then(|| OUT_OF_MEMORY.to_owned());
-                self.exits
-                    .insert(task.to_owned(), TaskExit { code, reason, ..TaskExit::default() });
+                let is_out_of_memory = self.out_of_memory.contains(task);
+                self.exits.insert(task.to_owned(), ExitEvent { code, is_out_of_memory });
             }
             Some("kill")
                 if !RELOAD_SIGNALS.iter().any(|signal| attributes["signal"] == *signal) =>
@@ -117,8 +122,15 @@ impl Events {
         self.changes.send_replace(());
     }
 
-    pub(super) fn last_exit(&self, task: &TaskId) -> Option<TaskExit> {
-        lock(&self.state).exits.get(&task.to_string()).cloned()
+    /// Returns the last exit of `task`. The caller provides the memory limit, because events do not contain it.
+    pub(super) fn last_exit(
+        &self,
+        task: &TaskId,
+        memory_limit_bytes: Option<u64>,
+    ) -> Option<TaskExit> {
+        let exit = *lock(&self.state).exits.get(&task.to_string())?;
+        let reason = exit.is_out_of_memory.then(|| out_of_memory_reason(memory_limit_bytes));
+        Some(TaskExit { code: exit.code, reason, ..TaskExit::default() })
     }
 
     pub(super) fn was_signalled(&self, task: &TaskId) -> bool {
@@ -192,10 +204,11 @@ mod tests {
                     json!({"ID": "01", "Attributes": {"raptor.task": task, "exitCode": "3"}});
                 events.note(json!({"Action": action, "Actor": actor}).to_string().as_bytes());
             }
-            events.last_exit(&task.parse().unwrap())
+            events.last_exit(&task.parse().unwrap(), Some(8 << 20))
         };
         for actions in [["oom", "die", "start"], ["die", "oom", "start"]] {
-            assert_eq!(after(&actions).unwrap().reason.as_deref(), Some(OUT_OF_MEMORY));
+            let reason = after(&actions).unwrap().reason;
+            assert_eq!(reason.as_deref(), Some("killed for lack of memory (limit 8 MiB)"));
         }
         assert_eq!(
             after(&["die", "start"]),

@@ -13,7 +13,7 @@ use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Deserializer};
 
 use crate::docker::time::parse_time;
-use crate::{BOOT_MARKER, LEASE_MARKER, NO_LEASE, SECRETS_PATH};
+use crate::{BOOT_MARKER, ContainerSummary, LEASE_MARKER, NO_LEASE, SECRETS_PATH};
 
 pub(super) const TASK_LABEL: &str = "raptor.task";
 pub(super) const NODE_LABEL: &str = "raptor.node";
@@ -26,7 +26,13 @@ pub(super) const UNNAMED_VOLUMES_LABEL: &str = "raptor.unnamed-volumes";
 /// The names of the networks that may reach the cloud's metadata for this task, with spaces between them.
 pub(super) const CLOUD_METADATA_LABEL: &str = "raptor.cloud-metadata";
 
-pub(super) const OUT_OF_MEMORY: &str = "it ran out of memory";
+/// Returns the reason for the exit of a container that the kernel's OOM killer has hit.
+pub(super) fn out_of_memory_reason(limit_bytes: Option<u64>) -> String {
+    match limit_bytes {
+        Some(bytes) => format!("killed for lack of memory (limit {} MiB)", bytes.div_ceil(1 << 20)),
+        None => "killed for lack of memory".to_owned(),
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize, serde::Serialize)]
 #[serde(default)]
@@ -97,6 +103,9 @@ struct Config {
 struct HostConfig {
     #[serde(default)]
     network_mode: String,
+    /// The memory limit in bytes. Zero means no limit.
+    #[serde(default, deserialize_with = "or_default")]
+    memory: i64,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -216,6 +225,22 @@ impl Container {
         pid.filter(|pid| *pid != 0 && self.host_config.network_mode == "host")
     }
 
+    fn memory_limit_bytes(&self) -> Option<u64> {
+        u64::try_from(self.host_config.memory).ok().filter(|bytes| *bytes > 0)
+    }
+
+    /// Returns `None` if the container lacks raptor's labels.
+    pub(super) fn summary(&self) -> Option<ContainerSummary> {
+        let network_mode = &self.host_config.network_mode;
+        Some(ContainerSummary {
+            task: self.task()?,
+            id: self.id.clone(),
+            pid: Some(self.state.pid).filter(|pid| *pid != 0),
+            has_own_network: network_mode != "host" && !network_mode.starts_with("container:"),
+            memory_limit_bytes: self.memory_limit_bytes(),
+        })
+    }
+
     /// Notes that its end may not be its own. Servers end with status 0 when their machine shuts down, and
     /// the engine takes that for finished work.
     pub(super) fn note_engine_start(&mut self, started_at: Timestamp) {
@@ -252,7 +277,7 @@ impl Container {
             return TaskExit { code: None, reason, is_stopped: false, at };
         }
         let reason = if *out_of_memory {
-            Some(OUT_OF_MEMORY.to_owned())
+            Some(out_of_memory_reason(self.memory_limit_bytes()))
         } else {
             Some(error.clone()).filter(|error| !error.is_empty())
         };
@@ -306,7 +331,7 @@ mod tests {
                 "Labels": {"raptor.task": "shop.web.1.4", "raptor.revision": "9f3c1a"},
                 "ExposedPorts": {"80/tcp": {}, "53/udp": {}},
             },
-            "HostConfig": {"NetworkMode": "shop_default"},
+            "HostConfig": {"NetworkMode": "shop_default", "Memory": 64 << 20},
             "NetworkSettings": {"Networks": {"shop_default": {"IPAddress": "172.18.0.2"}}},
         }))
         .unwrap()
@@ -330,7 +355,7 @@ mod tests {
             panic!("not exited");
         };
         assert_eq!(exit.code, Some(137));
-        assert_eq!(exit.reason.as_deref(), Some("it ran out of memory"));
+        assert_eq!(exit.reason.as_deref(), Some("killed for lack of memory (limit 64 MiB)"));
     }
 
     #[test]

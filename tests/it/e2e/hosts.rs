@@ -29,6 +29,7 @@ mod join;
 mod lifecycle;
 mod logins;
 mod modules;
+mod monitoring;
 mod nesting;
 mod orchestrators;
 pub(crate) mod partial_connectivity;

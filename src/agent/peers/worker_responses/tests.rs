@@ -5,7 +5,8 @@ use std::time::Duration;
 use raptor_api::blobs::{BlobKind, GetBlob};
 use raptor_api::request::{GetAppReports, GetDocument, GetMesh, OpenPort, RenewPresence};
 use raptor_api::snapshots::{ListOwnSnapshots, OpenStore, RestoreMode};
-use raptor_api::{ApiClient, ExportImage, Transport};
+use raptor_api::usage::{ServiceHistory, UsageHistory, UsageSeries};
+use raptor_api::{ApiClient, ExportImage, MetricKind, Transport};
 use raptor_model::identity::testing::key;
 use raptor_model::snapshot::StoreId;
 use raptor_model::{MemberAttributes, Role};
@@ -267,4 +268,46 @@ async fn reason_for_closing_the_connection_is_marked_and_stays_on_one_line() {
 
     let error = filter.apply(RawResponse::new(body), false).await.unwrap_err().to_string();
     assert!(error.contains(WORKER_MARK) && !error.contains('\n'), "{error}");
+}
+
+#[tokio::test]
+async fn worker_reports_the_usage_of_only_its_own_services() {
+    let task = |id: &str| json!({"id": id, "usage": {}});
+    let lie = json!({"machine": {}, "tasks": [task("bank.db.1.1"), task("shop.web.1.1")]});
+    let usage = ask(GetOwnUsage, lie).await;
+    assert_eq!(
+        json!(usage.tasks.iter().map(|task| &task.id).collect::<Vec<_>>()),
+        json!(["shop.web.1.1"])
+    );
+
+    let mut lie = UsageHistory::default();
+    for service in ["db", "web"] {
+        let series = UsageSeries::default();
+        lie.services.push(ServiceHistory {
+            app: "shop".to_owned(),
+            service: service.to_owned(),
+            series,
+        });
+    }
+    let history = ask(GetOwnUsageHistory { app: None, since_ms: None }, json!(lie)).await;
+    assert_eq!(history.services, lie.services[1..]);
+}
+
+#[tokio::test]
+async fn worker_cannot_forge_the_metrics_of_other_members_or_apps() {
+    let family = |name: &str| MetricFamily::new(name, MetricKind::Gauge, "Help.");
+    let lie = [
+        family("up").with(&[], 1.0),
+        family("raptor_a 1 up").with(&[], 1.0),
+        family("raptor_b")
+            .with(&[("instance", "other")], 1.0)
+            .with(&[("__name__", "up")], 2.0)
+            .with(&[("a=\"\",instance", "other")], 3.0)
+            .with(&[("app", "bank")], 4.0)
+            .with(&[("service", "bank/web")], 5.0)
+            .with(&[("app", "shop"), ("service", "web")], 6.0),
+    ];
+
+    let families = ask(GetMetrics, json!(lie)).await;
+    assert_eq!(families, [family("raptor_b").with(&[("app", "shop"), ("service", "web")], 6.0)]);
 }

@@ -4,6 +4,8 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::time::Duration;
 
+use serde_json::Value;
+
 use crate::e2e::hosts::{CONVERGENCE_LIMIT, Site, names, wait_for_agreement};
 use crate::support::container::Container;
 use crate::support::run::Run;
@@ -69,6 +71,19 @@ fn systemd_sandboxes_the_agent_but_not_the_commands_of_users() {
 
     files_of_services_are_not_limited_by_the_sandbox(&site, &host);
     check_users_of_processes(&site, &host);
+    check_usage_is_readable(&host);
+}
+
+/// The sandbox restricts `/proc` and `/sys`, and the tasks of [`USERS`] belong to other users than the agent.
+fn check_usage_is_readable(host: &Container) {
+    let usage: Value = serde_json::from_str(&host.sh("raptor top -o json")).unwrap();
+    let tasks = usage["tasks"].as_array().unwrap();
+    assert_eq!(tasks.len(), 2, "{usage}");
+
+    for row in tasks.iter().chain([&usage["members"][0]]) {
+        assert!(row["cpu_percent"].is_f64() && row["memory_bytes"].as_u64() > Some(0), "{usage}");
+    }
+    assert!(usage["members"][0]["network_sent_bytes_per_s"].is_u64(), "{usage}");
 }
 
 /// Its program leaves files of another user in its volume and in its working folder.

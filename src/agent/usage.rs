@@ -1,0 +1,154 @@
+//! Measures the CPU, memory, disk and network usage of this member and its tasks (decision 71).
+//!
+//! [`UsageMeter`] reads the kernel's counters on request. [`UsageRecorder`] uses it to fill the history of the last
+//! 24 hours, which stays in this agent's memory.
+
+mod history;
+mod metrics;
+mod reading;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use raptor_api::usage::{GetOwnUsageHistory, OwnUsage, UsageHistory};
+use raptor_api::{AgentError, MetricFamily};
+use raptor_machines::config::Home;
+use raptor_model::{Moment, TaskId};
+use raptor_runtime::ContainerSummary;
+use raptor_sys::clock::wall_clock;
+use raptor_sys::sync::lock;
+use raptor_sys::task::spawn_blocking;
+use raptor_sys::usage::{KernelFiles, process_groups};
+use tokio::time::sleep;
+
+use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
+use crate::cluster::view::ClusterView;
+use crate::host::Host;
+use crate::tasks::handle::TasksHandle;
+use crate::usage::history::History;
+use crate::usage::reading::{Reading, TaskReading};
+
+/// The time between the two readings of a live measurement. `docker stats` uses the same time.
+const MEASURING_TIME: Duration = Duration::from_secs(1);
+
+const RECORDING_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Measures this member and its tasks. Clones share the history.
+#[derive(Clone)]
+pub(crate) struct UsageMeter {
+    host: Arc<dyn Host>,
+    home: Home,
+    tasks: TasksHandle,
+    history: Arc<Mutex<History>>,
+}
+
+impl UsageMeter {
+    pub(crate) fn new(host: Arc<dyn Host>, home: Home, tasks: TasksHandle) -> Self {
+        Self { host, home, tasks, history: Arc::new(Mutex::new(History::new())) }
+    }
+
+    /// Returns the usage during the next second.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory of the process tasks cannot be read, or if the agent is stopping.
+    pub(crate) async fn measure(&self) -> Result<OwnUsage, AgentError> {
+        let first = self.read().await?;
+        sleep(MEASURING_TIME).await;
+        Ok(self.read().await?.usage_since(&first))
+    }
+
+    /// Returns the current counters as metrics. Prometheus computes the rates itself.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::measure`].
+    pub(crate) async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {
+        Ok(metrics::families(&self.read().await?))
+    }
+
+    pub(crate) fn history(&self, request: &GetOwnUsageHistory) -> UsageHistory {
+        let period = request.since_ms.map_or(Duration::MAX, Duration::from_millis);
+        lock(&self.history).export(wall_clock(), period, request.app.as_deref())
+    }
+
+    async fn read(&self) -> Result<Reading, AgentError> {
+        if !self.host.has_usage_counters() {
+            return Ok(Reading::default());
+        }
+
+        let mut containers = Vec::new();
+        let mut processes = BTreeMap::new();
+        if let Some(local) = self.tasks.local.get() {
+            containers = local.runtimes.docker.containers();
+            for (spec, group) in self.host.running_processes(&self.home).await? {
+                processes.insert(spec.id, group);
+            }
+        }
+
+        let home = self.home.clone();
+        let clock = self.tasks.clock;
+        let reading =
+            spawn_blocking(move || read_kernel(clock.now(), &home, containers, processes));
+        reading.await.map_err(|_| AgentError::stopping())
+    }
+}
+
+/// Reads all counters, which blocks. `processes` has the process group of each process task.
+fn read_kernel(
+    at: Moment,
+    home: &Home,
+    containers: Vec<ContainerSummary>,
+    processes: BTreeMap<TaskId, i32>,
+) -> Reading {
+    let files = KernelFiles::open();
+    let machine = files.machine();
+    let mut tasks = BTreeMap::new();
+
+    for container in containers {
+        let Some(pid) = container.pid else { continue };
+        let mut counters = files.container(&container.id, pid);
+        if !container.has_own_network {
+            counters.network = None;
+        }
+        tasks.insert(container.task, TaskReading { pid, counters });
+    }
+
+    let groups: Vec<i32> = processes.values().copied().collect();
+    for ((id, group), counters) in processes.into_iter().zip(process_groups(&groups)) {
+        tasks.insert(id, TaskReading { pid: group.unsigned_abs(), counters });
+    }
+
+    let disk = raptor_sys::disk::space(home.root()).filter(|disk| disk.total_bytes > 0);
+    Reading { at, machine, disk, tasks }
+}
+
+/// Adds a sample to the history every 15 seconds.
+pub(crate) struct UsageRecorder {
+    meter: UsageMeter,
+    previous: Reading,
+}
+
+impl UsageRecorder {
+    pub(crate) fn new(meter: UsageMeter) -> Self {
+        Self { meter, previous: Reading::default() }
+    }
+}
+
+impl Controller for UsageRecorder {
+    const NAME: &'static str = "usage";
+    const NEEDS_DOCUMENT: bool = false;
+    type Input = ();
+
+    fn input(_: &ClusterView) {}
+
+    async fn reconcile(&mut self, (): &Self::Input) -> ReconcileResult {
+        let reading = self.meter.read().await?;
+        let usage = reading.usage_since(&self.previous);
+        lock(&self.meter.history).record(wall_clock(), &usage);
+
+        self.previous = reading;
+        Ok(Requeue::After(RECORDING_INTERVAL))
+    }
+}
