@@ -149,7 +149,7 @@ fn is_external_interface(name: &str) -> bool {
 /// Returns the counters of each process group together with its descendants, in the order of `groups`.
 ///
 /// Memory is the sum of the resident sets, so a page that several processes share counts several times. The kernel
-/// does not count network traffic by process, and shows disk traffic only to the process's own user.
+/// does not count network traffic by process, and shows disk traffic only to callers that may trace the process.
 pub fn process_groups(groups: &[i32]) -> Vec<Counters> {
     if groups.is_empty() {
         return Vec::new();

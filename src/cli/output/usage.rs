@@ -106,7 +106,7 @@ pub struct PastUsage {
 
 impl PastUsage {
     fn member_table(&self) -> String {
-        let mut table = Table::new([&["Node"], &PAST_HEADINGS[..], &["From"]].concat());
+        let mut table = Table::new([&["Node"], &PAST_HEADINGS[..], &["From (UTC)"]].concat());
         for member in &self.history.members {
             let mut cells = vec![member.node.to_string()];
             cells.extend(past_cells(&member.series));

@@ -156,9 +156,9 @@ fn top_agrees_with_docker_stats_and_free_and_a_task_says_that_it_lacked_memory()
     check_out_of_memory(&app);
 
     let mut live = on_a_terminal(&app.shop.sandbox, "top").env("TERM", "xterm").start();
-    let lines = live.lines(8);
-    let frames = lines.iter().filter(|line| line.contains("\x1b[H\x1b[J")).count();
-    assert_eq!(frames, 2, "{lines:?}");
+    wait_until(LIMIT, "the second frame of the live view", || {
+        if live.printed("\n\x1b[H\x1b[J") { Ok(()) } else { Err("at most one frame") }
+    });
 
     let unknown = app.shop.sandbox.raptor(["top", "local-7"]).run();
     unknown.status(1).stderr_contains("did you mean \"local-1\"");

@@ -85,6 +85,10 @@ services:
     wait_for_port();
     raptor("logs shop").success().stdout_contains("started");
 
+    // The agent's sandbox lets it read the container's cgroup and interfaces.
+    let task = &raptor("top -o json").success().stdout_json()["tasks"][0];
+    assert!(task["cpu_percent"].is_f64() && task["network_sent_bytes_per_s"].is_u64(), "{task}");
+
     // Only the registry knows this short name.
     host.sh("podman push --tls-verify=false $(podman images --quiet | head -n 1) 127.0.0.1:5001/team/tools:1");
     let client = "  client: {image: 'team/tools:1', command: sleep 3600, stop_grace_period: 1s}\n";

@@ -71,19 +71,6 @@ fn systemd_sandboxes_the_agent_but_not_the_commands_of_users() {
 
     files_of_services_are_not_limited_by_the_sandbox(&site, &host);
     check_users_of_processes(&site, &host);
-    check_usage_is_readable(&host);
-}
-
-/// The sandbox restricts `/proc` and `/sys`, and the tasks of [`USERS`] belong to other users than the agent.
-fn check_usage_is_readable(host: &Container) {
-    let usage: Value = serde_json::from_str(&host.sh("raptor top -o json")).unwrap();
-    let tasks = usage["tasks"].as_array().unwrap();
-    assert_eq!(tasks.len(), 2, "{usage}");
-
-    for row in tasks.iter().chain([&usage["members"][0]]) {
-        assert!(row["cpu_percent"].is_f64() && row["memory_bytes"].as_u64() > Some(0), "{usage}");
-    }
-    assert!(usage["members"][0]["network_sent_bytes_per_s"].is_u64(), "{usage}");
 }
 
 /// Its program leaves files of another user in its volume and in its working folder.
@@ -166,6 +153,18 @@ exec perl -MIO::Socket::INET -e '$s = IO::Socket::INET->new(Listen => 9, LocalPo
     1 while $s->accept' "$1"
 "#;
 
+/// The sandbox restricts `/proc` and `/sys`, and the tasks of [`USERS`] belong to other users than the agent.
+fn check_usage_is_readable(host: &Container) {
+    let usage: Value = serde_json::from_str(&host.sh("raptor top -o json")).unwrap();
+    let tasks = usage["tasks"].as_array().unwrap();
+    assert_eq!(tasks.len(), 2, "{usage}");
+
+    for row in tasks.iter().chain([&usage["members"][0]]) {
+        assert!(row["cpu_percent"].is_f64() && row["memory_bytes"].as_u64() > Some(0), "{usage}");
+    }
+    assert!(usage["members"][0]["network_sent_bytes_per_s"].is_u64(), "{usage}");
+}
+
 fn check_users_of_processes(site: &Site, host: &Container) {
     host.input(&["sh", "-c", "mkdir -p /users/data && cat >/users/run.sh"], RUN.as_bytes());
     host.sh("useradd -M -G video ann; cd /users; chown ann data; echo k >key; chmod 600 key");
@@ -191,6 +190,8 @@ fn check_users_of_processes(site: &Site, host: &Container) {
     );
     assert_eq!(run("tool", &closed), "");
     host.sh("! setpriv --reuid 77 --regid 77 --clear-groups test -x /var/lib/raptor");
+
+    check_usage_is_readable(host);
 
     // A new supervisor finds the program of the old one.
     let program = "pgrep -u nobody perl";
