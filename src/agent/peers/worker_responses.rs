@@ -27,6 +27,7 @@ use raptor_api::{
     AgentError, ClientError, FindImages, JsonLines, LogRecord, LogsRequest, MemberReport, MeshView,
     MetricFamily, PrefetchImage, Request, VolumeReport,
 };
+use raptor_model::TaskId;
 use raptor_model::manifest::{is_plain, location};
 use raptor_model::root_cause::innermost;
 use raptor_model::snapshot::{is_plain_name, is_valid_name};
@@ -403,6 +404,7 @@ fn may_report(worker: &Worker, sample: &MetricSample) -> bool {
         // Prometheus identifies the member by these labels.
         "instance" | "job" => false,
         "app" => worker.grant.apps.contains(value),
+        "task" => value.parse().is_ok_and(|id: TaskId| worker.grant.runs(id.app(), id.service())),
         // Routes name their service as `APP/SERVICE`. Tasks have a separate label for their app.
         "service" => value.split_once('/').is_none_or(|(app, _)| worker.grant.apps.contains(app)),
         _ => is_metric_name(key),

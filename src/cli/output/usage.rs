@@ -212,7 +212,12 @@ mod tests {
     use super::*;
 
     fn sample() -> CurrentUsage {
-        let task = |id: &str, cpu_percent: f64| json!({"id": id, "app": "shop", "service": "web", "node": "a", "cpu_percent": cpu_percent});
+        let task = |id: &str, cpu_percent: f64| {
+            json!({
+                "id": id, "app": "shop", "service": "web", "node": "a",
+                "cpu_percent": cpu_percent,
+            })
+        };
         let usage = json!({
             "at": "2026-01-01T00:00:00Z",
             "members": [{

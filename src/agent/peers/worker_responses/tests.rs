@@ -305,6 +305,7 @@ async fn worker_cannot_forge_the_metrics_of_other_members_or_apps() {
             .with(&[("a=\"\",instance", "other")], 3.0)
             .with(&[("app", "bank")], 4.0)
             .with(&[("service", "bank/web")], 5.0)
+            .with(&[("task", "bank.web.1.1")], 5.5)
             .with(&[("app", "shop"), ("service", "web")], 6.0),
     ];
 
