@@ -26,4 +26,5 @@ pub mod secrets;
 pub mod server;
 pub mod tasks;
 pub mod upgrade;
+mod usage;
 pub mod volumes;
