@@ -16,7 +16,7 @@ use crate::source;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-const PAGE_ROUTES: [&str; 6] = [
+const PAGE_ROUTES: [&str; 8] = [
     "GET /api/watch",
     "GET /api/routes",
     "GET /api/logs",
