@@ -1,7 +1,6 @@
 //! `raptor top` beside `docker stats` and `free`, and `examples/monitoring` with the real Prometheus.
 
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -196,8 +195,8 @@ fn compare_with_docker_stats(app: &Containers) {
 
 fn compare_with_free(sandbox: &Sandbox) {
     // Inside a container, `free` shows the whole host, of which the member uses only a part.
-    let is_container =
-        ["/.dockerenv", "/run/.containerenv"].iter().any(|path| Path::new(path).exists());
+    // Only a host sees the kernel's threads.
+    let is_container = !fs::read_to_string("/proc/2/comm").is_ok_and(|name| name == "kthreadd\n");
 
     wait_until(LIMIT, "steady memory usage", || {
         let member = top(sandbox, &["local-1"])["members"][0].clone();
@@ -207,6 +206,7 @@ fn compare_with_free(sandbox: &Sandbox) {
         let [total, .., available] = columns[..] else { panic!("{output}") };
 
         if is_container {
+            println!("inside a container, `free` is only an upper bound");
             assert!(member["memory_bytes"].as_f64().unwrap() < total, "{member}");
             return Ok(());
         }
