@@ -22,7 +22,7 @@ const MIB: f64 = 1024.0 * 1024.0;
 /// Holds 40 MiB, writes 8 MiB to the disk, and then uses all the CPU time that it gets.
 const BUSY: &str = r#"use Fcntl;
 my $memory = "x"; $memory x= 40 << 20;
-sysopen my $file, "/data/file", O_WRONLY | O_CREAT | O_SYNC or die $!;
+sysopen my $file, "/tmp/file", O_WRONLY | O_CREAT | O_SYNC or die $!;
 syswrite $file, $memory, 8 << 20;
 1 while 1;
 "#;
@@ -50,7 +50,7 @@ services:
   busy:
     <<: *common
     command: perl /busy.pl
-    volumes: ['./busy.pl:/busy.pl:ro', /data]
+    volumes: ['./busy.pl:/busy.pl:ro']
     cpus: 0.25
     mem_limit: 128m
   hog:
