@@ -1,7 +1,6 @@
 //! `raptor top` beside `docker stats` and `free`, and `examples/monitoring` with the real Prometheus.
 
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -23,7 +22,7 @@ const MIB: f64 = 1024.0 * 1024.0;
 /// Holds 40 MiB, writes 8 MiB to the disk, and then uses all the CPU time that it gets.
 const BUSY: &str = r#"use Fcntl;
 my $memory = "x"; $memory x= 40 << 20;
-sysopen my $file, "/data/file", O_WRONLY | O_CREAT | O_SYNC or die $!;
+sysopen my $file, "/tmp/file", O_WRONLY | O_CREAT | O_SYNC or die $!;
 syswrite $file, $memory, 8 << 20;
 1 while 1;
 "#;
@@ -51,7 +50,7 @@ services:
   busy:
     <<: *common
     command: perl /busy.pl
-    volumes: ['./busy.pl:/busy.pl:ro', /data]
+    volumes: ['./busy.pl:/busy.pl:ro']
     cpus: 0.25
     mem_limit: 128m
   hog:
@@ -196,8 +195,8 @@ fn compare_with_docker_stats(app: &Containers) {
 
 fn compare_with_free(sandbox: &Sandbox) {
     // Inside a container, `free` shows the whole host, of which the member uses only a part.
-    let is_container =
-        ["/.dockerenv", "/run/.containerenv"].iter().any(|path| Path::new(path).exists());
+    // Only a host sees the kernel's threads.
+    let is_container = !fs::read_to_string("/proc/2/comm").is_ok_and(|name| name == "kthreadd\n");
 
     wait_until(LIMIT, "steady memory usage", || {
         let member = top(sandbox, &["local-1"])["members"][0].clone();
@@ -207,6 +206,7 @@ fn compare_with_free(sandbox: &Sandbox) {
         let [total, .., available] = columns[..] else { panic!("{output}") };
 
         if is_container {
+            println!("inside a container, `free` is only an upper bound");
             assert!(member["memory_bytes"].as_f64().unwrap() < total, "{member}");
             return Ok(());
         }
