@@ -142,7 +142,7 @@ fn two_dead_machines_are_one_problem_with_the_worst_consequence_first() {
     assert_eq!(outage.message, "shop/db is down: b and c are unreachable");
     assert_eq!(
         kinds(&outage.consequences),
-        ["Problem Service", "Problem Service", "Problem Volume", "Problem Fleet"]
+        ["Problem Service", "Problem Service", "Problem Fleet", "Problem Volume"]
     );
 
     assert!(outage.remedy.starts_with("bring b and c back"), "{outage}");

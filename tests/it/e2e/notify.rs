@@ -103,7 +103,10 @@ impl Ntfy {
         let binary =
             std::env::var("RAPTOR_TEST_NTFY").expect("./runtests.sh sets RAPTOR_TEST_NTFY");
         let address = format!("127.0.0.1:{}", closed_port());
-        let mut server = sandbox.program(binary).args(["serve", "--listen-http", &address]).start();
+        // The test polls more often than ntfy allows by default.
+        let arguments =
+            ["serve", "--listen-http", &address, "--visitor-request-limit-burst", "100000"];
+        let mut server = sandbox.program(binary).args(arguments).start();
         server.wait_for_stderr("Listening on");
         Self { topic_url: format!("http://{address}/alerts"), _server: server }
     }

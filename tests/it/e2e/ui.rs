@@ -197,7 +197,7 @@ fn page_finds_a_cluster_outlives_its_members_and_serves_no_stranger() {
     sandbox.spawn(3);
     let first = tab.wait_for_member("");
     assert_closed_to_strangers(&user);
-    tab.wait("overview", |now| now["summary"] == "3 of 3 members answer.");
+    tab.wait("overview", |now| now["summary"] == "3 members are running.");
     tab.wait("graph", |now| now["links"].as_array().unwrap().len() == 3);
     tab.wait("presence", |now| now[0]["activity"] == "ui");
     user.follow("/api/watch?laps=true").wait("lap", |lap| lap["hops"][2].is_object());

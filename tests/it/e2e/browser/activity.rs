@@ -72,7 +72,7 @@ fn death_of_a_member_changes_row_sentence_and_title(browser: &Browser) {
     browser.click("Members");
     browser.wait_for_all("tbody .state", &["failed", "alive", "alive"]);
     browser.click("Overview");
-    browser.wait_for("h1", "2 of 3 members answer.");
+    browser.wait_for("h1", "local-1 has been unreachable since");
     browser.wait_for(".problems .message", "local-1 has been unreachable");
     browser.wait_for_value("document.title", &json!("(1) Overview · default · raptor"));
 }

@@ -36,7 +36,7 @@ fn six_tabs_share_few_ssh_sessions_and_ctrl_c_leaves_nothing() {
     let browser = Browser::start();
     let way = format!("{destination} -i {}", key.secret.display());
     let ui = Ui::open(&visitor, &browser, &["--connect", &way]);
-    browser.wait_for("h1", "1 of 1 member answers.");
+    browser.wait_for("h1", "1 member is running.");
     // These pages ask for the most: routes, and the token.
     for (page, sign) in
         [("members/far", "Routes are shown"), ("map", " for lap ")].repeat(3).into_iter().skip(1)

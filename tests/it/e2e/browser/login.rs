@@ -70,7 +70,7 @@ fn only_the_owner_of_a_link_commands_the_cluster() {
 // 1
 fn link_leads_to_the_members(browser: &Browser, ui: &Ui) {
     browser.open(&ui.links[0]);
-    browser.wait_for("h1", "3 of 3 members answer.");
+    browser.wait_for("h1", "3 members are running.");
     browser.wait_for(".verdict", "No problems");
     browser.wait_for_all(".plan code", &["raptor scale 3"]);
     browser.click("Members");
@@ -94,7 +94,7 @@ fn link_works_once_and_enter_prints_another(browser: &Browser, ui: &mut Ui) {
     assert_eq!(browser.texts("nav"), [""; 0]);
     // The new link differs only behind `#`, so the browser does not load the page again.
     browser.open(&ui.new_link());
-    browser.wait_for("h1", "3 of 3 members answer.");
+    browser.wait_for("h1", "3 members are running.");
     assert_eq!(browser.address(), ui.page(""));
     let history = browser.devtools("Page.getNavigationHistory", &json!({}));
     for entry in history["entries"].as_array().unwrap() {
@@ -120,7 +120,7 @@ fn page_on_another_port_reads_and_changes_nothing(
     browser.open(&ui.page(""));
     browser.wait_for("nav", "Overview");
     open_as_stranger(browser, &link);
-    browser.wait_for("h1", "3 of 3 members answer.");
+    browser.wait_for("h1", "3 members are running.");
     let _refusals = browser.console();
 }
 

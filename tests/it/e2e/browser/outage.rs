@@ -27,7 +27,7 @@ fn outage_looks_broken_and_its_volume_is_recovered_with_a_button() {
         plan_of_dialog(sandbox, &browser)
             .starts_with(&format!("shop/db starts on {}", app.standby))
     );
-    agree(&browser, "Recover");
+    agree(&browser, "Recover shop_data");
     browser.wait_for(".tile:not(.broken)", "Tasks ready 1 of 1");
 
     let events =

@@ -38,7 +38,7 @@ fn simulator_needs_no_cluster_and_agrees_with_its_command() {
 
     browser.click("Overview");
     sandbox.spawn(1);
-    browser.wait_for("h1", "1 of 1 member answers.");
+    browser.wait_for("h1", "1 member is running.");
     assert_not_reloaded(&browser);
 }
 
