@@ -6,6 +6,7 @@
 mod checks;
 mod folder;
 mod logs;
+mod oom;
 mod plugin;
 mod program;
 mod supervisor;

@@ -52,6 +52,11 @@ impl Transfer {
     }
 }
 
+/// Returns how many processes the kernel has killed for lack of memory since the host booted.
+pub fn oom_kills() -> Option<u64> {
+    parse::field(&fs::read_to_string("/proc/vmstat").ok()?, "oom_kill")
+}
+
 /// The kernel's files, with the cgroup hierarchies that were mounted when this value was created.
 #[derive(Debug)]
 pub struct KernelFiles {

@@ -83,6 +83,12 @@ pub enum Verdict {
     NotApplicable,
 }
 
+impl Verdict {
+    fn of(problem: &Problem) -> Self {
+        if problem.is_warning() { Self::Warning } else { Self::Problem }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Finding {
     pub result: Verdict,
@@ -267,7 +273,7 @@ pub fn diagnose(cluster: &Cluster) -> Diagnosis {
             judge.host_keys(machine);
         }
     }
-    judge.status();
+    let status_verdict = judge.status();
     if cluster.only.is_none() {
         judge.recovery();
     }
@@ -293,7 +299,11 @@ pub fn diagnose(cluster: &Cluster) -> Diagnosis {
         Status,
     ];
     let worst = |check| findings.iter().find(|it| it.check == check).map(|it| it.result);
-    let checks = all.map(|check| (check, worst(check).unwrap_or(Verdict::NotApplicable))).into();
+    let mut checks: BTreeMap<Check, Verdict> =
+        all.map(|check| (check, worst(check).unwrap_or(Verdict::NotApplicable))).into();
+    // The row must agree with `raptor status`, even if a more precise finding has replaced the problem.
+    checks.entry(Status).and_modify(|verdict| *verdict = status_verdict.min(*verdict));
+
     findings.retain(|it| it.result != Verdict::Ok);
     Diagnosis { checks, findings }
 }
@@ -781,7 +791,8 @@ impl<'a> Judge<'a> {
     }
 
     /// Adds what the agents find themselves. Each knows some things only about itself.
-    fn status(&mut self) {
+    /// Returns the verdict on the worst of these problems.
+    fn status(&mut self) -> Verdict {
         let cluster = self.cluster;
         let result = if cluster.status.is_some() { Verdict::Ok } else { Verdict::NotChecked };
         self.add(result, Check::Status, None, NO_AGENT);
@@ -797,11 +808,14 @@ impl<'a> Judge<'a> {
         let is_about = |problem: &Problem, name| {
             problem.and_consequences().any(|part| part.is_about_member(name))
         };
+        let mut worst = Verdict::Ok;
         for problem in &all {
             if cluster.only.as_ref().is_none_or(|only| is_about(problem, only)) {
                 self.told(problem);
+                worst = worst.min(Verdict::of(problem));
             }
         }
+        worst
     }
 
     fn told(&mut self, problem: &Problem) {
@@ -812,7 +826,7 @@ impl<'a> Judge<'a> {
         }
 
         let Problem { kind, reason, message, remedy, command, .. } = problem;
-        let result = if problem.is_warning() { Verdict::Warning } else { Verdict::Problem };
+        let result = Verdict::of(problem);
         let cluster = self.cluster;
         let find_machine =
             |name: &str| cluster.machines.iter().find(|machine| machine.name() == name);

@@ -10,6 +10,7 @@ use std::{io, mem};
 use raptor_model::service::RestartCondition;
 use raptor_model::{Health, TaskExit, TaskPhase, TaskSpec, Timestamp};
 use raptor_sys::lease_file;
+use raptor_sys::usage::oom_kills;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -18,6 +19,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use crate::process::checks::{self, Change, Checks};
 use crate::process::folder::{ProcessState, TaskFolder, notify_agent};
 use crate::process::logs::LogCopier;
+use crate::process::oom::OomWatch;
 use crate::process::program::{Program, kill_strays, parse_signal};
 use crate::process::user::User;
 use crate::restart::RestartCounter;
@@ -245,11 +247,13 @@ impl Supervisor {
         let mut checks = pin!(checks.run());
         let mut folder_checks = interval(FOLDER_INTERVAL);
         folder_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut oom = OomWatch::new(oom_kills());
         loop {
             tokio::select! {
                 code = program.ended() => {
+                    let reason = oom.reason(code, oom_kills());
                     program.end_group(Instant::now()).await;
-                    return Ended::ByItself(TaskExit { code, at: Some(now()), ..TaskExit::default() });
+                    return Ended::ByItself(TaskExit { code, reason, at: Some(now()), ..TaskExit::default() });
                 }
                 _ = terminate.recv() => {
                     return Ended::Stopped(self.stop(program, terminate).await);
@@ -265,6 +269,7 @@ impl Supervisor {
                     self.save();
                 }
                 _ = folder_checks.tick() => {
+                    oom.record(oom_kills());
                     if !self.folder.exists() {
                         return Ended::Stopped(self.stop(program, terminate).await);
                     }

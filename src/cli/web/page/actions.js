@@ -1,7 +1,7 @@
 // Buttons that do something in the cluster. Each shows the command that does the same.
 
 import { call } from "./api.js";
-import { quote, sentence } from "./format.js";
+import { quote } from "./format.js";
 import { canAct, isLive } from "./store.js";
 import { html, signal, useEffect, useState } from "./vendor/preact.js";
 import { CloseButton, Command, Dialog, Failure, prose } from "./widgets.js";
@@ -118,7 +118,7 @@ function usePlan(request) {
 function Output({ lines = [], notes = [] }) {
   return html`
     ${lines.length > 0 && html`<pre>${lines.join("\n")}</pre>`}
-    ${notes.map((note) => html`<p class="notice">${prose(sentence(note))}</p>`)}`;
+    ${notes.map((note) => html`<p class="notice">${prose(note)}</p>`)}`;
 }
 
 function ActionForm({ action }) {

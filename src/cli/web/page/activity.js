@@ -19,9 +19,9 @@ function groupOf(event) {
   return Object.keys(GROUPS).find((group) => GROUPS[group].includes(event.kind)) ?? "Other";
 }
 
-export function eventRow({ id, time, member, operator, kind, subject, text, error }) {
+export function eventRow({ id, time, member, operator, kind, subject, text, error, detail }) {
   return html`
-    <li key=${id} class="event ${kind === "note" ? "note" : ""}">
+    <li key=${id} class="event ${kind === "note" ? "note" : ""} ${detail?.type ?? ""}">
       <time datetime=${time} title=${time}>${clock(time)}</time>
       <span class="chip">${kind}</span>
       <p>

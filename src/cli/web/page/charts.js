@@ -1,8 +1,8 @@
 // Graphs of CPU, memory, disk and network usage, with deploys and outages marked.
 
 import { address, href } from "./address.js";
-import { useResource } from "./resource.js";
 import { bytes, quote } from "./format.js";
+import { useResource } from "./resource.js";
 import { events, now } from "./store.js";
 import { html, useEffect, useRef } from "./vendor/preact.js";
 import uPlot from "./vendor/uplot.js";
@@ -11,6 +11,7 @@ import { Card, Choices, Command, Empty, Failure } from "./widgets.js";
 const PERIOD_HOURS = { "1h": 1, "6h": 6, "24h": 24 };
 const DEFAULT_PERIOD = "1h";
 const REFRESH_MS = 60_000;
+const SHORTEST_RANGE_S = 600;
 const CHART_HEIGHT = 150;
 
 /** The style sheet defines the colours `--series-0` to `--series-5`. */
@@ -118,15 +119,15 @@ function plotData(lines, stepSeconds) {
   return [times, ...lines.map((line) => times.map((time) => line.values.get(time) ?? null))];
 }
 
-function createPlot(element, { lines, unit, marks, stepSeconds, periodSeconds }) {
+function createPlot(element, { lines, unit, marks, stepSeconds, times }) {
   const colour = (variable) => resolveColour(element, variable);
   const axis = { stroke: colour("--muted"), grid: { stroke: colour("--border"), width: 1 }, ticks: { show: false } };
   const clock = (time) => new Date(time * 1000).toTimeString().slice(0, 5);
-  const end = Date.now() / 1000;
 
   const series = lines.map(({ label }, index) => ({
     label,
     stroke: colour(`--series-${index % SERIES_COLOURS}`),
+    fill: lines.length === 1 ? colour("--accent-soft") : undefined,
     width: 1.5,
     points: { show: true, size: 3, filter: isolatedPoints },
     // Without a cursor, the legend shows the latest value.
@@ -141,15 +142,15 @@ function createPlot(element, { lines, unit, marks, stepSeconds, periodSeconds })
     height: CHART_HEIGHT,
     cursor: { y: false, drag: { x: false } },
     scales: {
-      x: { range: [end - periodSeconds, end] },
+      x: { range: times },
       y: { range: (plot, least, most) => [0, Math.max(unit.leastMaximum, most * 1.1)] },
     },
     axes: [
-      { ...axis, size: 26, space: 70, values: (plot, times) => times.map(clock) },
+      { ...axis, size: 26, space: 70, values: (plot, ticks) => ticks.map(clock) },
       { ...axis, size: 84, incrs: unit.isBinary ? BINARY_STEPS : undefined, values: (plot, values) => values.map(unit.format) },
     ],
     series: [{ label: "at", class: "chart-time", value: (plot, time) => (time ? clock(time) : "") }, ...series],
-    hooks: { drawAxes: [(plot) => drawMarks(plot, marks, colour)] },
+    hooks: { draw: [(plot) => drawMarks(plot, marks, colour)] },
   };
   return new uPlot(options, plotData(lines, stepSeconds), element);
 }
@@ -193,8 +194,15 @@ function Chart({ title, lines, ...content }) {
       <h3>${title}</h3>
       ${known.length > 0
         ? html`<${Plot} lines=${known} ...${content} />`
-        : html`<p class="muted small">There are no measurements yet.</p>`}
+        : html`<p class="muted small">There are no measurements.</p>`}
     </figure>`;
+}
+
+/** Returns the first and the last Unix time of the graphs. A short history fills their whole width. */
+function timeRange(histories, periodSeconds) {
+  const end = Date.now() / 1000;
+  const first = Math.min(end - SHORTEST_RANGE_S, ...histories.map(({ start }) => Date.parse(start) / 1000));
+  return [Math.max(first, end - periodSeconds), end];
 }
 
 /** `scope` is `{node}` or `{app}`. `linesOf` selects the lines of one chart from the response. */
@@ -208,11 +216,12 @@ function Usage({ scope, linesOf, marks }) {
 
   const choice = (text) => [text, href(page, name, { ...options, period: text }), text === period];
   const aside = html`<${Choices} label="Period" choices=${Object.keys(PERIOD_HOURS).map(choice)} />`;
+  const histories = scope.app ? usage?.services : usage?.members;
   const missing = usage?.unreachable.map(({ node }) => node).join(", ");
   const chart = ({ title, unit, columns }) => html`
     <${Chart}
       key=${title} title=${title} unit=${unit} lines=${linesOf(usage, columns)} marks=${marks}
-      stepSeconds=${(scope.app ? usage.services : usage.members)[0]?.step_s} periodSeconds=${periodSeconds}
+      stepSeconds=${histories[0]?.step_s} times=${timeRange(histories, periodSeconds)}
       version=${[usage, JSON.stringify(marks)]}
     />`;
 

@@ -133,6 +133,18 @@ fn silent_agent_is_mended_over_ssh() {
 }
 
 #[test]
+fn status_is_not_ok_while_a_finding_about_the_agent_replaces_its_problem() {
+    let mut cluster = healthy();
+    cluster.machines[1].agent = None;
+    let failed = Problem::new(Reason::MemberFailed, [Subject::member("two")], "", "");
+    cluster.status.as_mut().unwrap().set_problems(vec![failed]);
+
+    let Diagnosis { checks, findings } = diagnose(&cluster);
+    assert!(findings.iter().all(|finding| finding.check != Check::Status), "{findings:?}");
+    assert_eq!(checks[&Check::Status], Verdict::Problem);
+}
+
+#[test]
 fn firewall_is_blamed_only_where_a_link_is_missing() {
     let wall = |it: &mut Cluster| set(it, "iptables", "-P INPUT DROP");
     assert_eq!(found(wall), [""; 0]);

@@ -456,10 +456,7 @@ impl<'a> Placer<'a> {
                     (HostResource::Exclusive(_), Some(owner)) => {
                         PlacementError::MayStillRun { owner }
                     }
-                    (HostResource::Volume(_), owner) => {
-                        PlacementError::VolumeUnavailable { key, owner }
-                    }
-                    (_, owner) => PlacementError::PathUnavailable { key, owner },
+                    (_, owner) => PlacementError::DataUnavailable { key, owner },
                 });
             }
 

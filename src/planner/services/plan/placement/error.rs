@@ -64,13 +64,8 @@ pub enum PlacementError {
     #[error("{owner} does not answer and may still run it; it must not run twice")]
     MayStillRun { owner: Name },
     /// `owner` is `None` if that member has left the cluster.
-    #[error(
-        "{} has its data ({key}); `raptor status` shows whether it can be recovered from a copy",
-        absent_owner(owner.as_ref())
-    )]
-    VolumeUnavailable { key: String, owner: Option<Name> },
     #[error("{} has its data ({key})", absent_owner(owner.as_ref()))]
-    PathUnavailable { key: String, owner: Option<Name> },
+    DataUnavailable { key: String, owner: Option<Name> },
 }
 
 /// How messages name a member that the document no longer lists.
