@@ -336,7 +336,8 @@ fn job_problem(
         _ => return None,
     };
     let remedy = format!(
-        "`raptor service restart {name}` runs it again, `raptor service stop {name}` gives it up"
+        "`raptor service restart {name}` runs it again, `raptor service stop {name}` gives it up, and \
+         `raptor logs {name}` shows its output"
     );
     Some(Problem::new(reason, subjects, format!("{name}: {what}"), remedy))
 }

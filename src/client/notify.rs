@@ -121,7 +121,11 @@ impl Targets {
             CommandError::usage(format!("the URL of {name} is not valid: {error}"))
                 .with_hint("write it as https://ntfy.sh/TOPIC")
         })?;
-        let format = format.unwrap_or_else(|| guess_format(parsed.host_str().unwrap_or_default()));
+        let format = format.or_else(|| guess_format(parsed.host_str()?)).unwrap_or_else(|| {
+            session
+                .note("the URL gets raptor's JSON; for your own ntfy server, add `--format ntfy`");
+            NotifyFormat::Json
+        });
 
         let secret = url_secret(name)?;
         let is_replaced = self.config.targets.contains_key(name.as_str());
@@ -270,16 +274,16 @@ fn url_secret(target: &Name) -> Result<Name, CommandError> {
     name.map_err(|_| CommandError::usage(format!("the name {target} is too long for a target")))
 }
 
-fn guess_format(host: &str) -> NotifyFormat {
+fn guess_format(host: &str) -> Option<NotifyFormat> {
     let is_in = |domain: &str| host == domain || host.ends_with(&format!(".{domain}"));
     if is_in("slack.com") {
-        NotifyFormat::Slack
+        Some(NotifyFormat::Slack)
     } else if is_in("discord.com") || is_in("discordapp.com") {
-        NotifyFormat::Discord
+        Some(NotifyFormat::Discord)
     } else if host.starts_with("ntfy.") {
-        NotifyFormat::Ntfy
+        Some(NotifyFormat::Ntfy)
     } else {
-        NotifyFormat::Json
+        None
     }
 }
 
@@ -290,12 +294,12 @@ mod tests {
     #[test]
     fn well_known_hosts_select_their_format() {
         for (host, format) in [
-            ("ntfy.sh", NotifyFormat::Ntfy),
-            ("ntfy.example.org", NotifyFormat::Ntfy),
-            ("hooks.slack.com", NotifyFormat::Slack),
-            ("discord.com", NotifyFormat::Discord),
-            ("notslack.com", NotifyFormat::Json),
-            ("10.0.0.7", NotifyFormat::Json),
+            ("ntfy.sh", Some(NotifyFormat::Ntfy)),
+            ("ntfy.example.org", Some(NotifyFormat::Ntfy)),
+            ("hooks.slack.com", Some(NotifyFormat::Slack)),
+            ("discord.com", Some(NotifyFormat::Discord)),
+            ("notslack.com", None),
+            ("10.0.0.7", None),
         ] {
             assert_eq!(guess_format(host), format, "{host}");
         }

@@ -155,12 +155,12 @@ impl Problem {
         // A suspected member soon counts as failed, but its outage is still the same.
         let reason = if self.reason.is_outage() { Reason::MemberFailed } else { self.reason };
 
-        // A module or an interface exists once on each member. A worker chooses those names, and could otherwise
-        // create any number of keys.
-        let is_on_member = |subject: &&Subject| {
-            matches!(subject.kind, SubjectKind::Module | SubjectKind::Interface)
+        // A port only adds detail to its service. A module or an interface exists once on each member, and a worker
+        // could create any number of keys with their names.
+        let is_detail = |subject: &&Subject| {
+            matches!(subject.kind, SubjectKind::Port | SubjectKind::Module | SubjectKind::Interface)
         };
-        let subjects = self.subjects.iter().filter(|subject| !is_on_member(subject));
+        let subjects = self.subjects.iter().filter(|subject| !is_detail(subject));
 
         let (members, others): (Vec<&Subject>, Vec<&Subject>) =
             subjects.partition(|subject| subject.kind == SubjectKind::Member);

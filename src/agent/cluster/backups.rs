@@ -188,7 +188,8 @@ impl BackupPart {
         let mut problems = Vec::new();
         if let Some(why) = &record.error {
             let message = format!("the {} to {target} failed: {why}", self.noun);
-            let effect = "tries again; check that target first";
+            let effect =
+                "tests the target; once it works, the members try again within five minutes";
             problems.push(Problem::with_command(
                 self.failed,
                 subjects(),

@@ -6,7 +6,7 @@ use raptor_model::event::ProblemStart;
 use raptor_model::notification::MachineChange;
 use raptor_model::{Event, EventDetail, ProblemKey, Timestamp};
 
-use crate::alerts::FLAP_WINDOW;
+use crate::alerts::{FLAP_WINDOW, NOTIFY_AFTER};
 
 /// One occurrence of a problem, from its beginning to its end.
 #[derive(Debug, Clone)]
@@ -18,6 +18,13 @@ pub(super) struct Episode {
     pub(super) text: String,
     /// `None` while the problem lasts.
     pub(super) end: Option<EpisodeEnd>,
+}
+
+impl Episode {
+    /// Returns whether the episode is long enough for a message, if it lasts `until` then.
+    pub(super) fn is_lasting(&self, until: Timestamp) -> bool {
+        until.since(self.start.at) >= NOTIFY_AFTER
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -89,11 +96,13 @@ impl History {
         self.episodes_of(key).iter().filter(|episode| episode.end.is_none())
     }
 
-    /// Returns whether `episode` began soon after the end of an earlier episode of the same problem.
+    /// Returns whether `episode` began soon after the end of an earlier episode that was long enough for a message.
     pub(super) fn is_flapping(&self, episode: &Episode) -> bool {
-        let start = &episode.start;
-        let mut ends = self.episodes_of(&start.key).iter().filter_map(|other| other.end.as_ref());
-        ends.any(|end| end.at <= start.at && start.at.since(end.at) < FLAP_WINDOW)
+        let began_at = episode.start.at;
+        self.episodes_of(&episode.start.key).iter().any(|earlier| {
+            let Some(end) = &earlier.end else { return false };
+            earlier.is_lasting(end.at) && end.at <= began_at && began_at.since(end.at) < FLAP_WINDOW
+        })
     }
 
     pub(super) fn is_delivered(&self, url_version: &str, event_id: &str) -> bool {

@@ -78,11 +78,12 @@ impl<'a> Outbox<'a> {
             return None;
         }
 
-        let is_unreported = |problem: &&Problem| {
-            !problem.is_warning() && problems.iter().all(|firing| firing.problem != **problem)
+        let is_still_open = |problem: &&Problem| {
+            self.is_announced(recipient, problem)
+                && problems.iter().all(|firing| firing.problem != **problem)
         };
         let entries = Entries {
-            remaining: self.observation.problems.iter().filter(is_unreported).collect(),
+            remaining: self.observation.problems.iter().filter(is_still_open).collect(),
             resolved: ended.iter().map(resolved_problem).collect(),
             problems,
             machines,
@@ -97,6 +98,16 @@ impl<'a> Outbox<'a> {
 
     fn is_delivered(&self, recipient: &Recipient, event_id: &str) -> bool {
         self.history.is_delivered(&recipient.url_version, event_id)
+    }
+
+    /// Returns whether an earlier message has reported `problem`, or one of its consequences.
+    fn is_announced(&self, recipient: &Recipient, problem: &Problem) -> bool {
+        let mut keys = problem.and_consequences().flat_map(Problem::keys);
+        keys.any(|key| {
+            self.history
+                .open_episodes_of(&key)
+                .any(|episode| self.is_delivered(recipient, &episode.id))
+        })
     }
 
     /// Returns whether `recipient` should hear of something that happened at `time` and is over.
@@ -149,8 +160,7 @@ impl<'a> Outbox<'a> {
             };
 
             // The target, or all full members, may have been down for as long as the problem lasted.
-            let is_missed =
-                end.at.since(episode.start.at) >= NOTIFY_AFTER && self.is_news(recipient, end.at);
+            let is_missed = episode.is_lasting(end.at) && self.is_news(recipient, end.at);
             if (is_announced || is_missed)
                 && self.is_recent(end.at)
                 && !self.is_delivered(recipient, &end.id)

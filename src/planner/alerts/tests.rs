@@ -249,3 +249,24 @@ fn module_problem_is_sent_once_for_each_member_whatever_its_name() {
     messages.extend(sender.observe(&[of_module("worker", 9), of_module("b", 9)], 100));
     assert_eq!(titles(&messages), ["worker", "b"]);
 }
+
+#[test]
+fn short_outage_does_not_delay_the_end_of_the_next_outage() {
+    let mut sender = Sender::new();
+    let problem = [of_member(Reason::MemberFailed, "b")];
+    sender.observe(&problem, 50);
+    sender.observe(&[], 60);
+
+    assert_eq!(sender.observe(&problem, 100).len(), 1);
+    assert_eq!(sender.observe(&[], 60).len(), 1);
+}
+
+#[test]
+fn only_an_announced_problem_is_still_open() {
+    let mut sender = Sender::new();
+    let [first, second, late] = ["b", "c", "d"].map(|member| of_member(Reason::DiskFull, member));
+    sender.observe(&[first, second.clone()], 100);
+
+    let text = sender.observe(&[second, late], 55).remove(0).text;
+    assert!(text.contains("Still open:\n- c: DiskFull\n\n"), "{text}");
+}

@@ -11,9 +11,7 @@ use raptor_model::{
 use serde_json::json;
 
 use crate::alerts::history::{Episode, History};
-use crate::alerts::{
-    END_AFTER, END_FLAPPING_AFTER, NOTIFY_AFTER, RECORD_AFTER, derived_id, wording,
-};
+use crate::alerts::{END_AFTER, END_FLAPPING_AFTER, RECORD_AFTER, derived_id, wording};
 
 /// A longer time between two observations means that the agent was suspended, or that its clock has jumped.
 const OBSERVATION_GAP_MAX: Duration = Duration::from_secs(30);
@@ -194,7 +192,7 @@ fn repeats_crash_loop(key: &ProblemKey, history: &History, now: Timestamp) -> bo
 
     let is_recent_and_long = |episode: &Episode| {
         let end = episode.end.as_ref().map_or(now, |end| end.at);
-        end.since(episode.start.at) >= NOTIFY_AFTER && now.since(end) < RESTARTS_WINDOW
+        episode.is_lasting(end) && now.since(end) < RESTARTS_WINDOW
     };
     [Reason::ServiceDown, Reason::TooFewReady].into_iter().any(|reason| {
         history.episodes_of(&ProblemKey { reason, ..key.clone() }).iter().any(is_recent_and_long)

@@ -1,5 +1,6 @@
 //! The texts of the journal's events and of notifications.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_model::display::printable_prefix;
@@ -34,7 +35,7 @@ pub(super) struct Entries<'a> {
     pub(super) problems: Vec<FiringProblem>,
     pub(super) resolved: Vec<ResolvedProblem>,
     pub(super) machines: Vec<MachineChange>,
-    /// The other current problems. They keep "resolved" from sounding as if all were well.
+    /// The problems of earlier messages that still exist. They keep "resolved" from sounding as if all were well.
     pub(super) remaining: Vec<&'a Problem>,
 }
 
@@ -97,7 +98,12 @@ pub(super) fn notification(id: String, origin: &Origin, entries: Entries<'_>) ->
     paragraphs.extend(described.iter().map(|firing| paragraph(&firing.problem)));
     paragraphs
         .extend(list("Further problems:", others.iter().map(|firing| &firing.problem.message)));
-    paragraphs.extend(list("Resolved:", resolved.iter().map(|entry| &entry.message)));
+
+    // The volumes of one app share their problems, and so their messages.
+    let mut ended: Vec<&String> = resolved.iter().map(|entry| &entry.message).collect();
+    let mut listed = BTreeSet::new();
+    ended.retain(|message| listed.insert(*message));
+    paragraphs.extend(list("Resolved:", ended.into_iter()));
     paragraphs.extend(list("Machines:", machines.iter().map(|change| &change.message)));
     paragraphs.extend(list("Still open:", remaining.iter().map(|problem| &problem.message)));
     if status == NotificationStatus::Test {
@@ -124,7 +130,9 @@ fn paragraph(problem: &Problem) -> String {
     let remedy = printable_prefix(&problem.remedy, usize::MAX);
     let consequences = problem.consequences.iter().map(|consequence| &consequence.message);
 
-    let mut lines = vec![format!("Problem: {message}"), format!("What to do: {remedy}")];
+    // The options of a remedy are easier to find on separate lines.
+    let options = remedy.replace("; ", "\n- ");
+    let mut lines = vec![format!("Problem: {message}"), format!("What to do:\n- {options}")];
     lines.extend(list("Consequences:", consequences));
     lines.join("\n")
 }

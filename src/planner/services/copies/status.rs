@@ -179,12 +179,25 @@ impl<'a> Assessment<'a> {
         message: String,
     ) -> Problem {
         let name = &volume.name;
-        let condition = match self.members.get(&owner) {
+        let mut condition = match self.members.get(&owner) {
             Some(owner) => format!("if {} will not return, ", owner.name),
             None => String::new(),
         };
 
         let Some((_, snapshot)) = latest_copy(self.record, volume, self.stores()) else {
+            let standbys = self.record.ownership.standbys.get(&owner).into_iter().flatten();
+            let standbys = standbys.filter_map(|standby| self.members.get(standby));
+            let unreachable: Vec<&Name> = standbys
+                .filter(|standby| standby.silent_since.is_some())
+                .map(|standby| standby.name)
+                .collect();
+            if !unreachable.is_empty() {
+                let names = abridged_list(unreachable, NAMES_MAX);
+                condition = format!(
+                    "{condition}bring back {names}, which should have a copy of {name}; as a last resort, "
+                );
+            }
+
             let remedy = format!(
                 "{condition}`raptor volume create {name} --node NAME` begins with an empty volume, or with \
                  the old files if that member has any"

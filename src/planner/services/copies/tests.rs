@@ -244,6 +244,17 @@ fn problems(own: Option<OwnerReport>, snapshots: Vec<Snapshot>, minute: u32) -> 
 }
 
 #[test]
+fn unreachable_standby_is_suggested_before_an_empty_volume() {
+    let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
+    let dead = |name| CopyMember { name, report: None, silent_since: Some(at(7)) };
+    let members = [(node(1), dead(&names[0])), (node(2), dead(&names[1]))];
+
+    let (_, problems) = assess(("shop", &shop()), &members.into(), at(8));
+    let expected = "bring back b, which should have a copy of shop_db; as a last resort, `raptor volume create";
+    assert!(problems[0].remedy.contains(expected), "{problems:?}");
+}
+
+#[test]
 fn status_says_how_old_the_copy_really_is() {
     let own = OwnerReport {
         since: [(node(2), at(0))].into(),
