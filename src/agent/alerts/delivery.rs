@@ -66,9 +66,11 @@ impl Notifier {
         let result = self.try_members(&request, attempt).await;
 
         self.update_failures(|failures| match &result {
-            DeliveryResult::Accepted { .. } => drop(failures.remove(target)),
+            DeliveryResult::Accepted { .. } => {
+                failures.remove(target);
+            }
             DeliveryResult::Failed(error) => {
-                drop(failures.insert(target.to_owned(), error.to_string()))
+                failures.insert(target.to_owned(), error.to_string());
             }
         })
         .await;

@@ -124,7 +124,7 @@ impl Config {
 #[allow(clippy::struct_excessive_bools)] // They are independent settings.
 pub struct AcceptConfig {
     /// Whether other members may run programs, open terminals and connect to ports here, and whether the
-    /// agent creates machines and makes backups.
+    /// agent creates machines, makes backups and calls notification targets.
     pub commands: bool,
     /// Whether the agent runs hooks.
     pub hooks: bool,
