@@ -231,8 +231,9 @@ impl KnownApp {
 
 /// See [`ServiceReport::depends_on`].
 fn dependencies(app: &str, target: &ServiceTarget) -> BTreeSet<Subject> {
-    let services = target.needs.iter().map(|need| Subject::service(app, &need.service));
-    let volumes = target.holds.iter().filter_map(|resource| match resource {
+    let services = target.needs.iter().map(|need| &need.service).chain(&target.beside);
+    let services = services.map(|service| Subject::service(app, service));
+    let volumes = target.binds.iter().filter_map(|resource| match resource {
         HostResource::Volume(name) => Some(Subject::volume(name)),
         _ => None,
     });

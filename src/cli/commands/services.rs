@@ -107,6 +107,11 @@ impl Report for Services {
         }
 
         text.push(table(&self.apps));
+        let mut services = self.apps.iter().flat_map(|app| &app.services);
+        if services.any(|service| !service.is_ready() && !service.unreachable_nodes.is_empty()) {
+            text.note("`raptor status` says how to get these services back");
+        }
+
         let mut gap = "\n";
         for AppStatus { app, services, .. } in &self.apps {
             for ServiceReport { service, open, .. } in services {

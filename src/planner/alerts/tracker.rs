@@ -80,18 +80,7 @@ impl Tracker {
         self.note_observation(now);
 
         let present = observation.present_keys();
-
-        // A consequence often outlasts its cause by some seconds. Its time begins only then.
-        let mut timed: BTreeSet<ProblemKey> =
-            observation.recorded_problems().flat_map(Problem::keys).collect();
-        timed.retain(|key| !repeats_crash_loop(key, history, now));
-        let is_open = |key: &&ProblemKey| history.open_episodes_of(key).next().is_some();
-        timed.extend(present.iter().filter(is_open).cloned());
-
-        self.first_seen.retain(|key, _| timed.contains(key));
-        for key in timed {
-            self.first_seen.entry(key).or_insert(now);
-        }
+        self.update_first_seen(observation, &present, history);
 
         let mut events = self.beginnings(observation, history);
         events.extend(self.ends(observation, &present, history));
@@ -116,14 +105,38 @@ impl Tracker {
     }
 
     fn note_observation(&mut self, now: Timestamp) {
-        match &mut self.watched {
-            Some(span) if span.last <= now && now.since(span.last) <= OBSERVATION_GAP_MAX => {
-                span.last = now;
-            }
-            _ => {
-                *self =
-                    Self { watched: Some(TimeSpan { first: now, last: now }), ..Self::default() }
-            }
+        if let Some(span) = &mut self.watched
+            && span.last <= now
+            && now.since(span.last) <= OBSERVATION_GAP_MAX
+        {
+            span.last = now;
+            return;
+        }
+
+        // Nothing is known about the time in between.
+        *self = Self::default();
+        self.watched = Some(TimeSpan { first: now, last: now });
+    }
+
+    /// Starts the clock of each problem that the journal records, and stops the clocks of the others.
+    ///
+    /// A consequence often outlasts its cause by some seconds. Its clock starts only when the cause is gone.
+    fn update_first_seen(
+        &mut self,
+        observation: &Observation,
+        present: &BTreeSet<ProblemKey>,
+        history: &History,
+    ) {
+        let mut keys: BTreeSet<ProblemKey> =
+            observation.recorded_problems().flat_map(Problem::keys).collect();
+        keys.retain(|key| !repeats_crash_loop(key, history, observation.now));
+
+        let is_open = |key: &&ProblemKey| history.open_episodes_of(key).next().is_some();
+        keys.extend(present.iter().filter(is_open).cloned());
+
+        self.first_seen.retain(|key, _| keys.contains(key));
+        for key in keys {
+            self.first_seen.entry(key).or_insert(observation.now);
         }
     }
 

@@ -107,9 +107,7 @@ volumes: {store: {}}
     let store = wait_until(LIMIT, "the reason", || {
         let store = shop.service("store");
         let note = text(&store["note"]);
-        // The machine, the volume, and what a person can do.
-        let parts =
-            [&format!("{home} does not answer"), "(shop_store)", "whether it can be recovered"];
+        let parts = [&format!("{home} does not answer"), "(shop_store)"];
         let is_told = parts.iter().all(|part| note.contains(*part));
         if is_told { Ok(store) } else { Err(store.to_string()) }
     });
@@ -118,7 +116,9 @@ volumes: {store: {}}
         .raptor(["status"])
         .run()
         .status(1)
-        .stdout_contains("problem: shop/store is down: ");
+        .stdout_contains("problem: shop/store is down: ")
+        .stdout_contains(&format!("if {home} will not return, `raptor volume "));
+    shop.sandbox.raptor(["services"]).success().stderr_contains("`raptor status` says how");
     stays(Duration::from_secs(2), "it starts nowhere else", || {
         let nodes = nodes(&shop, "store");
         if nodes.is_empty() { Ok(()) } else { Err(format!("{nodes:?}")) }

@@ -118,7 +118,7 @@ function usePlan(request) {
 function Output({ lines = [], notes = [] }) {
   return html`
     ${lines.length > 0 && html`<pre>${lines.join("\n")}</pre>`}
-    ${notes.map((note) => html`<p class="notice">${prose(note)}</p>`)}`;
+    ${notes.map((note) => html`<div class="notice">${prose(note)}</div>`)}`;
 }
 
 function ActionForm({ action }) {

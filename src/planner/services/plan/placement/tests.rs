@@ -87,7 +87,7 @@ fn data_binds_a_service_to_its_member_even_if_that_is_dead() {
     let waiting = plan(&view, &members);
     assert_eq!(waiting.steps, []);
     let reason = &waiting.waiting[0].reason;
-    assert!(reason.starts_with("m2 does not answer, and has its data (db); "), "{reason}");
+    assert_eq!(reason, "m2 does not answer, and has its data (db)");
     assert!(!waiting.is_complete);
 }
 

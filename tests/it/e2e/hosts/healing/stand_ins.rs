@@ -93,7 +93,7 @@ fn survivor_runs_stand_ins_until_the_dead_servers_return() {
 
     // The operator's computer cannot reach the engine that runs a stand-in.
     site.raptor("destroy b c --yes").success();
-    site.raptor("config log --limit 200")
+    site.raptor("config log --all --limit 200")
         .success()
         .stdout_contains("drain the members that are being removed");
     wait_for_members(survivor, &["adopted", "docker", "docker"]);
