@@ -18,7 +18,7 @@ use raptor_api::{AgentError, AppState, AppStatus};
 use raptor_machines::config::{NotifyConfig, NotifyTarget};
 use raptor_model::notification::{Notification, NotifyFormat};
 use raptor_model::{AppRecords, NewEvent};
-use raptor_planner::alerts::{Observation, Outbox, Recipient, Tracker};
+use raptor_planner::alerts::{ObservedProblems, Outbox, ProblemTracker, Recipient};
 use raptor_sys::clock::wall_clock;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -45,7 +45,7 @@ const RETRY: Backoff = Backoff { first: Duration::from_secs(5), max: Duration::f
 pub(crate) struct AlertController {
     notifier: Notifier,
     log: EventLog,
-    tracker: Tracker,
+    tracker: ProblemTracker,
     targets: BTreeMap<String, TargetState>,
     /// At most one request for each target.
     requests: JoinSet<FinishedRequest>,
@@ -85,7 +85,7 @@ impl Controller for AlertController {
                 .await;
         } else {
             // The new coordinator finds out for itself which targets fail.
-            self.tracker = Tracker::default();
+            self.tracker = ProblemTracker::default();
             self.targets.retain(|_, state| state.is_busy);
             self.log.forget_saved();
             self.notifier.forget_failures_unless(|_| false).await;
@@ -109,7 +109,7 @@ impl AlertController {
         Self {
             log: EventLog::new(journal, notifier.cluster.clone()),
             notifier,
-            tracker: Tracker::default(),
+            tracker: ProblemTracker::default(),
             targets: BTreeMap::new(),
             requests: JoinSet::new(),
         }
@@ -133,7 +133,7 @@ impl AlertController {
     }
 
     /// Collects the same problems as `raptor status`.
-    async fn observe(&self) -> Result<Observation, AgentError> {
+    async fn observe(&self) -> Result<ObservedProblems, AgentError> {
         let Notifier { cluster, api, .. } = &self.notifier;
         let (fleet, apps) = tokio::join!(
             api.call_within(STATE_TIMEOUT, cluster.me(), &GetFleetPlan),
@@ -144,7 +144,7 @@ impl AlertController {
         let deploying_apps = deploying.map(|app| app.app.clone()).collect();
         let apps = apps.ok().map(|apps| without_new_services(apps, &cluster.apps()));
 
-        Ok(Observation {
+        Ok(ObservedProblems {
             now: wall_clock(),
             problems: cluster_problems(&agent, fleet.ok().as_ref(), apps.as_deref()),
             deploying_apps,
@@ -157,7 +157,7 @@ impl AlertController {
         name: &str,
         target: &NotifyTarget,
         config: &NotifyConfig,
-        observation: &Observation,
+        observation: &ObservedProblems,
     ) {
         let recipient = self.recipient(name, target);
         let state = self.targets.entry(name.to_owned()).or_default();
@@ -169,13 +169,16 @@ impl AlertController {
             return;
         }
 
-        // Without its secret, the request fails at once. That makes `raptor status` warn before a message is lost.
-        let Some(recipient) = recipient.filter(|_| target.format != NotifyFormat::Heartbeat) else {
-            return self.start_request(name, None, Vec::new(), HEARTBEAT_INTERVAL);
+        if target.format == NotifyFormat::Heartbeat {
+            return self.start_empty_request(name);
+        }
+        let Some(recipient) = recipient else {
+            // Without its secret, the request fails at once. That makes `raptor status` warn before a message is lost.
+            return self.start_empty_request(name);
         };
 
         let outbox = Outbox {
-            origin: &self.notifier.origin(),
+            sender: &self.notifier.message_sender(),
             observation,
             tracker: &self.tracker,
             history: self.log.history(),
@@ -201,6 +204,10 @@ impl AlertController {
             url_version: format!("{name}/{version}"),
             added_at: value.set_at,
         })
+    }
+
+    fn start_empty_request(&mut self, name: &str) {
+        self.start_request(name, None, Vec::new(), HEARTBEAT_INTERVAL);
     }
 
     fn start_request(

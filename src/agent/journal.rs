@@ -240,7 +240,7 @@ impl JournalHandle {
             let message =
                 format!("{name} takes no events until its disk works or has room again: {why}");
             problems.push(Problem::new(
-                Reason::JournalNotSaved,
+                Reason::JournalIncomplete,
                 subjects(),
                 message,
                 "check that disk",
@@ -249,9 +249,10 @@ impl JournalHandle {
         if state.is_damaged {
             let message = "the journal's file was damaged";
             let remedy = format!(
-                "the lost events return from other members, if there are any; check {name}'s disk"
+                "the lost events return from other members, if there are any; check {name}'s disk, and then \
+                 restart its agent"
             );
-            problems.push(Problem::new(Reason::JournalDamaged, subjects(), message, remedy));
+            problems.push(Problem::new(Reason::JournalIncomplete, subjects(), message, remedy));
         }
         problems
     }

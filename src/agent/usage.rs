@@ -5,7 +5,7 @@
 
 mod history;
 mod metrics;
-mod reading;
+mod sample;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -27,9 +27,9 @@ use crate::cluster::view::ClusterView;
 use crate::host::Host;
 use crate::tasks::handle::TasksHandle;
 use crate::usage::history::History;
-use crate::usage::reading::{Reading, TaskReading};
+use crate::usage::sample::{CounterSample, TaskCounters};
 
-/// The time between the two readings of a live measurement. `docker stats` uses the same time.
+/// The time between the two samples of a live measurement. `docker stats` uses the same time.
 const MEASURING_TIME: Duration = Duration::from_secs(1);
 
 const RECORDING_INTERVAL: Duration = Duration::from_secs(15);
@@ -63,7 +63,7 @@ impl UsageMeter {
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::measure`].
+    /// Fails if the counters cannot be read.
     pub(crate) async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {
         Ok(metrics::families(&self.read().await?))
     }
@@ -73,9 +73,9 @@ impl UsageMeter {
         lock(&self.history).export(wall_clock(), period, request.app.as_deref())
     }
 
-    async fn read(&self) -> Result<Reading, AgentError> {
+    async fn read(&self) -> Result<CounterSample, AgentError> {
         if !self.host.has_usage_counters() {
-            return Ok(Reading::default());
+            return Ok(CounterSample::default());
         }
 
         let mut containers = Vec::new();
@@ -89,9 +89,8 @@ impl UsageMeter {
 
         let home = self.home.clone();
         let clock = self.tasks.clock;
-        let reading =
-            spawn_blocking(move || read_kernel(clock.now(), &home, containers, processes));
-        reading.await.map_err(|_| AgentError::stopping())
+        let sample = spawn_blocking(move || read_kernel(clock.now(), &home, containers, processes));
+        sample.await.map_err(|_| AgentError::stopping())
     }
 }
 
@@ -101,7 +100,7 @@ fn read_kernel(
     home: &Home,
     containers: Vec<ContainerSummary>,
     processes: BTreeMap<TaskId, i32>,
-) -> Reading {
+) -> CounterSample {
     let files = KernelFiles::open();
     let machine = files.machine();
     let mut tasks = BTreeMap::new();
@@ -112,27 +111,27 @@ fn read_kernel(
         if !container.has_own_network {
             counters.network = None;
         }
-        tasks.insert(container.task, TaskReading { pid, counters });
+        tasks.insert(container.task, TaskCounters { pid, counters });
     }
 
     let groups: Vec<i32> = processes.values().copied().collect();
     for ((id, group), counters) in processes.into_iter().zip(process_groups(&groups)) {
-        tasks.insert(id, TaskReading { pid: group.unsigned_abs(), counters });
+        tasks.insert(id, TaskCounters { pid: group.unsigned_abs(), counters });
     }
 
     let disk = raptor_sys::disk::space(home.root()).filter(|disk| disk.total_bytes > 0);
-    Reading { at, machine, disk, tasks }
+    CounterSample { at, machine, disk, tasks }
 }
 
 /// Adds a sample to the history every 15 seconds.
 pub(crate) struct UsageRecorder {
     meter: UsageMeter,
-    previous: Reading,
+    previous: CounterSample,
 }
 
 impl UsageRecorder {
     pub(crate) fn new(meter: UsageMeter) -> Self {
-        Self { meter, previous: Reading::default() }
+        Self { meter, previous: CounterSample::default() }
     }
 }
 
@@ -144,11 +143,11 @@ impl Controller for UsageRecorder {
     fn input(_: &ClusterView) {}
 
     async fn reconcile(&mut self, (): &Self::Input) -> ReconcileResult {
-        let reading = self.meter.read().await?;
-        let usage = reading.usage_since(&self.previous);
+        let sample = self.meter.read().await?;
+        let usage = sample.usage_since(&self.previous);
         lock(&self.meter.history).record(wall_clock(), &usage);
 
-        self.previous = reading;
+        self.previous = sample;
         Ok(Requeue::After(RECORDING_INTERVAL))
     }
 }

@@ -356,6 +356,9 @@ pub struct TaskReport {
     /// True if several attempts to stop it have failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unstoppable: bool,
+    /// True if the last exit of its program was a kill for lack of memory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_out_of_memory: bool,
 }
 
 /// Why some members do not publish a port.

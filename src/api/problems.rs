@@ -11,7 +11,7 @@ use raptor_planner::machines::{BlockReason, BlockedAction, FleetPlan};
 use crate::problems::causes::{Dependencies, group_by_cause};
 use crate::{
     AgentStatus, AppState, AppStatus, JobReport, ReportedState, ServiceReport, TaskCounts,
-    UnpublishedPort,
+    TaskReport, UnpublishedPort,
 };
 
 /// For a port that nobody has agreed to open on a public address.
@@ -260,10 +260,51 @@ fn task_problem(subject: &Subject, service: &ServiceReport) -> Option<Problem> {
     let place = task.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
     let message = format!("{name}{place}: {}", task.note);
     let subjects = task.node.iter().map(Subject::member).chain([subject.clone()]);
-    let command = format!("logs {name}");
     let reason = if task.is_unstoppable { Reason::TaskNotStopped } else { Reason::TaskRestarts };
-    let problem = Problem::with_command(reason, subjects, message, &command, "usually says why");
+    let Remedy { text, command } = task_remedy(name, task);
+    let problem = Problem::new(reason, subjects, message, text).offering(&command);
     Some(problem.warning_if(severity == Severity::Warning))
+}
+
+/// The values for [`Problem::remedy`] and [`Problem::command`].
+struct Remedy {
+    text: String,
+    command: String,
+}
+
+/// Returns the remedy for a `task` of `service` that is not ready, or that keeps restarting.
+fn task_remedy(service: &str, task: &TaskReport) -> Remedy {
+    if task.is_unstoppable {
+        let command = format!("service tasks {service}");
+        let text = format!(
+            "restart Docker or the machine that runs the task (`raptor {command}` names it)"
+        );
+        return Remedy { text, command };
+    }
+
+    if task.is_out_of_memory {
+        let command = format!("top {} --since 1h", task.id.app());
+        let text = format!(
+            "raise its `mem_limit` and run `raptor deploy`, or free memory on its member \
+             (`raptor {command}` shows the memory usage)"
+        );
+        return Remedy { text, command };
+    }
+
+    if task.state == ReportedState::Ended {
+        let command = format!("service restart {service}");
+        let text = format!(
+            "`raptor {command}` starts it again (`raptor logs {service}` shows why it exited)"
+        );
+        return Remedy { text, command };
+    }
+
+    // Only the program knows why it fails, so no command of raptor is certain to cure it.
+    let command = format!("logs {service}");
+    let text = format!(
+        "correct the cause that `raptor {command}` shows, and run `raptor deploy` if that changes the app"
+    );
+    Remedy { text, command }
 }
 
 fn readiness_problem(
@@ -288,13 +329,16 @@ fn readiness_problem(
     } else {
         (Reason::TooFewReady, format!("{name} has {ready} of {replicas} tasks ready: {why}"))
     };
-    let (command, effect) = if tasks.is_empty() || !service.engine_problems.is_empty() {
-        (format!("service inspect {name}"), "shows what it waits for")
-    } else {
-        (format!("logs {name}"), "usually says why")
-    };
 
     let unready = tasks.iter().filter(|task| task.state != ReportedState::Ready);
+    let Remedy { text, command } = match unready.clone().find(|task| !task.id.is_one_off()) {
+        Some(task) if service.engine_problems.is_empty() => task_remedy(name, task),
+        _ => {
+            let command = format!("service inspect {name}");
+            Remedy { text: format!("`raptor {command}` shows what it waits for"), command }
+        }
+    };
+
     let members = unready.filter_map(|task| task.node.as_ref()).chain(&service.unreachable_nodes);
     let mut subjects: Vec<Subject> =
         members.map(Subject::member).chain([subject.clone()]).collect();
@@ -304,7 +348,7 @@ fn readiness_problem(
             .extend(service.engine_problems.iter().flat_map(|problem| problem.subjects.clone()));
     }
 
-    let problem = Problem::with_command(reason, subjects, message, &command, effect);
+    let problem = Problem::new(reason, subjects, message, text).offering(&command);
     Some(problem.warning_if(is_harmless))
 }
 
@@ -339,7 +383,12 @@ fn job_problem(
         "`raptor service restart {name}` runs it again, `raptor service stop {name}` gives it up, and \
          `raptor logs {name}` shows its output"
     );
-    Some(Problem::new(reason, subjects, format!("{name}: {what}"), remedy))
+    let message = if reason == Reason::JobFailed && !service.note.is_empty() {
+        format!("{name}: {what}: {}", service.note)
+    } else {
+        format!("{name}: {what}")
+    };
+    Some(Problem::new(reason, subjects, message, remedy))
 }
 
 #[cfg(test)]

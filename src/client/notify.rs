@@ -99,7 +99,11 @@ impl Targets {
                 secret: target.secret.clone(),
                 last_message_at: last_receipt.map(|receipt| receipt.time),
                 failure: failure.map(|problem| problem.message.clone()),
-                muted_until: muted_until.filter(|_| target.format != NotifyFormat::Heartbeat),
+                muted_until: if target.format == NotifyFormat::Heartbeat {
+                    None
+                } else {
+                    muted_until
+                },
             });
         }
         Ok(rows)

@@ -210,6 +210,9 @@ pub struct TaskExit {
     /// True if its status 0 followed `docker stop`, and so does not say that its work is done.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped: bool,
+    /// True if the kernel has killed it for lack of memory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_out_of_memory: bool,
     #[serde(default)]
     pub at: Option<Timestamp>,
 }

@@ -3,7 +3,7 @@
 //! The journal is the only lasting state. It records the beginning and the end of each problem, and each message
 //! that a target has accepted. So any member can continue where another member has stopped.
 //!
-//! [`History`] reads those events, [`Tracker`] compares them with the current problems, and [`Outbox`] selects the
+//! [`History`] reads those events, [`ProblemTracker`] compares them with the current problems, and [`Outbox`] selects the
 //! next message for one target.
 
 mod history;
@@ -18,8 +18,8 @@ use sha2::{Digest as _, Sha256};
 
 pub use crate::alerts::history::History;
 pub use crate::alerts::outbox::{Outbox, OutgoingMessage, Recipient};
-pub use crate::alerts::tracker::{Observation, Tracker};
-pub use crate::alerts::wording::{Origin, test_notification};
+pub use crate::alerts::tracker::{ObservedProblems, ProblemTracker};
+pub use crate::alerts::wording::{MessageSender, test_notification};
 
 /// How long a problem must last before it enters the journal. A lost probe or the restart of a task is shorter.
 const RECORD_AFTER: Duration = Duration::from_secs(10);

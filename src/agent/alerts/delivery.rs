@@ -9,7 +9,7 @@ use raptor_api::notify::{CallTarget, DeliveryError, DeliveryResult, TestTarget};
 use raptor_machines::config::NotifyTarget;
 use raptor_model::notification::Notification;
 use raptor_model::{NodeId, Role, Status};
-use raptor_planner::alerts::{Origin, test_notification};
+use raptor_planner::alerts::{MessageSender, test_notification};
 use raptor_sys::clock::value_id;
 use raptor_sys::sync::lock;
 
@@ -46,11 +46,17 @@ impl Notifier {
     /// Returns the member that sends notifications, or `None` while this member does not know who is reachable.
     pub(super) async fn sender(&self) -> Result<Option<NodeId>, AgentError> {
         let observation = self.cluster.observe().await?;
-        Ok(elect_coordinator(&observation).filter(|_| observation.is_settled))
+        if !observation.is_settled {
+            return Ok(None);
+        }
+        Ok(elect_coordinator(&observation))
     }
 
-    pub(super) fn origin(&self) -> Origin {
-        Origin { cluster: self.cluster.genesis().name.clone(), sender: self.cluster.own_name() }
+    pub(super) fn message_sender(&self) -> MessageSender {
+        MessageSender {
+            cluster: self.cluster.genesis().name.clone(),
+            member: self.cluster.own_name(),
+        }
     }
 
     /// Sends `notification`, or a heartbeat, and tells all members whether the target works.
@@ -198,8 +204,10 @@ pub(crate) async fn test_target(
 ) -> Result<DeliveryResult, AgentError> {
     notifier.target(&request.target)?;
 
-    let other_sender = notifier.sender().await?.filter(|sender| *sender != notifier.cluster.me());
-    if let Some(sender) = other_sender.filter(|_| !request.is_forwarded) {
+    if !request.is_forwarded
+        && let Some(sender) = notifier.sender().await?
+        && sender != notifier.cluster.me()
+    {
         let forwarded = TestTarget { is_forwarded: true, ..request.clone() };
         match notifier.api.call_member(sender, &forwarded).await {
             // The target was added a moment ago, and the coordinator has not received it yet.
@@ -209,6 +217,6 @@ pub(crate) async fn test_target(
     }
 
     let id = value_id().map_err(|error| AgentError::Unavailable(error.to_string()))?;
-    let notification = test_notification(id, &notifier.origin());
+    let notification = test_notification(id, &notifier.message_sender());
     Ok(notifier.deliver(&request.target, Some(notification), 0).await)
 }

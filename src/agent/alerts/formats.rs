@@ -86,13 +86,14 @@ fn shortened(text: &str, bytes_max: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raptor_planner::alerts::{Origin, test_notification};
+    use raptor_planner::alerts::{MessageSender, test_notification};
 
     use super::*;
 
     fn request_with_text(format: NotifyFormat, text: &str) -> WebhookRequest {
-        let origin = Origin { cluster: "lab".parse().unwrap(), sender: "web-1".parse().unwrap() };
-        let mut notification = test_notification("abc".to_owned(), &origin);
+        let sender =
+            MessageSender { cluster: "lab".parse().unwrap(), member: "web-1".parse().unwrap() };
+        let mut notification = test_notification("abc".to_owned(), &sender);
         notification.title = text.to_owned();
         notification.text = text.to_owned();
         request(format, "https://example.org/hook".parse().unwrap(), Some(&notification)).unwrap()

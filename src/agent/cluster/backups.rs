@@ -152,8 +152,11 @@ impl BackupState {
     pub fn problems(&self) -> impl Iterator<Item = Problem> {
         let mut problems: Vec<Problem> =
             self.volume_targets().filter_map(|name| self.late_volumes(name)).collect();
-        for name in self.config.targets.keys() {
-            problems.extend(ARCHIVE.problems(name, &self.record(name)));
+        // Only automatic backups write these records, so nothing would end an old error while they are off.
+        if self.config.every_ms != 0 {
+            for name in self.config.targets.keys() {
+                problems.extend(ARCHIVE.problems(name, &self.record(name)));
+            }
         }
         for name in self.volume_targets() {
             problems.extend(VOLUMES.problems(name, &self.volumes(name)));
@@ -188,8 +191,7 @@ impl BackupPart {
         let mut problems = Vec::new();
         if let Some(why) = &record.error {
             let message = format!("the {} to {target} failed: {why}", self.noun);
-            let effect =
-                "tests the target; once it works, the members try again within five minutes";
+            let effect = "tries again; if that fails, correct the target or its credentials";
             problems.push(Problem::with_command(
                 self.failed,
                 subjects(),
@@ -259,6 +261,21 @@ mod tests {
         assert!(state(at(240), (at(61), at(61)), None).1.contains("are from 1970-01-01 01:01"));
         let failed = (at(126), "the backup of volumes to a failed: x".to_owned());
         assert_eq!(state(at(120), (at(61), at(121)), Some("x")), failed);
+    }
+
+    #[test]
+    fn failure_is_no_problem_after_automatic_backups_are_turned_off() {
+        let targets = [("a".to_owned(), BackupTarget::default())].into();
+        let failed = LastBackup { error: Some("x".to_owned()), ..LastBackup::default() };
+        let mut state = BackupState {
+            config: BackupConfig { every_ms: 1_000, targets, ..BackupConfig::default() },
+            records: [("a".to_owned(), failed)].into(),
+            keys: Vec::new(),
+        };
+        assert_eq!(state.problems().count(), 1);
+
+        state.config.every_ms = 0;
+        assert_eq!(state.problems().count(), 0);
     }
 
     #[test]

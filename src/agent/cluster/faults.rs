@@ -11,11 +11,11 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use raptor_api::bans::BanFault;
 use raptor_model::display::abridged_list;
 use raptor_model::gateway::ListenerError;
-use raptor_model::{Facts, Ipv4Range, Name, Timestamp};
+use raptor_model::{Facts, Ipv4Range, Name, Problem, Reason, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-pub(crate) use crate::cluster::faults::wording::CHANGE_RANGE;
+pub(crate) use crate::cluster::faults::wording::{CHANGE_RANGE, SEPARATE_COPY};
 
 /// Key in the facts: a list of [`Fault`] for each [`Subsystem`] that has any.
 pub(crate) const FAULTS_KEY: &str = "problems";
@@ -64,6 +64,8 @@ pub enum Subsystem {
     Panic,
     /// The member was repeatedly declared dead, although its agent was running.
     Flapping,
+    /// The clock, key and settings of the machine. The member itself describes these problems in more detail.
+    Machine,
 }
 
 impl Subsystem {
@@ -180,8 +182,33 @@ pub enum Fault {
     },
     Flapping,
 
+    ClockSkewed,
+    KeyCopied,
+    ParentUnusable {
+        cause: String,
+    },
+    LocalFileInvalid {
+        cause: String,
+    },
+    AcceptNotApplied,
+
     /// A fault of a newer version, or one that did not fit into the facts.
     Unknown,
+}
+
+impl Fault {
+    /// Returns the fault of [`Subsystem::Machine`] that tells the other members about `problem`, if there is one.
+    pub(crate) fn of_machine(problem: &Problem) -> Option<Self> {
+        let cause = problem.message.clone();
+        match problem.reason {
+            Reason::ClockSkewed => Some(Self::ClockSkewed),
+            Reason::MemberCopied => Some(Self::KeyCopied),
+            Reason::ParentUnusable => Some(Self::ParentUnusable { cause }),
+            Reason::LocalFileInvalid => Some(Self::LocalFileInvalid { cause }),
+            Reason::AcceptNotApplied => Some(Self::AcceptNotApplied),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use raptor_planner::services::forks::{FormerOwner, leftover_problems, lost_fork_
 use raptor_store::document::store::RepairNote;
 use raptor_sys::clock::wall_clock;
 
-use crate::cluster::faults::{FAULTS_KEY, Fault, Faults, Subsystem};
+use crate::cluster::faults::{FAULTS_KEY, Fault, Faults, SEPARATE_COPY, Subsystem};
 use crate::ingress::certificates;
 use crate::net::port_mapping::MappingError;
 use crate::node::Core;
@@ -58,15 +58,19 @@ impl Core {
             faults.set(Subsystem::Flapping, [Fault::Flapping]);
         }
         faults
+            .set(Subsystem::Machine, self.machine_problems().iter().filter_map(Fault::of_machine));
+        faults
     }
 
     /// Describes the faults of this member and of all reachable members. Members with the same fault share a problem.
     fn fault_problems(&self) -> Vec<Problem> {
         let mut members_by_fault = BTreeMap::<(Fault, Role), Vec<Name>>::new();
 
-        // This member's journal reports its problems in more detail.
-        let own = self.own_faults().into_list().filter(|fault| *fault != Fault::JournalIncomplete);
-        for fault in own {
+        // `local_problems` and `machine_problems` describe these faults in more detail.
+        let mut own = self.own_faults();
+        own.set(Subsystem::Journal, []);
+        own.set(Subsystem::Machine, []);
+        for fault in own.into_list() {
             members_by_fault.entry((fault, Role::Full)).or_default().push(self.own_name());
         }
 
@@ -132,7 +136,30 @@ impl Core {
         Problem::new(reason, [Subject::member(self.own_name())], message, remedy)
     }
 
-    /// Returns the problems of this member that it does not tell the others.
+    /// Returns the problems with this machine's clock, key and settings. See [`Subsystem::Machine`].
+    fn machine_problems(&self) -> Vec<Problem> {
+        let name = self.own_name();
+        let mut problems = Vec::new();
+
+        if self.is_copied {
+            let message = format!(
+                "another machine uses {name}'s key, probably on a copy of its disk, and was told to stop"
+            );
+            problems.push(self.own_problem(Reason::MemberCopied, message, SEPARATE_COPY));
+        }
+
+        let link_mode =
+            |node| self.parts.gossip.facts(node).map(|facts| facts.link_mode).unwrap_or_default();
+        let members = &self.document_members().members;
+        problems.extend(self.parts.link_policy.problem(members, self.me(), &name, link_mode));
+
+        problems.extend(self.clock_problem());
+        problems.extend(self.accept_problem());
+        problems.extend(self.parts.features.fleet.faults.borrow().iter().cloned());
+        problems
+    }
+
+    /// Returns the other problems that only this member can describe.
     fn local_problems(&self) -> Vec<Problem> {
         let name = self.own_name();
         let mut problems = Vec::new();
@@ -141,30 +168,16 @@ impl Core {
             let remedy = format!("give {name} fewer labels");
             problems.push(self.own_problem(Reason::FactsRejected, error.clone(), &remedy));
         }
-        if self.is_copied {
-            let message = format!(
-                "another machine uses {name}'s key, probably on a copy of its disk, and was told to stop"
-            );
-            let remedy = "run `sudo raptor clean` there to make it a separate machine";
-            problems.push(self.own_problem(Reason::MemberCopied, message, remedy));
-        }
         if !self.is_ready() {
             let message = format!("{name} has not received the cluster's document yet");
             problems.push(self.own_problem(Reason::DocumentNotReceived, message, WAIT_FOR_MEMBER));
         }
-        problems.extend(self.clock_problem());
         problems.extend(self.ahead_problem());
-
-        let link_mode =
-            |node| self.parts.gossip.facts(node).map(|facts| facts.link_mode).unwrap_or_default();
-        let members = &self.document_members().members;
-        problems.extend(self.parts.link_policy.problem(members, self.me(), &name, link_mode));
         problems.extend(self.parts.repairs.iter().map(|repair| self.repair_problem(repair)));
         problems.extend(self.parts.features.journal.problems(&name));
         problems.extend(self.recent_notices());
         problems.extend(self.mapping_problem());
         problems.extend(self.no_full_member_problem());
-        problems.extend(self.accept_problem());
         problems
     }
 
@@ -191,6 +204,7 @@ impl Core {
         problems.extend(self.member_problems());
         problems.extend(self.isolation_problem());
 
+        problems.extend(self.machine_problems());
         problems.extend(self.local_problems());
         problems.extend(self.old_volume_problems());
         problems.extend(self.restore_problem());
@@ -198,7 +212,6 @@ impl Core {
         problems.extend(self.ipv4_problem());
         problems.extend(self.theft_problems());
         problems.extend(self.upgrade_view().problems());
-        problems.extend(features.fleet.faults.borrow().iter().cloned());
         problems.extend(certificates::problems(&self.committed, &features.vault));
 
         let evicted = &self.document_members().evicted;

@@ -231,13 +231,21 @@ impl KnownApp {
 
 /// See [`ServiceReport::depends_on`].
 fn dependencies(app: &str, target: &ServiceTarget) -> BTreeSet<Subject> {
-    let services = target.needs.iter().map(|need| &need.service).chain(&target.beside);
-    let services = services.map(|service| Subject::service(app, service));
-    let volumes = target.binds.iter().filter_map(|resource| match resource {
-        HostResource::Volume(name) => Some(Subject::volume(name)),
-        _ => None,
-    });
-    services.chain(volumes).collect()
+    let mut subjects: BTreeSet<Subject> =
+        target.needs.iter().map(|need| Subject::service(app, &need.service)).collect();
+
+    // With `network_mode: service:NAME`, a task cannot start before the owner of its network.
+    if let Some(network_owner) = &target.beside {
+        subjects.insert(Subject::service(app, network_owner));
+    }
+
+    // Unlike `holds`, `binds` includes the volumes that the service only reads.
+    for resource in &target.binds {
+        if let HostResource::Volume(name) = resource {
+            subjects.insert(Subject::volume(name));
+        }
+    }
+    subjects
 }
 
 /// How long a server may run before it is odd that it does not listen.

@@ -57,8 +57,10 @@ impl Controller for MetricsListener {
 
     fn input(view: &ClusterView) -> Option<u16> {
         // A worker may not request the metrics of other members.
-        let is_worker = view.document.workers.contains_key(&view.me);
-        view.document.metrics_port.filter(|_| !is_worker)
+        if view.document.workers.contains_key(&view.me) {
+            return None;
+        }
+        view.document.metrics_port
     }
 
     async fn reconcile(&mut self, port: &Option<u16>) -> ReconcileResult {

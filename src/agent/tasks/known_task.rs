@@ -444,6 +444,7 @@ impl KnownTask {
                 note: redact(note),
                 severity,
                 is_unstoppable: self.failed_stops.0 >= FAILING_STOPS,
+                is_out_of_memory: self.last_exit.as_ref().is_some_and(|exit| exit.is_out_of_memory),
             },
             fingerprint: self.fingerprint.clone(),
             condition: state,

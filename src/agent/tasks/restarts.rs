@@ -9,6 +9,9 @@ use raptor_model::{Moment, Severity};
 const BURST_MIN: usize = 3;
 const BURST_TIME: Duration = Duration::from_secs(10 * 60);
 
+/// A task that has run for less than this since a burst may still be crashing.
+const STABLE_TIME_MIN: Duration = Duration::from_secs(60);
+
 /// For so long a restart is a warning.
 const WARNING_TIME: Duration = Duration::from_secs(60 * 60);
 
@@ -33,10 +36,21 @@ impl Restarts {
         self.0.back().map_or(0, |last| self.within(*last, BURST_TIME).count())
     }
 
+    /// Returns whether the task has restarted often, and has not yet run for long enough to count as stable.
+    fn is_crash_loop(&self, now: Moment) -> bool {
+        let burst: Vec<Moment> = self.within(now, BURST_TIME).collect();
+        let Some(latest) = burst.last_chunk::<BURST_MIN>() else { return false };
+
+        // A task that crashes every three minutes proves nothing by running for two minutes.
+        let intervals = latest.windows(2).map(|pair| pair[1].since(pair[0]));
+        let stable_time =
+            intervals.map(|interval| interval * 2).fold(STABLE_TIME_MIN, Duration::max);
+        now.since(latest[BURST_MIN - 1]) < stable_time
+    }
+
     /// `restarted 4 times in 3 minutes`; none if it has been quiet for long.
     pub(crate) fn summary(&self, now: Moment) -> Option<(Severity, String)> {
-        let is_burst = self.within(now, BURST_TIME).count() >= BURST_MIN;
-        let (severity, time) = if is_burst {
+        let (severity, time) = if self.is_crash_loop(now) {
             (Severity::Problem, BURST_TIME)
         } else {
             (Severity::Warning, WARNING_TIME)
@@ -62,15 +76,31 @@ mod tests {
         restarts.add(at(0), 1);
         let said = |severity, text: &str| Some((severity, text.to_owned()));
         assert_eq!(restarts.summary(at(0)), said(Severity::Warning, "restarted a minute ago"));
-        restarts.add(at(2), 3);
+        restarts.add(at(2), 2);
+        restarts.add(at(3), 1);
         assert_eq!(
             restarts.summary(at(3)),
             said(Severity::Problem, "restarted 4 times in 3 minutes")
         );
         let later = said(Severity::Warning, "restarted 4 times in 20 minutes");
         assert_eq!(restarts.summary(at(20)), later);
-        assert_eq!((restarts.summary(at(62)), restarts.last_burst()), (None, 4));
+        assert_eq!((restarts.summary(at(63)), restarts.last_burst()), (None, 4));
         restarts.add(at(63), u32::MAX);
         assert_eq!(restarts.last_burst(), KEPT_MAX);
+    }
+
+    #[test]
+    fn crash_loop_ends_when_the_task_has_outlived_twice_its_interval() {
+        let at = |seconds| Moment::at(Duration::from_secs(seconds));
+        for (interval, stable_after) in [(1, 60), (50, 100), (120, 240)] {
+            let mut restarts = Restarts::default();
+            for restart in 0..5 {
+                restarts.add(at(restart * interval), 1);
+            }
+
+            let stable_at = 4 * interval + stable_after;
+            assert!(restarts.is_crash_loop(at(stable_at - 1)), "{interval}");
+            assert!(!restarts.is_crash_loop(at(stable_at)), "{interval}");
+        }
     }
 }

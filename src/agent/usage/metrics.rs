@@ -4,7 +4,7 @@ use raptor_api::metrics::count;
 use raptor_api::{MetricFamily, MetricKind};
 use raptor_sys::usage::Counters;
 
-use crate::usage::reading::Reading;
+use crate::usage::sample::CounterSample;
 
 /// A metric that exists as both `raptor_member_SUFFIX` and `raptor_task_SUFFIX`.
 struct Metric {
@@ -65,17 +65,17 @@ const METRICS: [Metric; 8] = [
     },
 ];
 
-pub(super) fn families(reading: &Reading) -> Vec<MetricFamily> {
+pub(super) fn families(sample: &CounterSample) -> Vec<MetricFamily> {
     let mut families = Vec::new();
 
     for Metric { suffix, kind, help, value } in METRICS {
         let mut member = MetricFamily::new(&format!("raptor_member_{suffix}"), kind, help);
-        if let Some(value) = value(&reading.machine) {
+        if let Some(value) = value(&sample.machine) {
             member = member.with(&[], value);
         }
 
         let mut tasks = MetricFamily::new(&format!("raptor_task_{suffix}"), kind, help);
-        for (id, task) in &reading.tasks {
+        for (id, task) in &sample.tasks {
             let Some(value) = value(&task.counters) else { continue };
             let name = id.to_string();
             let labels = [("app", id.app()), ("service", id.service()), ("task", name.as_str())];
@@ -84,7 +84,7 @@ pub(super) fn families(reading: &Reading) -> Vec<MetricFamily> {
         families.extend([member, tasks]);
     }
 
-    if let Some(disk) = reading.disk {
+    if let Some(disk) = sample.disk {
         let gauge = |name, help, bytes| {
             MetricFamily::new(name, MetricKind::Gauge, help).with(&[], count(bytes))
         };

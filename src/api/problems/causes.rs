@@ -84,7 +84,6 @@ fn explains(cause: &Problem, effect: &Problem, dependencies: &Dependencies) -> b
             | Reason::TooFewReady
             | Reason::ChangesNotSaved
             | Reason::JournalIncomplete
-            | Reason::JournalNotSaved
             | Reason::CopyBehind,
         ) => shares(SubjectKind::Member),
 

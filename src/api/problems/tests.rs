@@ -90,6 +90,28 @@ fn problems_of_a_service_are_also_about_the_members_that_cause_them() {
 }
 
 #[test]
+fn remedy_of_a_service_fits_the_fault_of_its_task() {
+    let mut killed = task("starting");
+    killed["is_out_of_memory"] = json!(true);
+
+    for (task, expected) in [
+        (killed, "raise its `mem_limit`"),
+        (task("ended"), "`raptor service restart shop/db` starts it again"),
+        (task("unhealthy"), "correct the cause that `raptor logs shop/db` shows"),
+    ] {
+        let problems = of_apps(&[app("degraded", &json!({"ready": 0, "tasks": [task]}))]);
+        assert!(problems[0].remedy.starts_with(expected), "{}", problems[0]);
+    }
+}
+
+#[test]
+fn message_of_a_failed_job_has_its_exit_code() {
+    let failed = json!({"ready": 0, "tasks": [], "job": {"state": "failed"}, "note": "exited 3"});
+    let problems = of_apps(&[app("degraded", &failed)]);
+    assert_eq!(problems[0].message, "shop/db: its last run has failed: exited 3");
+}
+
+#[test]
 fn silent_engine_is_named_once_and_before_its_services() {
     let changes = json!({
         "ready": 0, "note": "Docker does not answer on c", "tasks": [task("unknown")],

@@ -161,8 +161,8 @@ fn note(app: &AppStatus, service: &ServiceReport) -> String {
     let engines: Vec<String> = service.engine_problems.iter().map(ToString::to_string).collect();
     let lately = service.tasks.iter().find(|task| task.severity.is_some()).map(|task| &task.note);
     let ports = service.unpublished.iter().map(|port| &port.message);
-    let old_tasks = old_tasks_note(service);
-    let own = std::iter::once(&service.note).chain(&old_tasks).chain(ports).chain(lately);
+    let count_note = old_tasks_note(service).or_else(|| extra_tasks_note(service));
+    let own = std::iter::once(&service.note).chain(&count_note).chain(ports).chain(lately);
     let mut notes: Vec<&str> = Vec::new();
     for note in error.into_iter().chain(&engines).chain(own) {
         if !note.is_empty() && !notes.iter().any(|known| known.contains(note.as_str())) {
@@ -183,6 +183,16 @@ fn old_tasks_note(service: &ServiceReport) -> Option<String> {
         0 => None,
         1 => Some("1 old task is still ready".to_owned()),
         count => Some(format!("{count} old tasks are still ready")),
+    }
+}
+
+/// A member that returns still runs the tasks that were replaced meanwhile. This note explains counts such as `4/2`.
+fn extra_tasks_note(service: &ServiceReport) -> Option<String> {
+    let counts = service.counts?;
+    match counts.ready.saturating_sub(counts.replicas) {
+        0 => None,
+        1 => Some("1 extra task will be stopped".to_owned()),
+        count => Some(format!("{count} extra tasks will be stopped")),
     }
 }
 

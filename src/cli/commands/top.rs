@@ -70,8 +70,9 @@ async fn refresh<'a>(
     loop {
         match usage::measure(&connection, scope).await {
             Ok(usage) => {
-                let (rows, _) = terminal::size();
-                let screen = CurrentUsage { usage, shows_members }.screen(usize::from(rows));
+                let (rows, columns) = terminal::size();
+                let screen =
+                    CurrentUsage { usage, shows_members }.screen(rows.into(), columns.into());
                 output::print_raw(CLEAR_SCREEN)?;
                 output::print(&screen)?;
             }

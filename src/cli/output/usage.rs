@@ -26,8 +26,8 @@ pub struct CurrentUsage {
 }
 
 impl CurrentUsage {
-    /// Returns the live view for a terminal with `rows` lines. Warnings come first, so that they are never cut off.
-    pub fn screen(&self, rows: usize) -> String {
+    /// Returns the live view for a terminal of this size. Warnings come first, so that they are never hidden.
+    pub fn screen(&self, rows: usize, columns: usize) -> String {
         let tables = self.tables();
         let mut lines: Vec<String> = self.usage.unreachable.iter().map(warning).collect();
         lines.extend(tables.lines().map(str::to_owned));
@@ -37,7 +37,10 @@ impl CurrentUsage {
             let hidden = lines.split_off(rows.saturating_sub(2)).len();
             lines.push(format!("{hidden} more lines; `raptor top | less` shows all"));
         }
-        lines.join("\n") + "\n"
+
+        // A wrapped line would take two rows. Like `top`, the view cuts off what does not fit.
+        let fitting = |line: &String| line.chars().take(columns).collect::<String>() + "\n";
+        lines.iter().map(fitting).collect()
     }
 
     fn tables(&self) -> String {
@@ -245,9 +248,10 @@ mod tests {
 
     #[test]
     fn live_view_fits_the_terminal_and_keeps_its_warnings() {
-        assert_eq!(sample().screen(8).lines().count(), 7);
+        assert_eq!(sample().screen(8, 80).lines().count(), 7);
+        assert_eq!(sample().screen(8, 50).lines().map(str::len).max(), Some(50));
 
-        let screen = sample().screen(7);
+        let screen = sample().screen(7, 80);
         let lines: Vec<&str> = screen.lines().collect();
         assert_eq!(lines.len(), 6);
         assert_eq!(lines[0], "warning: b and its tasks are missing: timeout");

@@ -110,7 +110,8 @@ type ActionResult = Result<ActionResponse, CommandError>;
 ///
 /// # Errors
 ///
-/// Fails like the action's command, and if that command would ask a question to which the user has not agreed.
+/// Returns the errors of the command that the action stands for. Also fails if that command would ask a question to
+/// which the user has not agreed.
 pub async fn perform(
     globals: &GlobalOptions,
     connection: &Connection,

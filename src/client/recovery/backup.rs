@@ -10,11 +10,13 @@ use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, identity_file};
 use raptor_machines::recovery_key;
+use raptor_model::FieldChange;
 use raptor_store::backup::{BackupLocation, Credentials, StoreAccess, catalog, store};
+use raptor_store::document::{BACKUPS, CONFIG};
 use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::change::PlannedChange;
 use crate::configuration::trust;
@@ -90,7 +92,7 @@ pub async fn plan_backup(
         let outcomes =
             write(session, &connection.status, &document, &secrets, &targets, keep).await?;
         if outcomes.iter().any(|outcome| outcome.error.is_none()) {
-            record(session, &connection.client).await;
+            record(session, &connection.client, &document).await;
         }
         let targets = volume_targets(&document).into_iter().map(|(name, _)| name);
         let targets = targets.filter(|_| options.targets.is_empty()).collect();
@@ -113,9 +115,20 @@ impl Serialize for Backups {
     }
 }
 
-/// For `raptor doctor`. The backup is good without it.
-async fn record(session: &Session, client: &ApiClient) {
-    let changes = vec![fields::backup(MANUAL_BACKUP).set(&json!({ "at": wall_clock() }))];
+/// Records the time of this backup for `raptor doctor`, and makes the members retry their failed backups at once.
+/// The backup is valid even if this fails.
+async fn record(session: &Session, client: &ApiClient, document: &Value) {
+    let mut changes = vec![fields::backup(MANUAL_BACKUP).set(&json!({ "at": wall_clock() }))];
+
+    // A target that works from this host may still fail on the members, so only their own attempt ends the problem.
+    for target in document[CONFIG]["backup"]["targets"].as_object().into_iter().flat_map(Map::keys)
+    {
+        if document[BACKUPS][target]["error"].is_string() {
+            changes
+                .push(FieldChange::Unset { path: fields::backup(target).path().join("tried_at") });
+        }
+    }
+
     if let Err(error) = client.write(&WriteRequest { note: "backup".to_owned(), changes }).await {
         session.note(&format!("the cluster could not record the time of this backup: {error}"));
     }

@@ -124,7 +124,7 @@ pub struct PlannedRecovery {
 ///
 /// # Errors
 ///
-/// Fails like [`PlannedRecovery::prepare`].
+/// Fails if the volume's owner is reachable, or if there is no copy.
 pub async fn recover(
     session: &Session,
     connection: Connection,
@@ -167,6 +167,13 @@ impl PlannedRecovery {
         let mut images = client.call(&ListImages).await.unwrap_or_default();
         images.retain(|_| request.from.is_none());
         session.warn_all(&caveats(&planned.plan, &members, &images));
+        if connection.status.may_be_cut_off() {
+            session.note(&format!(
+                "warning: {} may itself be cut off from the other members; check that the volume's owner is \
+                 really down",
+                connection.status.name
+            ));
+        }
 
         let apps = if request.from.is_none() { client.apps().await.ok() } else { None };
         let copies = apps.iter().flatten().flat_map(|app| &app.volumes);

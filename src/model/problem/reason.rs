@@ -72,7 +72,7 @@ reasons! {
         PortNotMapped,
     ]
     Document: [DocumentNotReceived, DocumentRepaired, RecordUnreadable, ChangeOverwritten, MemberReverted]
-    Journal: [JournalIncomplete, JournalNotSaved, JournalDamaged]
+    Journal: [JournalIncomplete]
     Configuration: [SettingInvalid, LocalFileInvalid, AcceptNotApplied]
     Upgrade: [UpgradeStopped, UpgradeUnfinished, VersionOlder]
     Fleet: [
@@ -179,19 +179,18 @@ impl Reason {
         )
     }
 
-    /// Returns whether the members disagree about such a problem, because only one of them can see it.
+    /// Returns whether only the affected member reports such a problem.
+    ///
+    /// That member cannot reach the others, or they already know the cause: a wrong clock.
     pub fn is_local(self) -> bool {
-        matches!(self.kind(), ProblemKind::Clock | ProblemKind::Journal)
-            || matches!(
-                self,
-                Self::MemberIsolated
-                    | Self::MemberCopied
-                    | Self::FactsRejected
-                    | Self::ParentUnusable
-                    | Self::DocumentNotReceived
-                    | Self::DocumentRepaired
-                    | Self::LocalFileInvalid
-                    | Self::AcceptNotApplied
-            )
+        matches!(
+            self,
+            Self::MemberIsolated
+                | Self::FactsRejected
+                | Self::DocumentNotReceived
+                | Self::DocumentRepaired
+                | Self::ClockSetBack
+                | Self::ChangesDatedAhead
+        )
     }
 }

@@ -62,8 +62,10 @@ impl Subject {
 
     /// Returns the name of the app if this is an app or a service.
     pub fn app_name(&self) -> Option<&str> {
-        let is_of_app = matches!(self.kind, SubjectKind::App | SubjectKind::Service);
-        self.name.split('/').next().filter(|_| is_of_app)
+        match self.kind {
+            SubjectKind::App | SubjectKind::Service => self.name.split('/').next(),
+            _ => None,
+        }
     }
 
     pub fn volume(name: impl Display) -> Self {

@@ -6,8 +6,8 @@ use raptor_model::notification::{FiringProblem, MachineChange, Notification, Res
 use raptor_model::{EventDetail, EventKind, NewEvent, Problem, Reason, Timestamp};
 
 use crate::alerts::history::{Episode, EpisodeEnd, History};
-use crate::alerts::tracker::{Observation, Tracker};
-use crate::alerts::wording::{self, Entries, Origin};
+use crate::alerts::tracker::{ObservedProblems, ProblemTracker};
+use crate::alerts::wording::{self, Entries, MessageSender};
 use crate::alerts::{NOTIFY_AFTER, derived_id};
 
 /// How long a new coordinator waits before its first message. Its predecessor may still be sending, and the receipt
@@ -45,9 +45,9 @@ pub struct OutgoingMessage {
 
 /// All that decides which messages are due. `tracker` and `history` must be up to date with `observation`.
 pub struct Outbox<'a> {
-    pub origin: &'a Origin,
-    pub observation: &'a Observation,
-    pub tracker: &'a Tracker,
+    pub sender: &'a MessageSender,
+    pub observation: &'a ObservedProblems,
+    pub tracker: &'a ProblemTracker,
     pub history: &'a History,
     pub muted_until: Option<Timestamp>,
 }
@@ -90,7 +90,7 @@ impl<'a> Outbox<'a> {
         };
 
         let id = derived_id(reported.iter().map(String::as_str));
-        let notification = wording::notification(id, self.origin, entries);
+        let notification = wording::notification(id, self.sender, entries);
         let receipts =
             reported.chunks(RECEIPT_IDS_MAX).map(|ids| receipt(recipient, ids)).collect();
         Some(OutgoingMessage { notification, receipts })

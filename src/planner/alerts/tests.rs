@@ -10,7 +10,7 @@ const STEP: Duration = Duration::from_secs(5);
 /// A coordinator with a journal, and a target that accepts every message.
 struct Sender {
     now: Timestamp,
-    tracker: Tracker,
+    tracker: ProblemTracker,
     journal: Vec<Event>,
     is_target_up: bool,
     deploying_apps: BTreeSet<String>,
@@ -21,7 +21,7 @@ impl Sender {
         let now = Timestamp::from_millis(1_000_000_000);
         Self {
             now,
-            tracker: Tracker::default(),
+            tracker: ProblemTracker::default(),
             journal: Vec::new(),
             is_target_up: true,
             deploying_apps: BTreeSet::new(),
@@ -30,7 +30,8 @@ impl Sender {
 
     /// Observes `problems` for some time, and returns the messages that were sent meanwhile.
     fn observe(&mut self, problems: &[Problem], seconds: u64) -> Vec<Notification> {
-        let origin = Origin { cluster: "lab".parse().unwrap(), sender: "a".parse().unwrap() };
+        let sender =
+            MessageSender { cluster: "lab".parse().unwrap(), member: "a".parse().unwrap() };
         let recipient = Recipient {
             name: "pager".to_owned(),
             url_version: "1".to_owned(),
@@ -40,7 +41,7 @@ impl Sender {
         let mut sent = Vec::new();
         for _ in 0..seconds / STEP.as_secs() {
             self.now = self.now.after(STEP);
-            let observation = Observation {
+            let observation = ObservedProblems {
                 now: self.now,
                 problems: problems.to_vec(),
                 deploying_apps: self.deploying_apps.clone(),
@@ -50,13 +51,15 @@ impl Sender {
             self.record(events);
 
             let outbox = Outbox {
-                origin: &origin,
+                sender: &sender,
                 observation: &observation,
                 tracker: &self.tracker,
                 history: &History::new(&self.journal),
                 muted_until: None,
             };
-            if let Some(message) = outbox.next_message(&recipient).filter(|_| self.is_target_up) {
+            if self.is_target_up
+                && let Some(message) = outbox.next_message(&recipient)
+            {
                 self.record(message.receipts);
                 sent.push(message.notification);
             }
@@ -172,7 +175,7 @@ fn successor_without_the_receipt_sends_the_same_id() {
     let first = sender.observe(&problem, 70).remove(0);
 
     // The successor has not even received the beginning.
-    sender.tracker = Tracker::default();
+    sender.tracker = ProblemTracker::default();
     sender.journal.clear();
     let [second] = &sender.observe(&problem, 300)[..] else { panic!() };
     assert_eq!(second.id, first.id);

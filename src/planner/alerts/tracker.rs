@@ -16,7 +16,7 @@ use crate::alerts::{END_AFTER, END_FLAPPING_AFTER, RECORD_AFTER, derived_id, wor
 /// A longer time between two observations means that the agent was suspended, or that its clock has jumped.
 const OBSERVATION_GAP_MAX: Duration = Duration::from_secs(30);
 
-/// How long `raptor status` counts the restarts of a task as a problem.
+/// The longest time for which `raptor status` counts the restarts of a task as a problem.
 const RESTARTS_WINDOW: Duration = Duration::from_mins(10);
 
 /// The most members that an event lists.
@@ -24,7 +24,7 @@ const MEMBERS_MAX: usize = 8;
 
 /// The problems of the cluster at one time.
 #[derive(Debug, Clone)]
-pub struct Observation {
+pub struct ObservedProblems {
     pub now: Timestamp,
     /// The list of `raptor status`, with its warnings.
     pub problems: Vec<Problem>,
@@ -34,7 +34,7 @@ pub struct Observation {
     pub isolated_observer: Option<Name>,
 }
 
-impl Observation {
+impl ObservedProblems {
     /// Returns the problems that the journal records.
     ///
     /// Most consequences add nothing to their cause, such as an outdated copy on a dead member.
@@ -58,7 +58,7 @@ impl Observation {
 
 /// What one member has seen since it became the coordinator.
 #[derive(Debug, Default)]
-pub struct Tracker {
+pub struct ProblemTracker {
     /// The times of the first and the last observation without a gap between them.
     watched: Option<TimeSpan>,
     /// When each present problem was first seen.
@@ -73,9 +73,9 @@ struct TimeSpan {
     last: Timestamp,
 }
 
-impl Tracker {
+impl ProblemTracker {
     /// Returns the events that `history` lacks. The caller must add them before the next call.
-    pub fn update(&mut self, observation: &Observation, history: &History) -> Vec<NewEvent> {
+    pub fn update(&mut self, observation: &ObservedProblems, history: &History) -> Vec<NewEvent> {
         let now = observation.now;
         self.note_observation(now);
 
@@ -123,7 +123,7 @@ impl Tracker {
     /// A consequence often outlasts its cause by some seconds. Its clock starts only when the cause is gone.
     fn update_first_seen(
         &mut self,
-        observation: &Observation,
+        observation: &ObservedProblems,
         present: &BTreeSet<ProblemKey>,
         history: &History,
     ) {
@@ -140,7 +140,7 @@ impl Tracker {
         }
     }
 
-    fn beginnings(&self, observation: &Observation, history: &History) -> Vec<NewEvent> {
+    fn beginnings(&self, observation: &ObservedProblems, history: &History) -> Vec<NewEvent> {
         let mut events = Vec::new();
         let mut handled = BTreeSet::new();
         for problem in observation.recorded_problems() {
@@ -169,7 +169,7 @@ impl Tracker {
 
     fn ends(
         &mut self,
-        observation: &Observation,
+        observation: &ObservedProblems,
         present: &BTreeSet<ProblemKey>,
         history: &History,
     ) -> Vec<NewEvent> {
@@ -218,7 +218,7 @@ fn repeats_crash_loop(key: &ProblemKey, history: &History, now: Timestamp) -> bo
 fn is_hidden(
     start: &ProblemStart,
     present: &BTreeSet<ProblemKey>,
-    observation: &Observation,
+    observation: &ObservedProblems,
 ) -> bool {
     let key = &start.key;
     let has = |reason| present.contains(&ProblemKey { reason, subject: None });

@@ -22,11 +22,11 @@ const LINES_MAX: usize = 6;
 /// The most problems whose remedies and consequences are in the text of a notification.
 const DESCRIBED_MAX: usize = 3;
 
-/// Where a notification comes from.
+/// The member that sends a notification, and its cluster.
 #[derive(Debug, Clone)]
-pub struct Origin {
+pub struct MessageSender {
     pub cluster: Name,
-    pub sender: Name,
+    pub member: Name,
 }
 
 /// What a notification reports.
@@ -69,11 +69,15 @@ pub(super) fn summary(episode: &Episode, ended_at: Timestamp) -> String {
 }
 
 /// Returns the message of `raptor notify test`.
-pub fn test_notification(id: String, origin: &Origin) -> Notification {
-    notification(id, origin, Entries::default())
+pub fn test_notification(id: String, sender: &MessageSender) -> Notification {
+    notification(id, sender, Entries::default())
 }
 
-pub(super) fn notification(id: String, origin: &Origin, entries: Entries<'_>) -> Notification {
+pub(super) fn notification(
+    id: String,
+    sender: &MessageSender,
+    entries: Entries<'_>,
+) -> Notification {
     let Entries { problems, resolved, machines, remaining } = entries;
 
     let (status, title) = if let Some(firing) = problems.first() {
@@ -109,12 +113,12 @@ pub(super) fn notification(id: String, origin: &Origin, entries: Entries<'_>) ->
     if status == NotificationStatus::Test {
         paragraphs.push(format!("{title}."));
     }
-    paragraphs.push(format!("Sent by {} for the cluster {}.", origin.sender, origin.cluster));
+    paragraphs.push(format!("Sent by {} for the cluster {}.", sender.member, sender.cluster));
 
     Notification {
         id,
-        cluster: origin.cluster.clone(),
-        sender: origin.sender.clone(),
+        cluster: sender.cluster.clone(),
+        sender: sender.member.clone(),
         status,
         title,
         text: paragraphs.join("\n\n"),

@@ -130,7 +130,12 @@ impl Events {
     ) -> Option<TaskExit> {
         let exit = *lock(&self.state).exits.get(&task.to_string())?;
         let reason = exit.is_out_of_memory.then(|| out_of_memory_reason(memory_limit_bytes));
-        Some(TaskExit { code: exit.code, reason, ..TaskExit::default() })
+        Some(TaskExit {
+            code: exit.code,
+            reason,
+            is_out_of_memory: exit.is_out_of_memory,
+            ..TaskExit::default()
+        })
     }
 
     pub(super) fn was_signalled(&self, task: &TaskId) -> bool {

@@ -269,19 +269,25 @@ impl Container {
         if self.state.status == "exited" && (self.is_cut_off || lacks_file || lacks_lease) {
             let reason =
                 Some(if lacks_lease { NO_LEASE } else { "its machine has rebooted" }.to_owned());
-            return TaskExit { code: None, reason, is_stopped: false, at };
+            return TaskExit { reason, at, ..TaskExit::default() };
         }
         // A boot removes the pins, and a pin is useless once a task has deleted its file.
         if self.state.status == "exited" && error.contains(PINS_DIRECTORY) {
             let reason = Some("it waits for the agent to mount its paths again".to_owned());
-            return TaskExit { code: None, reason, is_stopped: false, at };
+            return TaskExit { reason, at, ..TaskExit::default() };
         }
         let reason = if *out_of_memory {
             Some(out_of_memory_reason(self.memory_limit_bytes()))
         } else {
             Some(error.clone()).filter(|error| !error.is_empty())
         };
-        TaskExit { code: Some(*exit_code), reason, is_stopped: self.is_stopped, at }
+        TaskExit {
+            code: Some(*exit_code),
+            reason,
+            is_stopped: self.is_stopped,
+            is_out_of_memory: *out_of_memory,
+            at,
+        }
     }
 
     /// The task in it; none if it lacks raptor's labels.

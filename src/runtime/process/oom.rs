@@ -3,10 +3,12 @@
 //! A process task has no cgroup, and the kernel's log needs privileges. But the kernel counts its OOM kills, so a
 //! `SIGKILL` just after that counter has increased almost certainly came from the OOM killer.
 
+use raptor_model::TaskExit;
+
 /// The exit code that a shell reports for `SIGKILL`.
 const KILLED: i32 = 128 + 9;
 
-/// The last two readings of the counter. They are `None` on systems without it.
+/// Remembers the kernel's count of OOM kills at the last two checks. A count is `None` if the system has no counter.
 pub(super) struct OomWatch {
     /// A large process takes time to exit, so `newer` may already include its kill.
     older: Option<u64>,
@@ -23,10 +25,12 @@ impl OomWatch {
         self.older = std::mem::replace(&mut self.newer, kills);
     }
 
-    /// Returns the reason for an exit with `code`, if that reason is a lack of memory. `kills` is the counter now.
-    pub(super) fn reason(&self, code: Option<i32>, kills: Option<u64>) -> Option<String> {
-        let has_killed = kills? > self.older?;
-        (has_killed && code == Some(KILLED)).then(|| "killed for lack of memory".to_owned())
+    /// Describes an exit with `code`, including whether it was an OOM kill. `kills` is the counter now.
+    pub(super) fn describe_exit(&self, code: Option<i32>, kills: Option<u64>) -> TaskExit {
+        let has_killed = self.older.is_some() && kills > self.older;
+        let is_out_of_memory = has_killed && code == Some(KILLED);
+        let reason = is_out_of_memory.then(|| "killed for lack of memory".to_owned());
+        TaskExit { code, reason, is_out_of_memory, ..TaskExit::default() }
     }
 }
 
@@ -37,12 +41,12 @@ mod tests {
     #[test]
     fn only_a_sigkill_soon_after_an_oom_kill_is_blamed_on_memory() {
         let mut watch = OomWatch::new(Some(4));
-        assert_eq!(watch.reason(Some(137), Some(4)), None);
-        assert_eq!(watch.reason(Some(1), Some(5)), None);
+        assert!(!watch.describe_exit(Some(137), Some(4)).is_out_of_memory);
+        assert!(!watch.describe_exit(Some(1), Some(5)).is_out_of_memory);
 
         watch.record(Some(5));
-        assert_eq!(watch.reason(Some(137), Some(5)).as_deref(), Some("killed for lack of memory"));
+        assert!(watch.describe_exit(Some(137), Some(5)).is_out_of_memory);
         watch.record(Some(5));
-        assert_eq!(watch.reason(Some(137), Some(5)), None);
+        assert!(!watch.describe_exit(Some(137), Some(5)).is_out_of_memory);
     }
 }

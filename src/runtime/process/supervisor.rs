@@ -251,9 +251,9 @@ impl Supervisor {
         loop {
             tokio::select! {
                 code = program.ended() => {
-                    let reason = oom.reason(code, oom_kills());
+                    let exit = oom.describe_exit(code, oom_kills());
                     program.end_group(Instant::now()).await;
-                    return Ended::ByItself(TaskExit { code, reason, at: Some(now()), ..TaskExit::default() });
+                    return Ended::ByItself(TaskExit { at: Some(now()), ..exit });
                 }
                 _ = terminate.recv() => {
                     return Ended::Stopped(self.stop(program, terminate).await);

@@ -248,3 +248,28 @@ fn members_make_scheduled_backups_and_restore_refuses_altered_ones() {
     let output = restore_error(&forged);
     assert!(output.contains("nothing proves that a member of default made it"), "{output}");
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn backup_by_hand_ends_the_problem_of_a_repaired_target_at_once() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(1);
+    let obstacle = sandbox.path().join("nas");
+    fs::write(&obstacle, "a file where the directory should be").unwrap();
+    let targets = json!({"nas": {"url": obstacle.join("backups")}});
+    let backup = json!({"every_ms": 3_600_000, "targets": targets});
+    sandbox.raptor(["config", "set", "backup", &backup.to_string()]).success();
+    wait_until(MENDED, "the failed backup", || {
+        let status = status(&sandbox);
+        if status["details"][0]["reason"] == "backup_failed" { Ok(()) } else { Err(status) }
+    });
+
+    fs::remove_file(&obstacle).unwrap();
+    sandbox.raptor(["backup"]).success();
+
+    // The member would retry by itself after a minute.
+    wait_until(Duration::from_secs(30), "the end of the problem", || {
+        let status = status(&sandbox);
+        if status["problems"] == json!([]) { Ok(()) } else { Err(status) }
+    });
+}

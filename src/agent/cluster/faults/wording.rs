@@ -13,6 +13,12 @@ use crate::cluster::faults::{Disk, Fault, some_names};
 pub(crate) const CHANGE_RANGE: &str =
     "choose another range with `raptor config set mesh.ipv4_range NETWORK`";
 
+/// The remedy for a member whose key another machine uses.
+pub(crate) const SEPARATE_COPY: &str = "run `sudo raptor clean` on the copy to make it a separate machine, and then \
+    restart the agent of the original";
+
+const SET_CLOCK: &str = "run `timedatectl set-ntp true` on the member whose clock is wrong (`raptor doctor` compares the clocks)";
+
 const FREE_SPACE: &str = "free space there; `docker system df` shows Docker's share";
 
 const REPORT_PANIC: &str =
@@ -122,7 +128,8 @@ impl Fault {
             }
             Self::JournalIncomplete => {
                 let text = format!("the journal of {names} may lack events");
-                Wording::sentence(Reason::JournalIncomplete, text).remedy("check the disk there")
+                Wording::sentence(Reason::JournalIncomplete, text)
+                    .remedy("check the disk there, and restart the agent if the problem remains")
             }
             Self::ChangesNotSaved { cause } => {
                 let text = format!("the latest changes are not on disk on {names}: {cause}");
@@ -310,6 +317,33 @@ impl Fault {
                 let text = format!("{names} repeatedly lost contact with the other members");
                 Wording::sentence(Reason::MemberFlapping, text).remedy(CHECK_LOAD).warning_if(true)
             }
+
+            Self::ClockSkewed => {
+                let text =
+                    format!("the clock of {names} differs from its neighbours' by over a minute");
+                Wording::sentence(Reason::ClockSkewed, text).remedy(SET_CLOCK)
+            }
+            Self::KeyCopied => {
+                let text = format!(
+                    "another machine has used the key of {names}, probably on a copy of its disk"
+                );
+                Wording::sentence(Reason::MemberCopied, text).remedy(SEPARATE_COPY)
+            }
+            Self::ParentUnusable { cause } => {
+                Wording::on_members(Reason::ParentUnusable, cause.clone()).remedy(
+                    "correct `mesh.parent` in its own configuration file, and restart its agent",
+                )
+            }
+            Self::LocalFileInvalid { cause } => {
+                Wording::on_members(Reason::LocalFileInvalid, cause.clone())
+                    .remedy("correct that file")
+            }
+            Self::AcceptNotApplied => {
+                let text = "the agent still accepts what `accept` in its file refuses".to_owned();
+                Wording::on_members(Reason::AcceptNotApplied, text)
+                    .remedy("run `raptor agent stop` and `raptor agent start` there")
+            }
+
             Self::Unknown => {
                 let text = "there is a problem whose details are unknown here".to_owned();
                 Wording::on_members(Reason::Unknown, text)

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use raptor_api::AppReport;
-use raptor_model::{ProblemKind, ServiceSpec};
+use raptor_model::{ProblemKind, ServiceSpec, SubjectKind};
 
 use crate::scheduler::testing::{Call, Cluster, pass};
 use crate::scheduler::tests::{NONE, db, running, web};
@@ -31,6 +31,14 @@ async fn idle_engine_that_hangs_is_noticed_soon_and_its_tasks_are_not_ready() {
     member.docker.hang(&[]);
     pass(1).await;
     assert_eq!(member.states(), ["shop.main.1.1 ready"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn service_depends_on_its_volume() {
+    let cluster = running(db("one")).await;
+    let dependencies = report(&cluster).services.remove(0).depends_on;
+    let kinds: Vec<SubjectKind> = dependencies.iter().map(|subject| subject.kind).collect();
+    assert_eq!(kinds, [SubjectKind::Volume]);
 }
 
 #[tokio::test(start_paused = true)]

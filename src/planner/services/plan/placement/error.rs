@@ -64,7 +64,7 @@ pub enum PlacementError {
     #[error("{owner} does not answer and may still run it; it must not run twice")]
     MayStillRun { owner: Name },
     /// `owner` is `None` if that member has left the cluster.
-    #[error("{} has its data ({key})", absent_owner(owner.as_ref()))]
+    #[error("its data ({key}) is on {}", absent_owner(owner.as_ref()))]
     DataUnavailable { key: String, owner: Option<Name> },
 }
 
@@ -80,7 +80,7 @@ fn who_lacks(only_member: Option<&Name>) -> String {
 
 fn absent_owner(owner: Option<&Name>) -> String {
     match owner {
-        Some(name) => format!("{name} does not answer, and"),
+        Some(name) => format!("{name}, which is unreachable"),
         None => FORMER_MEMBER.to_owned(),
     }
 }

@@ -87,7 +87,7 @@ fn data_binds_a_service_to_its_member_even_if_that_is_dead() {
     let waiting = plan(&view, &members);
     assert_eq!(waiting.steps, []);
     let reason = &waiting.waiting[0].reason;
-    assert_eq!(reason, "m2 does not answer, and has its data (db)");
+    assert_eq!(reason, "its data (db) is on m2, which is unreachable");
     assert!(!waiting.is_complete);
 }
 
@@ -323,7 +323,7 @@ fn each_replica_waits_for_the_member_of_its_unnamed_volume() {
     members.get_mut(&node(1)).unwrap().is_alive = false;
     let plan = plan(&view, &members);
     assert_eq!(starts(&plan), [node(3)]);
-    assert!(plan.waiting[0].reason.contains("has its data (one)"), "{:?}", plan.waiting);
+    assert!(plan.waiting[0].reason.contains("its data (one) is on"), "{:?}", plan.waiting);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Computes rates from two readings of the kernel's counters.
+//! Computes rates from two samples of the kernel's counters.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,23 +11,23 @@ use raptor_sys::usage::Counters;
 
 /// The counters of the machine and of its running tasks at one moment. In the default value, all are unknown.
 #[derive(Debug, Default)]
-pub(super) struct Reading {
+pub(super) struct CounterSample {
     pub(super) at: Moment,
     pub(super) machine: Counters,
     /// The file system that contains raptor's home.
     pub(super) disk: Option<DiskSpace>,
-    pub(super) tasks: BTreeMap<TaskId, TaskReading>,
+    pub(super) tasks: BTreeMap<TaskId, TaskCounters>,
 }
 
 #[derive(Debug)]
-pub(super) struct TaskReading {
+pub(super) struct TaskCounters {
     /// The task's first process. It changes when the task restarts, which also resets the counters.
     pub(super) pid: u32,
     pub(super) counters: Counters,
 }
 
-impl Reading {
-    /// Returns the usage between `earlier` and this reading. A task that started in between has no rates yet.
+impl CounterSample {
+    /// Returns the usage between `earlier` and this sample. A task that started in between has no rates yet.
     pub(super) fn usage_since(&self, earlier: &Self) -> OwnUsage {
         let elapsed = self.at.since(earlier.at);
         let machine = MachineUsage {
@@ -81,17 +81,17 @@ mod tests {
     use super::*;
 
     /// Returns a reading with one task, whose CPU time in milliseconds and whose received bytes are both `total`.
-    fn reading(second: u64, pid: u32, total: u64) -> Reading {
+    fn reading(second: u64, pid: u32, total: u64) -> CounterSample {
         let counters = Counters {
             cpu_time: Some(Duration::from_millis(total)),
             memory_bytes: Some(4096),
             network: Some(Transfer { in_bytes: total, out_bytes: 0 }),
             ..Counters::default()
         };
-        Reading {
+        CounterSample {
             at: Moment::at(Duration::from_secs(second)),
-            tasks: [("shop.web.1.1".parse().unwrap(), TaskReading { pid, counters })].into(),
-            ..Reading::default()
+            tasks: [("shop.web.1.1".parse().unwrap(), TaskCounters { pid, counters })].into(),
+            ..CounterSample::default()
         }
     }
 
