@@ -5,6 +5,7 @@
 
 mod history;
 mod metrics;
+mod process_totals;
 mod sample;
 
 use std::collections::BTreeMap;
@@ -27,6 +28,7 @@ use crate::cluster::view::ClusterView;
 use crate::host::Host;
 use crate::tasks::handle::TasksHandle;
 use crate::usage::history::History;
+use crate::usage::process_totals::ProcessTotals;
 use crate::usage::sample::{CounterSample, TaskCounters};
 
 /// The time between the two samples of a live measurement. `docker stats` uses the same time.
@@ -41,11 +43,13 @@ pub(crate) struct UsageMeter {
     home: Home,
     tasks: TasksHandle,
     history: Arc<Mutex<History>>,
+    process_totals: Arc<Mutex<ProcessTotals>>,
 }
 
 impl UsageMeter {
     pub(crate) fn new(host: Arc<dyn Host>, home: Home, tasks: TasksHandle) -> Self {
-        Self { host, home, tasks, history: Arc::new(Mutex::new(History::new())) }
+        let history = Arc::new(Mutex::new(History::new()));
+        Self { host, home, tasks, history, process_totals: Arc::default() }
     }
 
     /// Returns the usage during the next second.
@@ -89,7 +93,12 @@ impl UsageMeter {
 
         let home = self.home.clone();
         let clock = self.tasks.clock;
-        let sample = spawn_blocking(move || read_kernel(clock.now(), &home, containers, processes));
+        let totals = Arc::clone(&self.process_totals);
+        let sample = spawn_blocking(move || {
+            // The lock keeps concurrent measurements in order.
+            let mut totals = lock(&totals);
+            read_kernel(clock.now(), &home, containers, processes, &mut totals)
+        });
         sample.await.map_err(|_| AgentError::stopping())
     }
 }
@@ -100,6 +109,7 @@ fn read_kernel(
     home: &Home,
     containers: Vec<ContainerSummary>,
     processes: BTreeMap<TaskId, i32>,
+    totals: &mut ProcessTotals,
 ) -> CounterSample {
     let files = KernelFiles::open();
     let machine = files.machine();
@@ -115,7 +125,9 @@ fn read_kernel(
     }
 
     let groups: Vec<i32> = processes.values().copied().collect();
-    for ((id, group), counters) in processes.into_iter().zip(process_groups(&groups)) {
+    totals.retain(&groups);
+    for ((id, group), sums) in processes.into_iter().zip(process_groups(&groups)) {
+        let counters = totals.update(group, sums);
         tasks.insert(id, TaskCounters { pid: group.unsigned_abs(), counters });
     }
 

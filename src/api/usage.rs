@@ -2,8 +2,22 @@
 //!
 //! An unknown value is `None`, never zero. `docs/monitoring.md` says how each value is measured.
 
+use std::collections::BTreeSet;
+
 use raptor_model::{Name, TaskId, Timestamp};
 use serde::{Deserialize, Serialize};
+
+/// How long a member keeps its history, in seconds.
+pub const RETENTION_S: u64 = 24 * 3600;
+
+/// The resolution of a machine's history, in seconds.
+pub const MACHINE_STEP_S: u64 = 60;
+
+/// The resolution of a service's history, in seconds.
+pub const SERVICE_STEP_S: u64 = 300;
+
+/// The most services in the history of one member.
+pub const SERVICES_MAX: usize = 64;
 
 /// Measures members and their tasks, which takes about a second.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -119,11 +133,25 @@ pub struct UsageHistory {
     pub omitted_services: usize,
 }
 
+impl UsageHistory {
+    /// Returns whether the history has the documented resolutions and sizes. A worker could send any other.
+    pub fn is_well_formed(&self) -> bool {
+        let names: BTreeSet<_> =
+            self.services.iter().map(|history| (&history.app, &history.service)).collect();
+        names.len() == self.services.len()
+            && names.len() <= SERVICES_MAX
+            && self.machine.is_well_formed(MACHINE_STEP_S)
+            && self.services.iter().all(|history| history.series.is_well_formed(SERVICE_STEP_S))
+    }
+}
+
 /// The sum of a service's tasks on one member. It continues when those tasks are replaced.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ServiceHistory {
     pub app: String,
     pub service: String,
+    /// Whether the service still ran on the member at the latest sample.
+    pub is_running: bool,
     #[serde(flatten)]
     pub series: UsageSeries,
 }
@@ -143,6 +171,25 @@ pub struct UsageSeries {
     /// Only machines have this column.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_free_bytes: Option<Vec<Option<u64>>>,
+}
+
+impl UsageSeries {
+    fn is_well_formed(&self, step_s: u64) -> bool {
+        let length = self.cpu_percent.len();
+        let byte_columns = [
+            &self.memory_bytes,
+            &self.disk_read_bytes_per_s,
+            &self.disk_written_bytes_per_s,
+            &self.network_received_bytes_per_s,
+            &self.network_sent_bytes_per_s,
+        ];
+        self.step_s == step_s
+            && length as u64 <= RETENTION_S / step_s
+            && byte_columns
+                .into_iter()
+                .chain(&self.disk_free_bytes)
+                .all(|column| column.len() == length)
+    }
 }
 
 /// Rounds a measured number of bytes, which is never negative.

@@ -42,6 +42,9 @@ pub const BOOT_MARKER_PREFIX: &str = "raptor-boot";
 /// Like [`BOOT_MARKER`], for [`TaskSpec::lease`], which is removed when the lease expires.
 pub const LEASE_MARKER: &str = "/dev/.raptor-lease";
 
+/// The exit code that a shell and Docker report for `SIGKILL`.
+const EXIT_KILLED: i32 = 128 + 9;
+
 /// Why a task does not run while that file is missing.
 pub const NO_LEASE: &str = "its member has no lease on its data";
 

@@ -3,6 +3,7 @@
 //! Prometheus cannot scrape a unix socket, and the API's socket would give it control of the cluster. This port has
 //! only two read-only routes: `/targets` for service discovery, and `/members/NODE/metrics`.
 
+use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -20,9 +21,10 @@ use hyper_util::service::TowerToHyperService;
 use raptor_api::request::GetMetrics;
 use raptor_api::{AgentError, metrics};
 use raptor_model::Status;
+use raptor_sys::http::is_loopback_host;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
@@ -84,18 +86,23 @@ impl Controller for MetricsListener {
 /// Dropping the future also closes all open connections.
 async fn serve(listener: TcpListener, router: Router) {
     let mut connections = JoinSet::new();
+    let mut oldest_first = VecDeque::<AbortHandle>::new();
     loop {
-        while connections.try_join_next().is_some() {}
-        if connections.len() >= CONNECTIONS_MAX {
-            connections.join_next().await;
-        }
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
 
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                connections.spawn(serve_connection(stream, router.clone()).boxed());
-            }
-            Err(_) => sleep(ACCEPT_PAUSE).await,
+        while connections.try_join_next().is_some() {}
+        oldest_first.retain(|connection| !connection.is_finished());
+
+        // If the new connection had to wait, a few idle connections would make every scrape time out.
+        if oldest_first.len() >= CONNECTIONS_MAX
+            && let Some(oldest) = oldest_first.pop_front()
+        {
+            oldest.abort();
         }
+        oldest_first.push_back(connections.spawn(serve_connection(stream, router.clone()).boxed()));
     }
 }
 
@@ -151,10 +158,36 @@ async fn member_metrics(
 /// rebinding.
 fn loopback_host(headers: &HeaderMap) -> Result<&str, AgentError> {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-    let is_loopback =
-        |host: &&str| matches!(host.split(':').next(), Some("127.0.0.1" | "localhost"));
-
-    host.filter(is_loopback).ok_or_else(|| {
+    host.filter(|host| is_loopback_host(host)).ok_or_else(|| {
         AgentError::Forbidden("the Host header must be 127.0.0.1 or localhost".to_owned())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn idle_connections_do_not_delay_a_scrape() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut server = JoinSet::new();
+        server.spawn(serve(listener, Router::new().route("/", get(async || "metrics"))));
+
+        let mut idle = Vec::new();
+        for _ in 0..2 * CONNECTIONS_MAX {
+            idle.push(TcpStream::connect(address).await.unwrap());
+        }
+
+        let mut scrape = TcpStream::connect(address).await.unwrap();
+        scrape.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
+        let mut response = String::new();
+        timeout(CONNECTION_TIMEOUT / 2, scrape.read_to_string(&mut response))
+            .await
+            .unwrap()
+            .unwrap();
+        assert!(response.ends_with("metrics"), "{response}");
+    }
 }

@@ -75,7 +75,14 @@ async fn history(
 ) -> Result<UsageHistory, AgentError> {
     let GetUsageHistory { node, app, since_ms } = request;
     let member = agent.cluster().find_member(node).await?;
-    call_in_time(&agent, &member, &GetOwnUsageHistory { app, since_ms }).await
+    let history = call_in_time(&agent, &member, &GetOwnUsageHistory { app, since_ms }).await?;
+    if !history.is_well_formed() {
+        return Err(AgentError::Unavailable(format!(
+            "{} has sent a malformed history",
+            member.name
+        )));
+    }
+    Ok(history)
 }
 
 /// Sends a request to `member`.

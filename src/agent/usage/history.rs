@@ -2,22 +2,17 @@
 //!
 //! The machine's buffer takes 40 kB and each service's buffer takes 8 kB, which is at most 560 kB in total.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use raptor_api::metrics::count;
 use raptor_api::usage::{
-    OwnUsage, ServiceHistory, Usage, UsageHistory, UsageSeries, round_bytes, round_percent,
+    MACHINE_STEP_S, OwnUsage, RETENTION_S, SERVICE_STEP_S, SERVICES_MAX, ServiceHistory, Usage,
+    UsageHistory, UsageSeries, round_bytes, round_percent,
 };
 use raptor_model::Timestamp;
 
-const RETENTION: Duration = Duration::from_secs(24 * 3600);
-
-/// The resolutions of the history, in seconds.
-const MACHINE_STEP_S: u64 = 60;
-const SERVICE_STEP_S: u64 = 300;
-
-const SERVICES_MAX: usize = 64;
+const RETENTION: Duration = Duration::from_secs(RETENTION_S);
 
 const COLUMN_COUNT: usize = 7;
 
@@ -158,13 +153,17 @@ struct ServiceKey {
 pub(super) struct History {
     machine: Ring,
     services: BTreeMap<ServiceKey, Ring>,
-    /// How many services of the latest sample did not fit.
-    omitted_services: usize,
+    /// The services of the latest sample, including those that did not fit.
+    running: BTreeSet<ServiceKey>,
 }
 
 impl History {
     pub(super) fn new() -> Self {
-        Self { machine: Ring::new(MACHINE_STEP_S), services: BTreeMap::new(), omitted_services: 0 }
+        Self {
+            machine: Ring::new(MACHINE_STEP_S),
+            services: BTreeMap::new(),
+            running: BTreeSet::new(),
+        }
     }
 
     pub(super) fn record(&mut self, now: Timestamp, usage: &OwnUsage) {
@@ -177,15 +176,13 @@ impl History {
             running.entry(key).or_default().add(Sample::new(&task.usage, None));
         }
 
-        self.omitted_services = 0;
         for (key, sample) in &running {
             if self.services.contains_key(key) || self.make_room(&running) {
                 let ring = self.services.entry(key.clone());
                 ring.or_insert_with(|| Ring::new(SERVICE_STEP_S)).record(now, *sample);
-            } else {
-                self.omitted_services += 1;
             }
         }
+        self.running = running.into_keys().collect();
     }
 
     /// Makes room for another service, if necessary by dropping the service that stopped first. Returns `false` if
@@ -218,12 +215,14 @@ impl History {
             services.push(ServiceHistory {
                 app: key.app.clone(),
                 service: key.service.clone(),
+                is_running: self.running.contains(key),
                 series: UsageSeries { disk_free_bytes: None, ..ring.export(since) },
             });
         }
 
         let machine = self.machine.export(since);
-        UsageHistory { machine, services, omitted_services: self.omitted_services }
+        let omitted = self.running.iter().filter(|key| !self.services.contains_key(key));
+        UsageHistory { machine, services, omitted_services: omitted.count() }
     }
 }
 

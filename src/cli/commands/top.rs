@@ -7,7 +7,7 @@ use clap::Args;
 use raptor_client::connect::agent::{self, Connection};
 use raptor_client::display;
 use raptor_client::usage::{self, Scope};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
@@ -16,6 +16,9 @@ use crate::cli::{output, terminal};
 
 /// The pause between two measurements of the live view. Each measurement takes another second.
 const REFRESH_PAUSE: Duration = Duration::from_secs(1);
+
+/// The agent waits for other members for 8 seconds. If it takes much longer, the agent itself hangs.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(12);
 
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
@@ -60,7 +63,7 @@ pub async fn run(globals: &GlobalOptions, arguments: TopArguments) -> CommandRes
     Ok(CurrentUsage { usage, shows_members }.into())
 }
 
-/// Redraws the screen until the user interrupts the command. If the agent exits, another member takes its place.
+/// Redraws the screen until the user interrupts the command. If the agent exits or hangs, another member takes its place.
 async fn refresh<'a>(
     globals: &'a GlobalOptions,
     mut connection: Connection,
@@ -68,18 +71,24 @@ async fn refresh<'a>(
     shows_members: bool,
 ) -> CommandResult<'a> {
     loop {
-        match usage::measure(&connection, scope).await {
-            Ok(usage) => {
+        match timeout(MEASURE_TIMEOUT, usage::measure(&connection, scope)).await {
+            Ok(Ok(usage)) => {
                 let (rows, columns) = terminal::size();
                 let screen =
                     CurrentUsage { usage, shows_members }.screen(rows.into(), columns.into());
                 output::print_raw(CLEAR_SCREEN)?;
                 output::print(&screen)?;
             }
-            Err(error) if error.is_agent_gone() => {
+            Ok(Err(error)) if !error.is_agent_gone() => return Err(error.into()),
+            Ok(Err(_)) | Err(_) => {
+                // The old numbers must not look current while no member responds.
+                output::print_raw(CLEAR_SCREEN)?;
+                output::print(&format!(
+                    "{} does not respond; reconnecting\n",
+                    connection.status.name
+                ))?;
                 connection = agent::reopen(globals, &connection).await?;
             }
-            Err(error) => return Err(error.into()),
         }
         sleep(REFRESH_PAUSE).await;
     }

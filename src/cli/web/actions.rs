@@ -8,7 +8,6 @@ use raptor_client::apps::change::{
     AppService, Rollback, ServiceWrite, checked_replicas, restart, scale,
 };
 use raptor_client::apps::{ServiceSelector, check_app};
-use raptor_client::confirm::confirm;
 use raptor_client::connect::agent::Connection;
 use raptor_client::connect::reconnect_members::warn_if_cut_off;
 use raptor_client::error::CommandError;
@@ -25,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::network::hop_table;
-use crate::cli::web::dialog_ui::DialogUi;
+use crate::cli::web::dialog_ui::{DialogUi, ShownPlan};
 
 /// As `raptor net ping` and `raptor net trace` have by default, but without a second between two pings.
 const PINGS: u64 = 4;
@@ -40,8 +39,9 @@ pub struct ActionRequest {
     /// Asks only for the plan, like `--dry-run`.
     #[serde(default)]
     dry_run: bool,
-    /// The question of the plan, to which the user has agreed.
-    question: Option<String>,
+    /// The response to the dry run, to which the user has agreed.
+    #[serde(default)]
+    plan: ShownPlan,
 }
 
 #[derive(Debug, Deserialize)]
@@ -95,10 +95,6 @@ pub struct ActionResponse {
 }
 
 impl ActionResponse {
-    fn plan(lines: Vec<String>, question: Option<String>) -> Self {
-        Self { lines, question, ..Self::default() }
-    }
-
     fn result(message: impl Into<String>, lines: Vec<String>) -> Self {
         Self { message: message.into(), lines, ..Self::default() }
     }
@@ -106,12 +102,41 @@ impl ActionResponse {
 
 type ActionResult = Result<ActionResponse, CommandError>;
 
+/// What all actions need.
+struct Context {
+    session: Session,
+    connection: Connection,
+    ui: DialogUi,
+}
+
+impl Context {
+    /// Returns the response to a dry run, or `None` if the action may be performed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this is no dry run, and the dialog has shown another plan.
+    fn review(
+        &self,
+        lines: Vec<String>,
+        question: Option<String>,
+    ) -> Result<Option<ActionResponse>, CommandError> {
+        let plan = ShownPlan { lines, notes: self.ui.take_messages(), question };
+        if !self.session.dry_run {
+            self.ui.check_agreement(&plan)?;
+            return Ok(None);
+        }
+
+        let ShownPlan { lines, notes, question } = plan;
+        Ok(Some(ActionResponse { message: String::new(), lines, notes, question }))
+    }
+}
+
 /// Plans or performs an action.
 ///
 /// # Errors
 ///
-/// Returns the errors of the command that the action stands for. Also fails if that command would ask a question to
-/// which the user has not agreed.
+/// Returns the errors of the command that the action stands for. Also fails if the user has agreed to another plan
+/// than the current plan.
 pub async fn perform(
     globals: &GlobalOptions,
     connection: &Connection,
@@ -123,36 +148,38 @@ pub async fn perform(
     let connection =
         Connection { status, client, endpoint: connection.endpoint.clone(), parted: Vec::new() };
 
-    let ActionRequest { action, dry_run, question } = request;
-    let ui = DialogUi::new(question);
+    let ActionRequest { action, dry_run, plan } = request;
+    let ui = DialogUi::new(plan);
     let session =
         Session { ui: Arc::new(ui.clone()), yes: false, dry_run, ..globals.session.clone() };
 
     if !matches!(action, Action::Ping { .. } | Action::Trace { .. }) {
         warn_if_cut_off(&session, &connection);
     }
-    let response = dispatch(&session, &connection, action).await?;
-    Ok(ActionResponse { notes: ui.take_messages(), ..response })
+
+    let context = Context { session, connection, ui };
+    let mut response = dispatch(&context, action).await?;
+    response.notes.extend(context.ui.take_messages());
+    Ok(response)
 }
 
-async fn dispatch(session: &Session, connection: &Connection, action: Action) -> ActionResult {
+async fn dispatch(context: &Context, action: Action) -> ActionResult {
+    let Context { session, connection, .. } = context;
     match action {
         Action::Ping { member } => ping(connection, &member).await,
         Action::Trace { member } => trace(connection, &member).await,
         Action::Note { text } => write_note(session, connection, &text).await,
-        Action::Pause => set_paused(session, connection, true).await,
-        Action::Resume => set_paused(session, connection, false).await,
-        Action::Evict { member, confirm } => evict(session, connection, &member, confirm).await,
-        Action::Recover { volume } => recover(session, connection, volume).await,
-        Action::Restart { app, service } => {
-            change(session, connection, &app, &service, restart).await
-        }
+        Action::Pause => set_paused(context, true).await,
+        Action::Resume => set_paused(context, false).await,
+        Action::Evict { member, confirm } => evict(context, &member, confirm).await,
+        Action::Recover { volume } => recover(context, volume).await,
+        Action::Restart { app, service } => change(context, &app, &service, restart).await,
         Action::Scale { app, service, replicas } => {
             let replicas = checked_replicas(replicas)
                 .map_err(|error| CommandError::usage(error.to_string()))?;
-            change(session, connection, &app, &service, |target| Ok(scale(target, replicas))).await
+            change(context, &app, &service, |target| Ok(scale(target, replicas))).await
         }
-        Action::Rollback { app, revision } => roll_back(session, connection, app, revision).await,
+        Action::Rollback { app, revision } => roll_back(context, app, revision).await,
     }
 }
 
@@ -166,24 +193,19 @@ async fn write_note(session: &Session, connection: &Connection, text: &str) -> A
     Ok(ActionResponse::result("The note is in the journal.", Vec::new()))
 }
 
-async fn evict(
-    session: &Session,
-    connection: &Connection,
-    member: &str,
-    typed_name: Option<String>,
-) -> ActionResult {
+async fn evict(context: &Context, member: &str, typed_name: Option<String>) -> ActionResult {
+    let Context { session, connection, .. } = context;
     let eviction = Eviction::prepare(session, connection, member, false).await?;
     eviction.evacuation.check()?;
     let cluster = &connection.status.cluster;
-    if session.dry_run {
-        return Ok(ActionResponse::plan(eviction.lines(cluster), Some(eviction.question(cluster))));
+    if let Some(plan) = context.review(eviction.lines(cluster), Some(eviction.question(cluster)))? {
+        return Ok(plan);
     }
 
     let name = eviction.name().as_str();
     if typed_name.as_deref() != Some(name) {
         return Err(CommandError::user(format!("type {name} to confirm that it is to be evicted")));
     }
-    confirm(session, &eviction.question(cluster)).await?;
 
     let orphans = eviction.perform(session, connection).await?;
     Ok(ActionResponse::result(
@@ -192,27 +214,25 @@ async fn evict(
     ))
 }
 
-async fn recover(session: &Session, connection: &Connection, volume: String) -> ActionResult {
+async fn recover(context: &Context, volume: String) -> ActionResult {
+    let Context { session, connection, .. } = context;
     let recovery = PlannedRecovery::prepare(session, connection, volume, None, None).await?;
-    if session.dry_run {
-        // The question repeats the whole plan.
-        return Ok(ActionResponse::plan(Vec::new(), Some(recovery.question())));
+
+    // The question repeats the whole plan.
+    if let Some(plan) = context.review(Vec::new(), Some(recovery.question()))? {
+        return Ok(plan);
     }
 
     let mut lines = recovery.perform(session, connection, &interrupt().1).await?.lines;
     Ok(ActionResponse::result(lines.remove(0), lines))
 }
 
-async fn roll_back(
-    session: &Session,
-    connection: &Connection,
-    app: String,
-    revision: Option<String>,
-) -> ActionResult {
+async fn roll_back(context: &Context, app: String, revision: Option<String>) -> ActionResult {
+    let Context { session, connection, .. } = context;
     check_app(&connection.client.apps().await?, &app)?;
     let rollback = Rollback::prepare(&connection.client, app, revision).await?;
-    if session.dry_run {
-        return Ok(plan_of(&rollback.request));
+    if let Some(plan) = context.review(vec![rollback.request.note.clone()], None)? {
+        return Ok(plan);
     }
 
     rollback.write(session, &connection.client).await?;
@@ -245,9 +265,10 @@ async fn trace(connection: &Connection, member: &str) -> ActionResult {
     Ok(ActionResponse::result(message, hop_table(&hops).lines().map(str::to_owned).collect()))
 }
 
-async fn set_paused(session: &Session, connection: &Connection, is_paused: bool) -> ActionResult {
-    if session.dry_run {
-        return Ok(ActionResponse::plan(rules::describe_pause(is_paused), None));
+async fn set_paused(context: &Context, is_paused: bool) -> ActionResult {
+    let Context { session, connection, .. } = context;
+    if let Some(plan) = context.review(rules::describe_pause(is_paused), None)? {
+        return Ok(plan);
     }
 
     rules::set_paused(session, &connection.client, is_paused).await?;
@@ -258,26 +279,22 @@ async fn set_paused(session: &Session, connection: &Connection, is_paused: bool)
 }
 
 async fn change(
-    session: &Session,
-    connection: &Connection,
+    context: &Context,
     app: &str,
     service: &str,
     plan: impl FnOnce(AppService<'_>) -> Result<ServiceWrite, CommandError>,
 ) -> ActionResult {
+    let Context { session, connection, .. } = context;
     let selector: ServiceSelector =
         format!("{app}/{service}").parse().map_err(CommandError::usage)?;
     let apps = connection.client.apps().await?;
     let write = plan(selector.find_service(&apps)?)?;
-    if session.dry_run {
-        return Ok(plan_of(&write.request));
+    if let Some(plan) = context.review(vec![write.request.note.clone()], None)? {
+        return Ok(plan);
     }
 
     write.write(session, &connection.client).await?;
     Ok(under_way(&write.request))
-}
-
-fn plan_of(request: &WriteRequest) -> ActionResponse {
-    ActionResponse::plan(vec![request.note.clone()], None)
 }
 
 fn under_way(request: &WriteRequest) -> ActionResponse {

@@ -7,18 +7,43 @@ use raptor_client::error::CommandError;
 use raptor_client::ui::{DefaultChoice, MessageKind, Ui};
 use raptor_model::{NoProgress, Progress};
 use raptor_sys::sync::lock;
+use serde::Deserialize;
 
-/// Collects the messages of one action, and agrees only to the question that the dialog has shown. Clones share the
+/// What a dialog shows before the user agrees.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(super) struct ShownPlan {
+    pub(super) lines: Vec<String>,
+    /// What the command would print to standard error, such as warnings.
+    pub(super) notes: Vec<String>,
+    /// What the command would ask before it begins.
+    pub(super) question: Option<String>,
+}
+
+/// Collects the messages of one action, and agrees only to the plan that the dialog has shown. Clones share the
 /// messages.
 #[derive(Clone)]
 pub(super) struct DialogUi {
-    agreed_question: Option<String>,
+    agreed_plan: ShownPlan,
     messages: Arc<Mutex<Vec<String>>>,
 }
 
 impl DialogUi {
-    pub(super) fn new(agreed_question: Option<String>) -> Self {
-        Self { agreed_question, messages: Arc::default() }
+    pub(super) fn new(agreed_plan: ShownPlan) -> Self {
+        Self { agreed_plan, messages: Arc::default() }
+    }
+
+    /// Checks that the user has agreed to the `current` plan.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the plan has changed since the dialog showed it, for example because another user has deployed.
+    pub(super) fn check_agreement(&self, current: &ShownPlan) -> Result<(), CommandError> {
+        if *current == self.agreed_plan {
+            return Ok(());
+        }
+        Err(CommandError::user("raptor has done nothing, because the plan has changed")
+            .with_hint("read the current plan, and agree again"))
     }
 
     pub(super) fn take_messages(&self) -> Vec<String> {
@@ -55,7 +80,7 @@ impl Ui for DialogUi {
     }
 
     async fn confirm(&self, question: &str, _: DefaultChoice) -> Result<(), CommandError> {
-        if self.agreed_question.as_deref() == Some(question) {
+        if self.agreed_plan.question.as_deref() == Some(question) {
             return Ok(());
         }
         Err(CommandError::user(format!(

@@ -3,6 +3,7 @@
 use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode};
+use raptor_sys::http::is_loopback_host;
 
 use crate::cli::web::error_response::ErrorResponse;
 use crate::cli::web::login::is_same_secret;
@@ -71,7 +72,7 @@ impl Guard {
     pub fn check(&self, request: &Parts) -> Result<Route, ErrorResponse> {
         let header = |name: &str| request.headers.get(name).map(text);
         let mut hosts = request.headers.get_all(HOST).iter().map(text);
-        let host = hosts.next().filter(|host| is_loopback(host) && hosts.next().is_none());
+        let host = hosts.next().filter(|host| is_loopback_host(host) && hosts.next().is_none());
         let Some(host) = host else {
             let address = format!("http://127.0.0.1:{}/", self.port);
             return Err(ErrorResponse::forbidden(format!("this page answers only at {address}"))
@@ -116,16 +117,6 @@ pub fn unauthorized(message: &str) -> ErrorResponse {
 /// A value that is not text matches nothing, but is still present.
 fn text(value: &HeaderValue) -> &str {
     value.to_str().unwrap_or_default()
-}
-
-/// Any other name may have been pointed at this computer by a foreign site. Any port is right, because it
-/// may be forwarded.
-fn is_loopback(host: &str) -> bool {
-    let name = match host.rsplit_once(':') {
-        Some((name, port)) if port.parse::<u16>().is_ok() => name,
-        _ => host,
-    };
-    ["127.0.0.1", "localhost", "[::1]"].iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
 #[cfg(test)]

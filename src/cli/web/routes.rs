@@ -71,6 +71,19 @@ impl Default for Limits {
     }
 }
 
+impl Limits {
+    /// Waits for the turn of a single request that may wait for a member that hangs, such as a graph.
+    ///
+    /// Such a request borrows the session of a log. Logs never end, so it may also borrow the session of the routes.
+    async fn report_turn(&self) -> Result<OwnedSemaphorePermit, ErrorResponse> {
+        tokio::select! {
+            biased;
+            permit = self.logs.turn() => permit,
+            permit = self.routes.turn() => permit,
+        }
+    }
+}
+
 struct Limit {
     permits: Arc<Semaphore>,
     what: &'static str,
@@ -150,15 +163,14 @@ pub async fn answer(
         Route::Logs => logs(&server, query(&uri)?).await,
         Route::Snapshots => {
             let AppQuery { app } = query(&uri)?;
-            // It waits for members that hang, as a log does.
-            let _permit = server.limits.logs.turn().await?;
+            let _permit = server.limits.report_turn().await?;
             let mut list = server.relay.connection()?.client.call(&ListSnapshots).await?;
             list.stores.retain(|store| store.id.app == app);
             Ok(Json(list).into_response())
         }
         Route::Revisions => {
             let AppQuery { app } = query(&uri)?;
-            let _permit = server.limits.logs.turn().await?;
+            let _permit = server.limits.report_turn().await?;
             Ok(Json(history(&server.relay.connection()?.client, &app).await?).into_response())
         }
         Route::Usage => usage_history(&server, query(&uri)?).await,
@@ -216,8 +228,7 @@ async fn usage_history(server: &Server, query: UsageQuery) -> Result<Response, E
         _ => return Err(ErrorResponse::invalid("the request must name either a node or an app")),
     };
 
-    // It waits for members that hang, as a log does.
-    let _permit = server.limits.logs.turn().await?;
+    let _permit = server.limits.report_turn().await?;
     let connection = server.relay.connection()?;
     let history = usage::history(&connection, &scope, Duration::from_secs(query.since_s)).await?;
     Ok(Json(history).into_response())

@@ -349,7 +349,9 @@ impl Rollback {
         };
         let mut changes = deploy::desire(&app, Some(record), &attempt, json, &by, by.at);
         changes.push(IntentFields(&app).job_triggers().unset());
-        let request = WriteRequest { note: format!("roll {app} back to {revision}"), changes };
+        let current = record.intent.desired.revision();
+        let note = format!("roll {app} back from {current} to {revision}");
+        let request = WriteRequest { note, changes };
         Ok(Self { app, revision, attempt, request })
     }
 

@@ -56,6 +56,8 @@ struct EventState {
 struct ExitEvent {
     code: Option<i32>,
     is_out_of_memory: bool,
+    /// Whether the container has started since. Later events then belong to its next run.
+    has_restarted: bool,
 }
 
 impl EventState {
@@ -63,12 +65,20 @@ impl EventState {
         let attributes = &event["Actor"]["Attributes"];
         let Some(task) = attributes[TASK_LABEL].as_str() else { return };
         match event["Action"].as_str() {
-            // They come in either order.
-            Some(action @ ("oom" | "die")) => {
-                self.out_of_memory.extend((action == "oom").then(|| task.to_owned()));
+            // `oom` and `die` come in either order. `oom` alone is no exit, because the victim may be a child process.
+            Some("oom") => {
+                self.out_of_memory.insert(task.to_owned());
+                if let Some(exit) = self.exits.get_mut(task)
+                    && !exit.has_restarted
+                {
+                    exit.is_out_of_memory = true;
+                }
+            }
+            Some("die") => {
                 let code = attributes["exitCode"].as_str().and_then(|code| code.parse().ok());
                 let is_out_of_memory = self.out_of_memory.contains(task);
-                self.exits.insert(task.to_owned(), ExitEvent { code, is_out_of_memory });
+                let exit = ExitEvent { code, is_out_of_memory, has_restarted: false };
+                self.exits.insert(task.to_owned(), exit);
             }
             Some("kill")
                 if !RELOAD_SIGNALS.iter().any(|signal| attributes["signal"] == *signal) =>
@@ -79,6 +89,9 @@ impl EventState {
                 self.out_of_memory.remove(task);
                 self.signalled.remove(task);
                 self.exits.retain(|other, _| action == "start" || other != task);
+                if let Some(exit) = self.exits.get_mut(task) {
+                    exit.has_restarted = true;
+                }
             }
             _ => {}
         }
@@ -129,7 +142,8 @@ impl Events {
         memory_limit_bytes: Option<u64>,
     ) -> Option<TaskExit> {
         let exit = *lock(&self.state).exits.get(&task.to_string())?;
-        let reason = exit.is_out_of_memory.then(|| out_of_memory_reason(memory_limit_bytes));
+        let reason =
+            exit.is_out_of_memory.then(|| out_of_memory_reason(exit.code, memory_limit_bytes));
         Some(TaskExit {
             code: exit.code,
             reason,
@@ -213,12 +227,12 @@ mod tests {
         };
         for actions in [["oom", "die", "start"], ["die", "oom", "start"]] {
             let reason = after(&actions).unwrap().reason;
-            assert_eq!(reason.as_deref(), Some("killed for lack of memory (limit 8 MiB)"));
+            let expected = "exited 3; earlier, one of its processes was killed for lack of memory (limit 8 MiB)";
+            assert_eq!(reason.as_deref(), Some(expected));
         }
-        assert_eq!(
-            after(&["die", "start"]),
-            Some(TaskExit { code: Some(3), ..TaskExit::default() })
-        );
+        let plain_exit = Some(TaskExit { code: Some(3), ..TaskExit::default() });
+        assert_eq!(after(&["die", "start"]), plain_exit);
+        assert_eq!(after(&["oom"]), plain_exit);
         assert_eq!(after(&["destroy"]), None);
     }
 

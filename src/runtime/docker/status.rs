@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Deserializer};
 
+use crate::EXIT_KILLED;
 use crate::docker::time::parse_time;
 use crate::{BOOT_MARKER, ContainerSummary, LEASE_MARKER, NO_LEASE, SECRETS_PATH};
 
@@ -26,11 +27,21 @@ pub(super) const UNNAMED_VOLUMES_LABEL: &str = "raptor.unnamed-volumes";
 /// The names of the networks that may reach the cloud's metadata for this task, with spaces between them.
 pub(super) const CLOUD_METADATA_LABEL: &str = "raptor.cloud-metadata";
 
-/// Returns the reason for the exit of a container that the kernel's OOM killer has hit.
-pub(super) fn out_of_memory_reason(limit_bytes: Option<u64>) -> String {
-    match limit_bytes {
-        Some(bytes) => format!("killed for lack of memory (limit {} MiB)", bytes.div_ceil(1 << 20)),
-        None => "killed for lack of memory".to_owned(),
+/// Returns the reason for the exit of a container in which the kernel's OOM killer has acted.
+pub(super) fn out_of_memory_reason(exit_code: Option<i32>, limit_bytes: Option<u64>) -> String {
+    let limit = match limit_bytes {
+        Some(bytes) => format!(" (limit {} MiB)", bytes.div_ceil(1 << 20)),
+        None => String::new(),
+    };
+
+    // The engine also reports the kill of a child process, which the container may survive for days.
+    match exit_code {
+        None | Some(EXIT_KILLED) => format!("killed for lack of memory{limit}"),
+        Some(code) => {
+            format!(
+                "exited {code}; earlier, one of its processes was killed for lack of memory{limit}"
+            )
+        }
     }
 }
 
@@ -277,7 +288,7 @@ impl Container {
             return TaskExit { reason, at, ..TaskExit::default() };
         }
         let reason = if *out_of_memory {
-            Some(out_of_memory_reason(self.memory_limit_bytes()))
+            Some(out_of_memory_reason(Some(*exit_code), self.memory_limit_bytes()))
         } else {
             Some(error.clone()).filter(|error| !error.is_empty())
         };

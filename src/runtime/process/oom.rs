@@ -5,8 +5,7 @@
 
 use raptor_model::TaskExit;
 
-/// The exit code that a shell reports for `SIGKILL`.
-const KILLED: i32 = 128 + 9;
+use crate::EXIT_KILLED;
 
 /// Remembers the kernel's count of OOM kills at the last two checks. A count is `None` if the system has no counter.
 pub(super) struct OomWatch {
@@ -28,7 +27,7 @@ impl OomWatch {
     /// Describes an exit with `code`, including whether it was an OOM kill. `kills` is the counter now.
     pub(super) fn describe_exit(&self, code: Option<i32>, kills: Option<u64>) -> TaskExit {
         let has_killed = self.older.is_some() && kills > self.older;
-        let is_out_of_memory = has_killed && code == Some(KILLED);
+        let is_out_of_memory = has_killed && code == Some(EXIT_KILLED);
         let reason = is_out_of_memory.then(|| "killed for lack of memory".to_owned());
         TaskExit { code, reason, is_out_of_memory, ..TaskExit::default() }
     }

@@ -83,6 +83,16 @@ impl Client {
         text(&self.json("POST /api/action", action, expected)["message"])
     }
 
+    /// Returns `action` with its current plan, as a dialog sends it when the user agrees.
+    pub(super) fn planned(&self, action: &Value) -> Value {
+        let mut dry_run = action.clone();
+        dry_run["dry_run"] = json!(true);
+
+        let mut planned = action.clone();
+        planned["plan"] = self.json("POST /api/action", &dry_run, 200);
+        planned
+    }
+
     pub(super) fn follow(&self, path: &str) -> Tab {
         let (status, reader) = self.send(&format!("GET {path}"), &Value::Null);
         assert_eq!(status, 200, "{path}");
@@ -217,11 +227,10 @@ fn page_finds_a_cluster_outlives_its_members_and_serves_no_stranger() {
     };
     tab.wait("overview", |now| now["problems"].as_array().unwrap().iter().any(is_named));
     tab.wait("graph", |now| now["links"].as_array().unwrap().len() == 1);
-    let evict = |confirm: &str, question: &str| json!({"action": "evict", "member": first, "confirm": confirm, "question": question});
-    let question = format!("evict {first} from default");
-    user.act(&evict(&second, &question), 400);
-    assert!(user.act(&evict(&first, "an older question"), 400).contains(&question));
-    user.act(&evict(&first, &question), 200);
+    let evict = |confirm: &str| json!({"action": "evict", "member": first, "confirm": confirm});
+    assert!(user.act(&user.planned(&evict(&second)), 400).contains("to confirm"));
+    assert!(user.act(&evict(&first), 400).contains("the plan has changed"));
+    user.act(&user.planned(&evict(&first)), 200);
     tab.wait("members", |now| now.as_array().unwrap().len() == 2);
 
     // Only the missing heartbeats show this.
@@ -295,10 +304,22 @@ fn actions_do_what_their_commands_do_unless_the_page_is_read_only() {
     let user = Client::log_in(&text(&writing.lines(1)[0].parse::<Value>().unwrap()["url"]));
     user.follow("/api/watch").wait_for_member("");
     assert!(user.act(&scale(1_001), 400).contains("at most 1000"));
-    user.act(&scale(2), 200);
+    user.act(&user.planned(&scale(2)), 200);
     tab.wait("apps", |now| now[0]["services"][0]["ready"] == 2);
-    user.act(&json!({"action": "restart", "app": "shop", "service": "web"}), 200);
-    user.act(&json!({"action": "rollback", "app": "shop"}), 200);
+    user.act(&user.planned(&json!({"action": "restart", "app": "shop", "service": "web"})), 200);
+
+    // A colleague deploys while the dialog is open. The old plan must not undo that deploy.
+    let rollback = json!({"action": "rollback", "app": "shop"});
+    let outdated = user.planned(&rollback);
+    shop.write("run.sh", "echo three; exec sleep 600");
+    shop.deploy(&[]).success();
+    assert!(user.act(&outdated, 400).contains("the plan has changed"));
+    user.act(&user.planned(&rollback), 200);
+
+    // Open logs must not keep the graphs waiting.
+    let _logs = [(); 3].map(|()| user.follow("/api/logs?app=shop&service=web"));
+    user.json("GET /api/usage?app=shop&since_s=60", &Value::Null, 200);
+
     for start in ["scaled shop/web to 2", "restarted shop/web", "started to roll shop back"] {
         tab.wait_for_event(start);
     }
@@ -307,7 +328,7 @@ fn actions_do_what_their_commands_do_unless_the_page_is_read_only() {
     let evict = json!({"action": "evict", "member": "local-1", "confirm": "local-1"});
     assert!(user.act(&evict, 400).contains("the last member"));
     for (action, is_paused) in [("pause", true), ("resume", false)] {
-        user.act(&json!({"action": action}), 200);
+        user.act(&user.planned(&json!({"action": action})), 200);
         tab.wait("overview", |now| now["paused"] == is_paused);
     }
     assert_eq!(tab.all("lap"), [Value::Null; 0]);

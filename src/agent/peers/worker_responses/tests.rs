@@ -286,6 +286,7 @@ async fn worker_reports_the_usage_of_only_its_own_services() {
         lie.services.push(ServiceHistory {
             app: "shop".to_owned(),
             service: service.to_owned(),
+            is_running: true,
             series,
         });
     }

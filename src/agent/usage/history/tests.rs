@@ -51,7 +51,8 @@ fn history_of_a_service_sums_its_tasks_and_survives_their_replacement() {
     assert_eq!(services.len(), 1);
     assert_eq!(services[0].series.memory_bytes, [Some(200), Some(70)]);
 
-    assert_eq!(history.export(at(5), HOUR, None).services.len(), 2);
+    let all = history.export(at(5), HOUR, None).services;
+    assert_eq!(all.iter().map(|history| history.is_running).collect::<Vec<_>>(), [false, true]);
     assert_eq!(history.export(at(70), HOUR, None).services, []);
 }
 
@@ -79,6 +80,7 @@ fn history_and_its_response_have_a_bounded_size() {
     assert!(bytes <= 560_000, "{bytes}");
 
     let exported = history.export(at(30 * 60 - 5), Duration::MAX, None);
+    assert!(exported.is_well_formed());
     assert_eq!(exported.machine.memory_bytes.len(), 1440);
     assert_eq!(exported.services[0].series.memory_bytes.len(), 288);
     assert_eq!(exported.omitted_services, 100 - SERVICES_MAX);
@@ -112,4 +114,22 @@ fn jump_of_the_clock_drops_only_the_points_outside_the_new_last_day() {
     let next_year = at(365 * 24 * 60);
     history.record(next_year, &sample(7, &["shop.web.1.1"]));
     assert_eq!(history.export(next_year, Duration::MAX, None).machine.memory_bytes, [Some(7)]);
+}
+
+#[test]
+fn history_that_no_honest_member_sends_is_malformed() {
+    let mut history = History::new();
+    assert!(history.export(at(0), HOUR, None).is_well_formed());
+    history.record(at(0), &sample(1, &["shop.web.1.1"]));
+
+    let lies: [fn(&mut UsageHistory); 3] = [
+        |lie| lie.machine.step_s = 0,
+        |lie| lie.services[0].series.memory_bytes.push(None),
+        |lie| lie.services.push(lie.services[0].clone()),
+    ];
+    for falsify in lies {
+        let mut exported = history.export(at(0), HOUR, None);
+        falsify(&mut exported);
+        assert!(!exported.is_well_formed(), "{exported:?}");
+    }
 }

@@ -59,6 +59,13 @@ export const restart = (app, service) => ({
   request: () => ({ action: "restart", app, service }),
 });
 
+export const runJob = (app, service) => ({
+  ...restart(app, service),
+  label: "Run",
+  title: `Run ${app}/${service}`,
+  effect: "The job runs now, even if it has already succeeded.",
+});
+
 export const scale = (app, service, replicas) => ({
   label: "Scale",
   title: `Scale ${app}/${service}`,
@@ -100,9 +107,12 @@ export function ActionButton({ action }) {
     >${action.label}${action.effect && "…"}</button>`;
 }
 
-/** Returns the response to a dry run of `request`, or `{error}`. It is null until the server has responded. */
-function usePlan(request) {
-  const key = JSON.stringify(request);
+/**
+ * Returns the response to a dry run of `request`, or `{error}`. It is null until the server has responded.
+ * The dry run is repeated whenever `version` changes.
+ */
+function usePlan(request, version) {
+  const key = JSON.stringify([request, version]);
   const [known, setKnown] = useState({});
   useEffect(() => {
     if (!request) return undefined;
@@ -126,14 +136,20 @@ function ActionForm({ action }) {
   const [text, setText] = useState(field?.value);
   const isValid = !field || field.isValid(text);
   const planRequest = action.planRequest ?? (effect && isValid ? action.request(text) : null);
-  const plan = usePlan(planRequest);
+  const [failures, setFailures] = useState(0);
+  const plan = usePlan(planRequest, failures);
   const [{ isRunning, answer, error }, setProgress] = useState({});
   async function perform(event) {
     event?.preventDefault();
     if (isRunning || answer) return;
     setProgress({ isRunning: true });
-    const outcome = call("/api/action", { ...action.request(text), question: plan?.question });
-    setProgress(await outcome.then((answer) => ({ answer }), (error) => ({ error })));
+    try {
+      setProgress({ answer: await call("/api/action", { ...action.request(text), plan: plan ?? undefined }) });
+    } catch (error) {
+      // The server rejects an outdated plan, so the user must see the current plan before another attempt.
+      setProgress({ error });
+      setFailures(failures + 1);
+    }
   }
   useEffect(() => void (effect || perform()), []);
   const input = field && !answer && html`

@@ -1,6 +1,6 @@
 // Apps with their services, and one app with its tasks and its log.
 
-import { ActionButton, restart, scale } from "./actions.js";
+import { ActionButton, restart, runJob, scale } from "./actions.js";
 import { address, href } from "./address.js";
 import { AppUsage } from "./charts.js";
 import { count } from "./format.js";
@@ -68,7 +68,7 @@ function serviceRow({ app }, report) {
       ${canAct.value && html`
         <td>
           <div class="buttons end">
-            <${ActionButton} action=${restart(app, service)} />
+            <${ActionButton} action=${job ? runJob(app, service) : restart(app, service)} />
             <${ActionButton} action=${scale(app, service, replicas ?? "")} />
           </div>
         </td>`}

@@ -36,15 +36,18 @@ const CHARTS = [
   },
 ];
 
-/** Adds up `columns` of all `histories`. Returns a map from Unix time to the sum, without unknown values. */
-function sumByTime(histories, columns) {
+/**
+ * Adds up `columns` of all `histories`. Returns a map from Unix time to the sum, without unknown values.
+ * `includes(history, index)` selects the points.
+ */
+function sumByTime(histories, columns, includes = () => true) {
   const sums = new Map();
   for (const history of histories) {
     const start = Date.parse(history.start) / 1000;
     for (const column of columns) {
       history[column].forEach((value, index) => {
         const time = start + index * history.step_s;
-        if (value !== null) sums.set(time, (sums.get(time) ?? 0) + value);
+        if (value !== null && includes(history, index)) sums.set(time, (sums.get(time) ?? 0) + value);
       });
     }
   }
@@ -53,15 +56,26 @@ function sumByTime(histories, columns) {
 
 /** A member has one line for each column. */
 function memberLines(usage, columns) {
-  const line = ([column, label]) => ({ label, values: sumByTime(usage.members, [column]) });
+  const line = ([column, label]) => ({ label, values: sumByTime(usage.members, [column]), isRunning: true });
   return Object.entries(columns).map(line);
 }
 
+/** Returns whether a service still ran on the member of `history` when the interval `index` ended. */
+function outlastsInterval(history, index) {
+  const isLatest = index === history.memory_bytes.length - 1;
+  return isLatest ? history.is_running : history.memory_bytes[index + 1] !== null;
+}
+
 /** An app has one line for each service, which adds up its members and both directions. */
-function serviceLines(usage, columns) {
+export function serviceLines(usage, columns) {
+  const names = Object.keys(columns);
   const byService = Map.groupBy(usage.services, (history) => history.service);
-  const line = ([label, histories]) => ({ label, values: sumByTime(histories, Object.keys(columns)) });
-  return [...byService].map(line);
+  return [...byService].map(([label, histories]) => {
+    // In the interval of a move, the old and the new member both have a value, and their sum would be a false peak.
+    // So a member on which the service has stopped counts only if the service continued nowhere.
+    const values = new Map([...sumByTime(histories, names), ...sumByTime(histories, names, outlastsInterval)]);
+    return { label, values, isRunning: histories.some((history) => history.is_running) };
+  });
 }
 
 /** Returns the outages as `{from, to}` and the deploys as times, all in Unix time. An open outage lasts until now. */
@@ -110,12 +124,14 @@ function drawMarks(plot, { outages, deploys }, colour) {
   canvas.restore();
 }
 
-/** Returns uPlot's columns. Every step has a time, so that missing samples leave a gap. */
-function plotData(lines, stepSeconds) {
-  const known = lines.flatMap((line) => [...line.values.keys()]);
-  const first = known.reduce((least, time) => Math.min(least, time));
-  const last = known.reduce((most, time) => Math.max(most, time));
-  const times = Array.from({ length: (last - first) / stepSeconds + 1 }, (_, index) => first + index * stepSeconds);
+/**
+ * Returns uPlot's columns. Every step has a time, so that missing samples leave a gap.
+ * The times come from the visible range, because a member with a wrong clock may send any times.
+ */
+function plotData(lines, stepSeconds, [start, end]) {
+  const first = Math.floor(start / stepSeconds);
+  const length = Math.floor(end / stepSeconds) - first + 1;
+  const times = Array.from({ length }, (_, index) => (first + index) * stepSeconds);
   return [times, ...lines.map((line) => times.map((time) => line.values.get(time) ?? null))];
 }
 
@@ -124,15 +140,16 @@ function createPlot(element, { lines, unit, marks, stepSeconds, times }) {
   const axis = { stroke: colour("--muted"), grid: { stroke: colour("--border"), width: 1 }, ticks: { show: false } };
   const clock = (time) => new Date(time * 1000).toTimeString().slice(0, 5);
 
-  const series = lines.map(({ label }, index) => ({
+  const series = lines.map(({ label, isRunning }, index) => ({
     label,
     stroke: colour(`--series-${index % SERIES_COLOURS}`),
     fill: lines.length === 1 ? colour("--accent-soft") : undefined,
     width: 1.5,
     points: { show: true, size: 3, filter: isolatedPoints },
-    // Without a cursor, the legend shows the latest value.
+    // Without a cursor, the legend shows the current value. The latest interval may have no sample yet.
     value: (plot, value, series, cursor) => {
-      const shown = cursor === null ? plot.data[series].findLast((known) => known !== null) : value;
+      const current = isRunning ? (plot.data[series].at(-1) ?? plot.data[series].at(-2)) : null;
+      const shown = cursor === null ? current : value;
       return shown == null ? "–" : unit.format(shown);
     },
   }));
@@ -152,7 +169,7 @@ function createPlot(element, { lines, unit, marks, stepSeconds, times }) {
     series: [{ label: "at", class: "chart-time", value: (plot, time) => (time ? clock(time) : "") }, ...series],
     hooks: { draw: [(plot) => drawMarks(plot, marks, colour)] },
   };
-  return new uPlot(options, plotData(lines, stepSeconds), element);
+  return new uPlot(options, plotData(lines, stepSeconds, times), element);
 }
 
 /** A sample without neighbours has no line, so it gets a dot. */
@@ -233,7 +250,7 @@ function Usage({ scope, linesOf, marks }) {
         : usage && html`
           <div class="charts">${CHARTS.map(chart)}</div>
           <p class="chart-key muted small">
-            <span><i class="deploy"></i>deploy</span><span><i class="outage"></i>problem</span>
+            <span><i class="deploy"></i>deploy or other change</span><span><i class="outage"></i>problem</span>
             ${missing && html`<span>These unreachable members are not included: ${missing}.</span>`}
           </p>`}
       <${Command} words="top ${quote(scope.node ?? scope.app)} --since ${period}" />

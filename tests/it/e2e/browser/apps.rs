@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Write as _;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::e2e::browser::{
     MARKUP, Ui, agree, assert_not_reloaded, assert_silent_console, boot, journal, mark,
@@ -42,6 +42,7 @@ fn app_is_watched_and_changed_from_the_page() {
     log_is_live_and_plain_text(&shop, &browser);
     new_snapshot_appears(&shop, &browser);
     graph_shows_the_memory_of_each_service(&browser);
+    move_of_a_service_draws_no_peak(&browser);
     restart_replaces_the_task(&shop, &browser);
     scale_starts_another_task(&shop, &browser);
     assert_silent_console(&browser);
@@ -114,6 +115,21 @@ fn graph_shows_the_memory_of_each_service(browser: &Browser) {
     });
 }
 
+fn move_of_a_service_draws_no_peak(browser: &Browser) {
+    let history = |memory: Value, is_running: bool| {
+        json!({
+            "service": "db", "start": "2027-01-01T00:00:00Z", "step_s": 300,
+            "memory_bytes": memory, "is_running": is_running,
+        })
+    };
+    let moved =
+        json!({"services": [history(json!([3, 3]), false), history(json!([null, 3, 3]), true)]});
+
+    let script = "return import('/assets/charts.js').then(({ serviceLines }) =>
+        [...serviceLines(arguments[0], { memory_bytes: '' })[0].values.values()])";
+    assert_eq!(browser.script(script, &[moved]), json!([3, 3, 3]));
+}
+
 fn restart_replaces_the_task(shop: &Shop, browser: &Browser) {
     let old = wait_for_tasks(shop, browser, 1);
     browser.click("Restart shop/web");
@@ -141,7 +157,10 @@ fn rollback_is_offered_only_with_a_target(shop: &Shop, browser: &Browser, first:
     let second = deploy(shop, "two");
     browser.wait_for(".app .card-head", &format!("ready revision {second}"));
     browser.click(&format!("Roll back shop to {first}"));
-    assert_eq!(plan_of_dialog(&shop.sandbox, browser), format!("roll shop back to {first}"));
+    assert_eq!(
+        plan_of_dialog(&shop.sandbox, browser),
+        format!("roll shop back from {second} to {first}")
+    );
     agree(browser, "Roll back");
     browser.wait_for(".app .card-head", &format!("ready revision {first}"));
     wait_for_tasks(shop, browser, 2);

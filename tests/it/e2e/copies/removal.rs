@@ -130,7 +130,7 @@ fn page_follows_the_plan_of_the_command_for_a_volume_without_copies() {
     let printed: Vec<&str> = printed.lines().collect();
     let planned = user.json("POST /api/action", &plan, 200);
     assert_eq!(planned["lines"], json!(printed));
-    evict["question"] = planned["question"].clone();
+    evict["plan"] = planned;
     user.act(&evict, 200);
     assert!(app.folder(&app.standby).join("newer").exists());
     app.remove(&["destroy", &app.owner]).success();
