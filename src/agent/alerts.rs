@@ -144,11 +144,16 @@ impl AlertController {
         let deploying_apps = deploying.map(|app| app.app.clone()).collect();
         let apps = apps.ok().map(|apps| without_new_services(apps, &cluster.apps()));
 
+        let members = cluster.members().await?;
+        let workers = members.iter().filter(|member| member.role.is_worker());
+        let workers = workers.map(|worker| worker.name.to_string()).collect();
+
         Ok(ObservedProblems {
             now: wall_clock(),
             problems: cluster_problems(&agent, fleet.ok().as_ref(), apps.as_deref()),
             deploying_apps,
             isolated_observer: agent.may_be_cut_off().then_some(agent.name),
+            workers,
         })
     }
 

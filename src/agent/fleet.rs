@@ -18,7 +18,7 @@ use raptor_machines::executor::create::sibling_home;
 use raptor_machines::executor::{ExecutorContext, ExecutorSettings, MachineExecutor};
 use raptor_machines::infrastructure::Infrastructure;
 use raptor_machines::ssh::SudoAuth;
-use raptor_model::{ClusterId, Moment, NoProgress, NodeId, Problem, Reason, Subject};
+use raptor_model::{ClusterId, Moment, NoProgress, NodeId, Problem, Role};
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::{BlockReason, FleetExecutor, FleetView, OperationId, StepOutcome};
 use raptor_sys::clock::{Clock, wall_clock};
@@ -30,6 +30,7 @@ use crate::cluster::configuration_problems::{is_of_absent_module, to_cluster_pro
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::document::DocumentView;
 use crate::cluster::facts::Fact;
+use crate::cluster::faults::Fault;
 use crate::cluster::faults::Subsystem;
 use crate::cluster::view::ClusterView;
 use crate::fleet::fingerprint::DriverFingerprints;
@@ -217,16 +218,11 @@ impl FleetController {
             Err(error) => {
                 // Only a local file can be the reason. Report it and read it again later.
                 let name = self.context.cluster.own_name();
-                let why = format!("{name} does not manage the fleet: {error}");
-                let why = Problem::new(
-                    Reason::LocalFileInvalid,
-                    [Subject::member(name)],
-                    why,
-                    "correct that file",
-                );
-                if *self.context.faults.borrow() != [why.clone()] {
-                    tracing::warn!("{why}");
-                    self.context.faults.send_replace(vec![why]);
+                let problem = Fault::LocalFileInvalid.describe(&[name], Role::Full);
+                if *self.context.faults.borrow() != [problem.clone()] {
+                    // The error may quote a secret from that file, so it stays out of the journal and of notifications.
+                    tracing::warn!(%error, "a configuration file is invalid");
+                    self.context.faults.send_replace(vec![problem]);
                 }
                 return None;
             }

@@ -289,6 +289,9 @@ pub struct JobReport {
     /// True if it could not begin at its last scheduled time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_missed: bool,
+    /// True while it runs again after a failed run.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_retry: bool,
 }
 
 /// Whether a service could run on another member.
@@ -327,6 +330,7 @@ impl ServiceKind {
 
 /// One task.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct TaskReport {
     /// Its id.
     pub id: TaskId,
@@ -356,9 +360,12 @@ pub struct TaskReport {
     /// True if several attempts to stop it have failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unstoppable: bool,
-    /// True if the last exit of its program was a kill for lack of memory.
+    /// True if the kernel has recently killed its program for lack of memory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_out_of_memory: bool,
+    /// True during its first start, until the `start_period` of its health check is over. The coordinator sets this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_in_start_period: bool,
 }
 
 /// Why some members do not publish a port.

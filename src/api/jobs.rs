@@ -55,7 +55,8 @@ pub fn due_jobs(
 
 /// The changes that ask for one run of a job. It runs although a person has stopped the run before.
 pub fn trigger(app: &str, job: &str, revision: &Revision, at: Timestamp) -> [FieldChange; 2] {
-    let trigger = JobTrigger { at, revision: revision.clone(), is_scheduled: false };
+    let trigger =
+        JobTrigger { at, revision: revision.clone(), is_scheduled: false, follows_miss: false };
     [
         IntentFields(app).job_triggers().entry(job).set(&trigger),
         IntentFields(app).stopped().entry(job).unset(),

@@ -299,8 +299,15 @@ fn task_remedy(service: &str, task: &TaskReport) -> Remedy {
         return Remedy { text, command };
     }
 
-    // Only the program knows why it fails, so no command of raptor is certain to cure it.
     let command = format!("logs {service}");
+    if task.state == ReportedState::Starting && task.restarts == 0 {
+        let text = format!(
+            "wait if it starts slowly; otherwise correct the cause that `raptor {command}` shows"
+        );
+        return Remedy { text, command };
+    }
+
+    // Only the program knows why it fails, so no command of raptor is certain to cure it.
     let text = format!(
         "correct the cause that `raptor {command}` shows, and run `raptor deploy` if that changes the app"
     );
@@ -320,7 +327,8 @@ fn readiness_problem(
 
     let serving = service.serving_count();
     let is_deploying = app.state == AppState::Deploying;
-    let is_harmless = serving >= replicas as usize || (is_deploying && serving > 0);
+    let starting = tasks.iter().filter(|task| task.is_in_start_period).count();
+    let is_harmless = serving > 0 && (is_deploying || serving + starting >= replicas as usize);
 
     let name = &subject.name;
     let why = if note.is_empty() { "its tasks are on their way" } else { note };
@@ -368,6 +376,19 @@ fn job_problem(
             (Reason::JobOutcomeUnknown, "the outcome of its last run is unknown")
         }
         Some(JobState::Failed) if !is_blamed => (Reason::JobFailed, "its last run has failed"),
+        // Only a success ends the problem. Otherwise a job that always fails would be resolved by each start.
+        Some(JobState::Pending | JobState::Running) if job.is_retry => {
+            let message = format!("{name}: its previous run has failed, and it is running again");
+            let command = format!("logs {name}");
+            let effect = "shows its output; the problem ends when a run succeeds";
+            return Some(Problem::with_command(
+                Reason::JobFailed,
+                subjects,
+                message,
+                &command,
+                effect,
+            ));
+        }
         Some(JobState::Running) if job.is_missed => {
             let message =
                 format!("{name}: a scheduled run was skipped, because the last one goes on");

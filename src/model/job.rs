@@ -17,8 +17,12 @@ pub struct JobTrigger {
     /// It counts only while this revision must run, so a rollback starts no job.
     pub revision: Revision,
     /// Whether the job's schedule made it. Then it counts only for a minute.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    // Both flags are always written, because the document merges a new trigger into the old one key by key.
+    #[serde(default)]
     pub is_scheduled: bool,
+    /// Whether it replaces a scheduled trigger whose run never began.
+    #[serde(default)]
+    pub follows_miss: bool,
 }
 
 impl JobTrigger {
@@ -47,12 +51,15 @@ pub struct RecordedRun {
     /// A Lamport clock. It is greater than that of every entry which the coordinator knew.
     serial: u64,
     run: JobRun,
+    /// Whether `run` is active, and the last run that has finished has failed.
+    #[serde(default)]
+    follows_failure: bool,
 }
 
 impl RecordedRuns {
     /// Returns a run that answers `trigger`, preferably a successful one, or else the latest run.
     pub fn current(&self, trigger: Option<&JobTrigger>) -> Option<JobRun> {
-        let rank = |RecordedRun { serial, run }: &RecordedRun| {
+        let rank = |RecordedRun { serial, run, .. }: &RecordedRun| {
             let answers = trigger.is_some_and(|trigger| run.trigger == Some(trigger.at));
             (answers, answers && run.state == JobState::Succeeded, *serial)
         };
@@ -66,7 +73,14 @@ impl RecordedRuns {
     /// Returns the entry that makes `run` the latest.
     pub fn entry_for(&self, run: JobRun) -> RecordedRun {
         let latest = self.0.values().map(|entry| entry.serial).max().unwrap_or(0);
-        RecordedRun { serial: latest.saturating_add(1), run }
+        let has_failed = self.latest().is_some_and(|run| run.state == JobState::Failed);
+        let follows_failure = run.state.is_active() && (has_failed || self.is_retry());
+        RecordedRun { serial: latest.saturating_add(1), run, follows_failure }
+    }
+
+    /// Returns whether the latest run is active, and the last run that has finished has failed.
+    pub fn is_retry(&self) -> bool {
+        self.0.values().max_by_key(|entry| entry.serial).is_some_and(|entry| entry.follows_failure)
     }
 }
 
@@ -99,5 +113,25 @@ impl JobState {
             Self::Stopped => "stopped",
             Self::Unknown => "unknown",
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::testing::key;
+
+    #[test]
+    fn failure_is_remembered_until_the_next_run_has_finished() {
+        use JobState::{Failed, Pending, Running, Succeeded};
+
+        let node = key(1).node_id();
+        let mut runs = RecordedRuns::default();
+        let retries = [Running, Failed, Pending, Running, Succeeded, Running].map(|state| {
+            let entry = runs.entry_for(JobRun { trigger: None, node, state });
+            runs.0.insert(node, entry);
+            runs.is_retry()
+        });
+        assert_eq!(retries, [false, false, true, true, false, false]);
     }
 }

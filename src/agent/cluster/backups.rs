@@ -13,8 +13,10 @@ use serde_json::json;
 /// The delay after a failed archive.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The delay after a failed upload of volumes.
-const VOLUMES_RETRY_INTERVAL: Duration = Duration::from_secs(300);
+/// The bounds of the delay after a failed upload of volumes. The first retry comes before the problem is sent, because
+/// this member may only have lacked the files of a new deploy.
+const VOLUMES_RETRY_MIN: Duration = Duration::from_secs(20);
+const VOLUMES_RETRY_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BackupState {
@@ -101,12 +103,15 @@ impl BackupState {
 
         let archive = self.record(name).at;
         let own = self.volumes(name);
-        match own.tried_at {
-            tried if archive > tried => archive,
-            tried => tried
-                .filter(|_| own.error.is_some())
-                .map(|at| at.after(every.min(VOLUMES_RETRY_INTERVAL))),
+        if archive > own.tried_at {
+            return archive;
         }
+        own.error.as_ref()?;
+
+        // The delay doubles with each attempt since the archive.
+        let tried_at = own.tried_at?;
+        let delay = tried_at.since(archive.unwrap_or_default());
+        Some(tried_at.after(delay.clamp(VOLUMES_RETRY_MIN, VOLUMES_RETRY_MAX).min(every)))
     }
 
     /// See [`raptor_model::snapshot::CopyStatus::backups`].
@@ -259,7 +264,8 @@ mod tests {
         assert_eq!(state(at(120), (at(61), at(61)), None), (at(120), String::new()));
         assert!(state(at(60), (None, None), None).1.starts_with("a has no volumes yet"));
         assert!(state(at(240), (at(61), at(61)), None).1.contains("are from 1970-01-01 01:01"));
-        let failed = (at(126), "the backup of volumes to a failed: x".to_owned());
+        assert_eq!(state(at(120), (at(61), at(150)), Some("x")).0, at(155));
+        let failed = (at(122), "the backup of volumes to a failed: x".to_owned());
         assert_eq!(state(at(120), (at(61), at(121)), Some("x")), failed);
     }
 

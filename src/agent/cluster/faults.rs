@@ -187,9 +187,7 @@ pub enum Fault {
     ParentUnusable {
         cause: String,
     },
-    LocalFileInvalid {
-        cause: String,
-    },
+    LocalFileInvalid,
     AcceptNotApplied,
 
     /// A fault of a newer version, or one that did not fit into the facts.
@@ -199,12 +197,11 @@ pub enum Fault {
 impl Fault {
     /// Returns the fault of [`Subsystem::Machine`] that tells the other members about `problem`, if there is one.
     pub(crate) fn of_machine(problem: &Problem) -> Option<Self> {
-        let cause = problem.message.clone();
         match problem.reason {
             Reason::ClockSkewed => Some(Self::ClockSkewed),
             Reason::MemberCopied => Some(Self::KeyCopied),
-            Reason::ParentUnusable => Some(Self::ParentUnusable { cause }),
-            Reason::LocalFileInvalid => Some(Self::LocalFileInvalid { cause }),
+            Reason::ParentUnusable => Some(Self::ParentUnusable { cause: problem.message.clone() }),
+            Reason::LocalFileInvalid => Some(Self::LocalFileInvalid),
             Reason::AcceptNotApplied => Some(Self::AcceptNotApplied),
             _ => None,
         }

@@ -173,7 +173,8 @@ impl KnownApp {
         };
         let (mut tasks, mut ready, mut problem) = (Vec::new(), 0, None);
         for (member, task) in app_tasks.by_service.get(service).into_iter().flatten() {
-            tasks.push(task_report(member, task));
+            let is_in_start_period = is_in_start_period(member, task, spec);
+            tasks.push(TaskReport { is_in_start_period, ..task_report(member, task) });
             if target.is_none_or(|target| task.fingerprint != target.fingerprint)
                 || task.report.id.is_one_off()
             {
@@ -377,6 +378,15 @@ fn engine_problems(
     let problem =
         |member: &KnownReport| Some(member.report.docker_problem.as_ref()?.of_engine(&member.name));
     affected.into_iter().filter_map(problem).collect()
+}
+
+/// See [`TaskReport::is_in_start_period`].
+fn is_in_start_period(member: &KnownReport, task: &MemberTask, spec: &ServiceSpec) -> bool {
+    let start_period = Duration::from_millis(spec.healthcheck.start_period_ms.unwrap_or(0));
+    task.report.state == ReportedState::Starting
+        && task.failures == 0
+        && !task.report.id.is_one_off()
+        && task.age + member.age < start_period
 }
 
 fn task_report(member: &KnownReport, task: &MemberTask) -> TaskReport {

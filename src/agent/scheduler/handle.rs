@@ -88,7 +88,7 @@ impl SchedulerHandle {
             let revision = request.revision.clone();
             record.intent.job_triggers.insert(
                 job.clone(),
-                JobTrigger { at: wall_clock(), revision, is_scheduled: false },
+                JobTrigger { at: wall_clock(), revision, is_scheduled: false, follows_miss: false },
             );
             record.intent.stopped.remove(job);
         }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use raptor_api::JobReport;
 use raptor_api::app_fields::{IntentFields, ObservedFields};
-use raptor_model::{AppRecord, FieldChange, JobState, JobTrigger, NodeId, ServiceSpec, Timestamp};
+use raptor_model::{
+    AppRecord, FieldChange, JobState, JobTrigger, NodeId, RecordedRuns, ServiceSpec, Timestamp,
+};
 use raptor_planner::services::plan::JobRuns;
 use raptor_planner::services::{AppView, ServicePlan};
 
@@ -46,11 +48,19 @@ pub(super) fn changes(
     // A revision that is on its way, or has never been ready, may lack what its jobs need.
     let accepted = app.target_spec().filter(|_| view.last_good.as_ref() == Some(view.target()));
     for (service, spec) in accepted.into_iter().flat_map(|spec| &spec.services) {
-        let last = record.intent.job_triggers.get(service).map(|trigger| trigger.at);
+        let previous = record.intent.job_triggers.get(service);
+        let last = previous.map(|trigger| trigger.at);
         if let Some(at) = spec.schedule.as_ref().and_then(|schedule| schedule.due(now, last))
             && !view.stopped.contains(service)
         {
-            let trigger = JobTrigger { at, revision: view.target().clone(), is_scheduled: true };
+            let runs = record.observed.job_runs.get(service).into_iter().flat_map(BTreeMap::values);
+            let answered = runs.filter_map(|run| run.trigger).max();
+            let follows_miss = previous.is_some_and(|trigger| {
+                trigger.is_scheduled && trigger.awaits_run(view.target(), answered)
+            });
+
+            let revision = view.target().clone();
+            let trigger = JobTrigger { at, revision, is_scheduled: true, follows_miss };
             changes.push(IntentFields(name).job_triggers().entry(service).set(&trigger));
         }
     }
@@ -101,11 +111,14 @@ pub(super) fn report(
     let is_missed = record.intent.job_triggers.get(service).is_some_and(|trigger| {
         trigger.is_scheduled
             && trigger.awaits_run(&plan.revision, at)
-            && now.since(trigger.at) >= SCHEDULE_WINDOW
+            && (trigger.follows_miss || now.since(trigger.at) >= SCHEDULE_WINDOW)
             && !record.intent.stopped.contains_key(service)
     });
+    let mut recorded =
+        record.observed.recorded_runs.get(service).into_iter().flat_map(BTreeMap::values);
     JobReport {
         is_missed,
+        is_retry: recorded.any(RecordedRuns::is_retry),
         state: last.map(|(_, state)| state),
         at,
         schedule: spec.schedule.as_ref().map(|schedule| schedule.cron.clone()),

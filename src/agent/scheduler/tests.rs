@@ -94,6 +94,7 @@ fn deploy_job(cluster: &Cluster, word: &str, triggered_at_ms: u64) {
         at: Timestamp::from_millis(triggered_at_ms),
         revision: cluster.record("shop").intent.desired.revision().clone(),
         is_scheduled: false,
+        follows_miss: false,
     };
     cluster.edit(|apps| {
         apps["shop"]["observed_jobs"]["main"] = json!(true);

@@ -347,6 +347,14 @@ impl KnownTask {
         self.last_exit.as_ref().map_or_else(|| "unknown".to_owned(), explain)
     }
 
+    /// See [`TaskReport::is_out_of_memory`].
+    fn is_out_of_memory(&self, now: Moment) -> bool {
+        // A kill of last week does not explain why the task is unhealthy today.
+        let is_old = self.phase() == Some(&TaskPhase::Running)
+            && self.recent_restarts.summary(now).is_none();
+        !is_old && self.last_exit.as_ref().is_some_and(|exit| exit.is_out_of_memory)
+    }
+
     /// See [`TaskReport::note`].
     fn note(&self, now: Moment) -> (Option<Severity>, String) {
         let (stops, why) = &self.failed_stops;
@@ -444,7 +452,8 @@ impl KnownTask {
                 note: redact(note),
                 severity,
                 is_unstoppable: self.failed_stops.0 >= FAILING_STOPS,
-                is_out_of_memory: self.last_exit.as_ref().is_some_and(|exit| exit.is_out_of_memory),
+                is_out_of_memory: self.is_out_of_memory(now),
+                is_in_start_period: false,
             },
             fingerprint: self.fingerprint.clone(),
             condition: state,
@@ -701,7 +710,11 @@ pub(crate) mod tests {
             for seconds in [0, 25] {
                 let now = at(u64::from(restarts) * 30 + seconds);
                 task.observe(now, status(restarts, TaskPhase::Running), Duration::ZERO);
-                task.note_exit(Some(TaskExit { reason: reason.clone(), ..TaskExit::default() }));
+                task.note_exit(Some(TaskExit {
+                    reason: reason.clone(),
+                    is_out_of_memory: true,
+                    ..TaskExit::default()
+                }));
                 hooks.extend(task.begins_to_fail().then_some(restarts));
             }
         }
@@ -713,6 +726,7 @@ pub(crate) mod tests {
         assert_eq!(report.note, "restarted 7 times in 4 minutes, last: it ran out of memory");
         assert_eq!(hooks, [5]);
         let later = task.report(at(9_000)).report;
+        assert!(report.is_out_of_memory && !later.is_out_of_memory);
         assert_eq!(
             (later.severity, later.note.as_str()),
             (None, "last restart: it ran out of memory")

@@ -9,8 +9,9 @@ use raptor_model::{Moment, Severity};
 const BURST_MIN: usize = 3;
 const BURST_TIME: Duration = Duration::from_secs(10 * 60);
 
-/// A task that has run for less than this since a burst may still be crashing.
-const STABLE_TIME_MIN: Duration = Duration::from_secs(60);
+/// A task that has run for less than this since a burst may still be crashing. This is shorter than the minute
+/// after which a problem is sent, so a task that crashes a few times until its database is up wakes nobody.
+const STABLE_TIME_MIN: Duration = Duration::from_secs(30);
 
 /// For so long a restart is a warning.
 const WARNING_TIME: Duration = Duration::from_secs(60 * 60);
@@ -92,7 +93,7 @@ mod tests {
     #[test]
     fn crash_loop_ends_when_the_task_has_outlived_twice_its_interval() {
         let at = |seconds| Moment::at(Duration::from_secs(seconds));
-        for (interval, stable_after) in [(1, 60), (50, 100), (120, 240)] {
+        for (interval, stable_after) in [(1, 30), (50, 100), (120, 240)] {
             let mut restarts = Restarts::default();
             for restart in 0..5 {
                 restarts.add(at(restart * interval), 1);

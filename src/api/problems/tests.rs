@@ -221,6 +221,8 @@ fn only_what_harms_now_is_a_problem() {
         json!({"tasks": [task]})
     };
     let down = json!({"ready": 0, "tasks": []});
+    let mut slow_start = task("starting");
+    slow_start["is_in_start_period"] = json!(true);
     for (state, changes, expected) in [
         ("deploying", json!({"ready": 0}), &["Warning Service"][..]),
         ("deploying", json!({"replicas": 3}), &["Warning Service"]),
@@ -233,6 +235,16 @@ fn only_what_harms_now_is_a_problem() {
         ("rolled_back", job("unknown"), &["Problem Job", "Warning Deploy"]),
         ("degraded", job("failed"), &["Problem Job"]),
         ("degraded", job("running"), &[]),
+        (
+            "degraded",
+            json!({"ready": 0, "job": {"state": "running", "is_retry": true}}),
+            &["Problem Job"],
+        ),
+        (
+            "degraded",
+            json!({"replicas": 2, "tasks": [task("ready"), slow_start]}),
+            &["Warning Service"],
+        ),
         ("ready", restarted("problem"), &["Problem Task"]),
         ("ready", restarted("warning"), &["Warning Task"]),
         ("ready", json!({"is_uneven": true}), &["Warning Spread"]),

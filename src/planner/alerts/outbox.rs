@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raptor_model::notification::{FiringProblem, MachineChange, Notification, ResolvedProblem};
-use raptor_model::{EventDetail, EventKind, NewEvent, Problem, Reason, Timestamp};
+use raptor_model::{EventDetail, EventKind, NewEvent, Problem, ProblemKey, Reason, Timestamp};
 
 use crate::alerts::history::{Episode, EpisodeEnd, History};
 use crate::alerts::tracker::{ObservedProblems, ProblemTracker};
@@ -102,7 +102,7 @@ impl<'a> Outbox<'a> {
 
     /// Returns whether an earlier message has reported `problem`, or one of its consequences.
     fn is_announced(&self, recipient: &Recipient, problem: &Problem) -> bool {
-        let mut keys = problem.and_consequences().flat_map(Problem::keys);
+        let mut keys = problem.and_consequences().flat_map(|part| self.observation.keys_of(part));
         keys.any(|key| {
             self.history
                 .open_episodes_of(&key)
@@ -126,7 +126,7 @@ impl<'a> Outbox<'a> {
         for problem in &self.observation.problems {
             let mut ids = Vec::new();
             let mut undelivered_age = Duration::ZERO;
-            for key in problem.and_consequences().flat_map(Problem::keys) {
+            for key in problem.and_consequences().flat_map(|part| self.observation.keys_of(part)) {
                 let episodes: Vec<&Episode> = self.history.open_episodes_of(&key).collect();
                 ids.extend(episodes.iter().map(|episode| episode.id.clone()));
 
@@ -168,6 +168,13 @@ impl<'a> Outbox<'a> {
                 due.push(EndedEpisode { episode, end });
             }
         }
+
+        // A crash loop may continue after the service is up again, so its end is worth waiting for.
+        is_more_expected |= due.iter().any(|ended| {
+            let restarts =
+                ProblemKey { reason: Reason::TaskRestarts, ..ended.episode.start.key.clone() };
+            self.history.open_episodes_of(&restarts).next().is_some()
+        });
 
         // Members return one after the other, and their services after them. All share one message.
         let can_wait = |ended: &EndedEpisode<'_>| {

@@ -46,6 +46,7 @@ impl Sender {
                 problems: problems.to_vec(),
                 deploying_apps: self.deploying_apps.clone(),
                 isolated_observer: None,
+                workers: ["worker".to_owned()].into(),
             };
             let events = self.tracker.update(&observation, &History::new(&self.journal));
             self.record(events);
@@ -224,7 +225,7 @@ fn failed_app_is_not_resolved_while_it_is_deployed_again() {
 #[test]
 fn consequences_that_outlast_their_cause_are_no_new_alarm() {
     for (cause, consequence, seconds) in [
-        (of_service(Reason::ServiceDown), of_service(Reason::TaskRestarts), 600),
+        (of_service(Reason::ServiceDown), of_service(Reason::TaskRestarts), 100),
         (of_member(Reason::MemberFailed, "b"), of_member(Reason::CopyBehind, "c"), 30),
     ] {
         let mut sender = Sender::new();
@@ -247,10 +248,10 @@ fn module_problem_is_sent_once_for_each_member_whatever_its_name() {
     let mut sender = Sender::new();
     let mut messages = Vec::new();
     for module in 0..10 {
-        messages.extend(sender.observe(&[of_module("worker", module)], 100));
+        messages.extend(sender.observe(&[of_module("c", module)], 100));
     }
-    messages.extend(sender.observe(&[of_module("worker", 9), of_module("b", 9)], 100));
-    assert_eq!(titles(&messages), ["worker", "b"]);
+    messages.extend(sender.observe(&[of_module("c", 9), of_module("b", 9)], 100));
+    assert_eq!(titles(&messages), ["c", "b"]);
 }
 
 #[test]
@@ -272,4 +273,37 @@ fn only_an_announced_problem_is_still_open() {
 
     let text = sender.observe(&[second, late], 55).remove(0).text;
     assert!(text.contains("Still open:\n- c: DiskFull\n\n"), "{text}");
+}
+
+#[test]
+fn crash_loop_that_continues_after_an_outage_stays_open() {
+    let mut sender = Sender::new();
+    let restarts = of_service(Reason::TaskRestarts);
+    let consequences = vec![restarts.clone()];
+    sender.observe(&[Problem { consequences, ..of_service(Reason::ServiceDown) }], 100);
+
+    let [message] = &sender.observe(&[restarts], 600)[..] else { panic!() };
+    assert!(message.text.contains("Still open:\n- shop/db: TaskRestarts"), "{}", message.text);
+}
+
+#[test]
+fn short_outage_in_a_long_deploy_is_not_sent() {
+    let mut sender = Sender::new();
+    sender.deploying_apps.insert("shop".to_owned());
+    sender.observe(&[of_service(Reason::ServiceDown)], 20);
+    sender.observe(&[], 100);
+
+    sender.deploying_apps.clear();
+    assert_eq!(sender.observe(&[], 100), []);
+    assert_eq!(sender.problem_texts()[1], "resolved: shop/db was down for 20s");
+}
+
+#[test]
+fn worker_cannot_flood_a_target_with_changing_reasons() {
+    let mut sender = Sender::new();
+    let mut messages = Vec::new();
+    for reason in [Reason::ClockSkewed, Reason::InterfaceMissing, Reason::BansNotSaved] {
+        messages.extend(sender.observe(&[of_member(reason, "worker")], 200));
+    }
+    assert_eq!(titles(&messages), ["worker: ClockSkewed"]);
 }

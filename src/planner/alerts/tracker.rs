@@ -16,9 +16,6 @@ use crate::alerts::{END_AFTER, END_FLAPPING_AFTER, RECORD_AFTER, derived_id, wor
 /// A longer time between two observations means that the agent was suspended, or that its clock has jumped.
 const OBSERVATION_GAP_MAX: Duration = Duration::from_secs(30);
 
-/// The longest time for which `raptor status` counts the restarts of a task as a problem.
-const RESTARTS_WINDOW: Duration = Duration::from_mins(10);
-
 /// The most members that an event lists.
 const MEMBERS_MAX: usize = 8;
 
@@ -32,15 +29,38 @@ pub struct ObservedProblems {
     pub deploying_apps: BTreeSet<String>,
     /// The observing member, if it misses so many members that it may be cut off itself.
     pub isolated_observer: Option<Name>,
+    /// The names of the members that are workers.
+    pub workers: BTreeSet<String>,
 }
 
 impl ObservedProblems {
+    /// Like [`Problem::keys`], but the less common faults of a worker share one key. Otherwise a hostile worker could
+    /// report one reason after the other, and use up the quota of a target.
+    pub(super) fn keys_of(&self, problem: &Problem) -> Vec<ProblemKey> {
+        let mut keys = problem.keys();
+        if problem.reason.is_outage()
+            || matches!(problem.reason, Reason::DiskFull | Reason::EngineUnreachable)
+        {
+            return keys;
+        }
+
+        let is_worker = |subject: &Subject| {
+            subject.kind == SubjectKind::Member && self.workers.contains(&subject.name)
+        };
+        for key in &mut keys {
+            if key.subject.as_ref().is_some_and(is_worker) {
+                key.reason = Reason::Unknown;
+            }
+        }
+        keys
+    }
+
     /// Returns the problems that the journal records.
     ///
     /// Most consequences add nothing to their cause, such as an outdated copy on a dead member.
     fn recorded_problems(&self) -> impl Iterator<Item = &Problem> {
         let is_own_news = |problem: &&Problem| {
-            matches!(problem.kind, ProblemKind::Service | ProblemKind::Fleet)
+            matches!(problem.kind, ProblemKind::Service | ProblemKind::Task | ProblemKind::Fleet)
                 || problem.reason == Reason::AppsUnknown
         };
         let consequences = self.problems.iter().flat_map(|problem| &problem.consequences);
@@ -52,7 +72,9 @@ impl ObservedProblems {
 
     fn present_keys(&self) -> BTreeSet<ProblemKey> {
         let all = self.problems.iter().flat_map(Problem::and_consequences);
-        all.filter(|problem| !problem.is_warning()).flat_map(Problem::keys).collect()
+        all.filter(|problem| !problem.is_warning())
+            .flat_map(|problem| self.keys_of(problem))
+            .collect()
     }
 }
 
@@ -127,9 +149,10 @@ impl ProblemTracker {
         present: &BTreeSet<ProblemKey>,
         history: &History,
     ) {
-        let mut keys: BTreeSet<ProblemKey> =
-            observation.recorded_problems().flat_map(Problem::keys).collect();
-        keys.retain(|key| !repeats_crash_loop(key, history, observation.now));
+        let mut keys: BTreeSet<ProblemKey> = observation
+            .recorded_problems()
+            .flat_map(|problem| observation.keys_of(problem))
+            .collect();
 
         let is_open = |key: &&ProblemKey| history.open_episodes_of(key).next().is_some();
         keys.extend(present.iter().filter(is_open).cloned());
@@ -144,7 +167,7 @@ impl ProblemTracker {
         let mut events = Vec::new();
         let mut handled = BTreeSet::new();
         for problem in observation.recorded_problems() {
-            for key in problem.keys() {
+            for key in observation.keys_of(problem) {
                 let Some(&at) = self.first_seen.get(&key) else { continue };
                 let is_recorded = history.open_episodes_of(&key).next().is_some();
                 if is_recorded || observation.now.since(at) < RECORD_AFTER {
@@ -186,7 +209,11 @@ impl ProblemTracker {
             let since = self.gone_since.get(&episode.id).copied().unwrap_or(now);
             let required =
                 if history.is_flapping(episode) { END_FLAPPING_AFTER } else { END_AFTER };
-            if now.since(since) >= required {
+
+            // Only the result of a deploy shows whether that deploy has helped.
+            let app = episode.start.key.subject.as_ref().and_then(Subject::app_name);
+            let is_deploying = app.is_some_and(|app| observation.deploying_apps.contains(app));
+            if now.since(since) >= required && !is_deploying {
                 events.push(end(episode, since));
             } else {
                 gone_since.insert(episode.id.clone(), since);
@@ -195,21 +222,6 @@ impl ProblemTracker {
         self.gone_since = gone_since;
         events
     }
-}
-
-/// Returns whether `key` only counts the restarts of a crash loop that was already reported as a problem of the service.
-fn repeats_crash_loop(key: &ProblemKey, history: &History, now: Timestamp) -> bool {
-    if key.reason != Reason::TaskRestarts {
-        return false;
-    }
-
-    let is_recent_and_long = |episode: &Episode| {
-        let end = episode.end.as_ref().map_or(now, |end| end.at);
-        episode.is_lasting(end) && now.since(end) < RESTARTS_WINDOW
-    };
-    [Reason::ServiceDown, Reason::TooFewReady].into_iter().any(|reason| {
-        history.episodes_of(&ProblemKey { reason, ..key.clone() }).iter().any(is_recent_and_long)
-    })
 }
 
 /// Returns whether a problem may still exist, although another problem keeps it out of the list.
@@ -229,12 +241,6 @@ fn is_hidden(
         unreachable.any(|member| start.members.contains(&member.name))
     };
 
-    // Only the result of a deploy shows whether that deploy has helped.
-    let app = key.subject.as_ref().and_then(Subject::app_name);
-    if app.is_some_and(|app| observation.deploying_apps.contains(app)) {
-        return true;
-    }
-
     match key.reason.kind() {
         _ if key.reason.is_outage() => false,
         ProblemKind::Fleet if key.reason != Reason::FleetStepFails => has(Reason::MachinesUnknown),
@@ -244,6 +250,8 @@ fn is_hidden(
         ProblemKind::Engine | ProblemKind::Volume | ProblemKind::Task | ProblemKind::Port => {
             has(Reason::AppsUnknown) || is_member_unreachable()
         }
+        // A member that has lost its neighbours has no clock to compare its own with.
+        ProblemKind::Clock => observation.isolated_observer.is_some() || is_member_unreachable(),
         _ => is_member_unreachable(),
     }
 }

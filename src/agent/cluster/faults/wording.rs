@@ -334,9 +334,12 @@ impl Fault {
                     "correct `mesh.parent` in its own configuration file, and restart its agent",
                 )
             }
-            Self::LocalFileInvalid { cause } => {
-                Wording::on_members(Reason::LocalFileInvalid, cause.clone())
-                    .remedy("correct that file")
+            Self::LocalFileInvalid => {
+                let text = "a configuration file is invalid, so the agent does not manage machines"
+                    .to_owned();
+                Wording::on_members(Reason::LocalFileInvalid, text).remedy(
+                    "correct the mistake that `raptor config check` or the agent's log shows there",
+                )
             }
             Self::AcceptNotApplied => {
                 let text = "the agent still accepts what `accept` in its file refuses".to_owned();

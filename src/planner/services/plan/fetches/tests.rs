@@ -127,8 +127,12 @@ fn migration_stops_the_old_task_only_when_the_job_and_the_server_are_fetched() {
         "job".to_owned(),
         ServiceTarget { job: Some(JobKind::Awaited), holds, ..target(1, "2") },
     );
-    let trigger =
-        JobTrigger { at: Timestamp::from_millis(1), revision: "b".into(), is_scheduled: false };
+    let trigger = JobTrigger {
+        at: Timestamp::from_millis(1),
+        revision: "b".into(),
+        is_scheduled: false,
+        follows_miss: false,
+    };
     view.job_triggers.insert("job".to_owned(), trigger);
     assert_eq!(steps(&view), [fetch("job", 1), fetch("web", 1)]);
 

@@ -80,9 +80,10 @@ impl World {
         self.view.desired = Attempt::new(&revision, 1);
         self.view.stopped.clear();
         let at = Timestamp::from_millis(self.clock);
-        self.view
-            .job_triggers
-            .insert("job".to_owned(), JobTrigger { at, revision, is_scheduled: false });
+        self.view.job_triggers.insert(
+            "job".to_owned(),
+            JobTrigger { at, revision, is_scheduled: false, follows_miss: false },
+        );
     }
 
     /// One round of the coordinator. Its orders are lost unless `orders_arrive`.
@@ -321,7 +322,7 @@ fn service_that_ends_well_is_recorded_as_a_job() {
     let ended = task(1, "1", TaskState::Ended { exit_code: 0 });
     let mut view = crate::services::plan::tests::update(target(0, "0"), once, vec![ended]);
     let at = Timestamp::from_millis(7);
-    let of_good = JobTrigger { at, revision: "a".into(), is_scheduled: false };
+    let of_good = JobTrigger { at, revision: "a".into(), is_scheduled: false, follows_miss: false };
     view.job_triggers.insert("web".to_owned(), of_good);
     let plan = crate::services::plan(&view, &members(1));
     assert!(plan.observed_jobs.contains("web"));

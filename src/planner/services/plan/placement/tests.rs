@@ -267,7 +267,7 @@ fn dry_run_goes_on_after_a_service_that_must_complete() {
     let job = ServiceTarget { job: Some(JobKind::Awaited), ..target(1) };
     let mut view = view(&[("migrate", job), ("web", ServiceTarget { needs, ..target(1) })]);
     let at = Timestamp::from_millis(1);
-    let trigger = JobTrigger { at, revision: "a".into(), is_scheduled: false };
+    let trigger = JobTrigger { at, revision: "a".into(), is_scheduled: false, follows_miss: false };
     view.job_triggers.insert("migrate".to_owned(), trigger);
     view.last_good = None;
     assert_eq!(dry_run(view, &members(1)).len(), 3);
