@@ -309,7 +309,8 @@ fn task_remedy(service: &str, task: &TaskReport) -> Remedy {
 
     // Only the program knows why it fails, so no command of raptor is certain to cure it.
     let text = format!(
-        "correct the cause that `raptor {command}` shows, and run `raptor deploy` if that changes the app"
+        "correct the cause that `raptor {command}` shows, then run `raptor deploy`, or \
+         `raptor service restart {service}` if the app has not changed"
     );
     Remedy { text, command }
 }
@@ -377,10 +378,13 @@ fn job_problem(
         }
         Some(JobState::Failed) if !is_blamed => (Reason::JobFailed, "its last run has failed"),
         // Only a success ends the problem. Otherwise a job that always fails would be resolved by each start.
-        Some(JobState::Pending | JobState::Running) if job.is_retry => {
+        // A deploy reports the outcome of its jobs itself.
+        Some(JobState::Pending | JobState::Running)
+            if job.is_retry && app.state != AppState::Deploying =>
+        {
             let message = format!("{name}: its previous run has failed, and it is running again");
-            let command = format!("logs {name}");
-            let effect = "shows its output; the problem ends when a run succeeds";
+            let command = format!("logs {name} --previous");
+            let effect = "shows why; the problem ends when a run succeeds";
             return Some(Problem::with_command(
                 Reason::JobFailed,
                 subjects,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::name::Name;
-use crate::problem::ProblemKey;
+use crate::problem::{ProblemKey, Reason};
 use crate::time::Timestamp;
 
 /// Largest sum of the texts of one event, in bytes.
@@ -106,6 +106,9 @@ pub enum EventDetail {
 pub struct ProblemStart {
     #[serde(flatten)]
     pub key: ProblemKey,
+    /// The reason of the root cause. It is the problem's own reason if no other problem has caused it.
+    #[serde(default)]
+    pub cause: Reason,
     /// When the problem was first seen.
     pub at: Timestamp,
     /// Some of the members that the problem was about.

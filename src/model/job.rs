@@ -26,6 +26,19 @@ pub struct JobTrigger {
 }
 
 impl JobTrigger {
+    /// Returns the trigger that a schedule makes in place of `previous`. `answered` is the [`JobRun::trigger`] of the
+    /// last run.
+    pub fn scheduled(
+        at: Timestamp,
+        revision: Revision,
+        previous: Option<&Self>,
+        answered: Option<Timestamp>,
+    ) -> Self {
+        let follows_miss = previous
+            .is_some_and(|trigger| trigger.is_scheduled && trigger.awaits_run(&revision, answered));
+        Self { at, revision, is_scheduled: true, follows_miss }
+    }
+
     /// True if it counts for `revision` and has no run. `answered` is the [`JobRun::trigger`] of the last.
     pub fn awaits_run(&self, revision: &Revision, answered: Option<Timestamp>) -> bool {
         self.revision == *revision && answered != Some(self.at)
@@ -120,6 +133,17 @@ impl JobState {
 mod tests {
     use super::*;
     use crate::identity::testing::key;
+
+    #[test]
+    fn scheduled_trigger_knows_that_the_previous_run_never_began() {
+        let next = |previous, answered| {
+            JobTrigger::scheduled(Timestamp::default(), "a".into(), previous, answered)
+        };
+        let first = next(None, None);
+        assert!(!first.follows_miss);
+        assert!(!next(Some(&first), Some(first.at)).follows_miss);
+        assert!(next(Some(&first), None).follows_miss);
+    }
 
     #[test]
     fn failure_is_remembered_until_the_next_run_has_finished() {

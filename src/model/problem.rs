@@ -160,10 +160,17 @@ impl Problem {
         let is_detail = |subject: &&Subject| {
             matches!(subject.kind, SubjectKind::Port | SubjectKind::Module | SubjectKind::Interface)
         };
-        let subjects = self.subjects.iter().filter(|subject| !is_detail(subject));
+        let mut subjects: Vec<&Subject> =
+            self.subjects.iter().filter(|subject| !is_detail(subject)).collect();
+
+        // A fork is one problem, however many volumes it contains.
+        let is_snapshot = |subject: &&Subject| subject.kind == SubjectKind::Snapshot;
+        if subjects.iter().any(is_snapshot) {
+            subjects.retain(is_snapshot);
+        }
 
         let (members, others): (Vec<&Subject>, Vec<&Subject>) =
-            subjects.partition(|subject| subject.kind == SubjectKind::Member);
+            subjects.into_iter().partition(|subject| subject.kind == SubjectKind::Member);
         let subjects = if others.is_empty() { members } else { others };
         if subjects.is_empty() {
             return vec![ProblemKey { reason, subject: None }];
@@ -211,6 +218,14 @@ mod tests {
             |command| Problem::with_command(Reason::TaskRestarts, [], "", command, "").command;
         assert_eq!(offered("logs shop/web").as_deref(), Some("logs shop/web"));
         assert_eq!(offered("logs a && reboot"), None);
+    }
+
+    #[test]
+    fn fork_has_one_key() {
+        let fork = Subject::new(SubjectKind::Snapshot, "fork-b");
+        let subjects = [Subject::volume("db"), Subject::volume("files"), fork.clone()];
+        let keys = Problem::new(Reason::ForkKept, subjects, "", "").keys();
+        assert_eq!(keys, [ProblemKey { reason: Reason::ForkKept, subject: Some(fork) }]);
     }
 
     #[test]

@@ -31,11 +31,9 @@ const NOTIFY_AFTER: Duration = Duration::from_secs(60);
 /// Prometheus calls this `keep_firing_for`.
 const END_AFTER: Duration = Duration::from_secs(45);
 
-/// A problem that returns this soon after its end is flapping.
+/// A problem that returns this soon after its end, and with the same cause, is flapping. It causes no further message
+/// until it has been gone for this long.
 const FLAP_WINDOW: Duration = Duration::from_mins(3);
-
-/// Replaces [`END_AFTER`] for a flapping problem.
-const END_FLAPPING_AFTER: Duration = Duration::from_mins(5);
 
 /// Returns an id that every member derives from the same `parts`, so that a repeated event or message counts once.
 fn derived_id<'a>(parts: impl IntoIterator<Item = &'a str>) -> String {

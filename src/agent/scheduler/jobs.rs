@@ -55,12 +55,7 @@ pub(super) fn changes(
         {
             let runs = record.observed.job_runs.get(service).into_iter().flat_map(BTreeMap::values);
             let answered = runs.filter_map(|run| run.trigger).max();
-            let follows_miss = previous.is_some_and(|trigger| {
-                trigger.is_scheduled && trigger.awaits_run(view.target(), answered)
-            });
-
-            let revision = view.target().clone();
-            let trigger = JobTrigger { at, revision, is_scheduled: true, follows_miss };
+            let trigger = JobTrigger::scheduled(at, view.target().clone(), previous, answered);
             changes.push(IntentFields(name).job_triggers().entry(service).set(&trigger));
         }
     }

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     /// Returns a reading with one task, whose CPU time in milliseconds and whose received bytes are both `total`.
-    fn reading(second: u64, pid: u32, total: u64) -> CounterSample {
+    fn sample(second: u64, pid: u32, total: u64) -> CounterSample {
         let counters = Counters {
             cpu_time: Some(Duration::from_millis(total)),
             memory_bytes: Some(4096),
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn rates_are_per_second_and_missing_counters_stay_unknown() {
-        let usage = reading(12, 7, 4_000).usage_since(&reading(10, 7, 1_000));
+        let usage = sample(12, 7, 4_000).usage_since(&sample(10, 7, 1_000));
 
         let expected = Usage {
             cpu_percent: Some(150.0),
@@ -112,9 +112,9 @@ mod tests {
 
     #[test]
     fn restarted_task_and_falling_counter_have_no_rate() {
-        let earlier = reading(10, 7, 1_000);
+        let earlier = sample(10, 7, 1_000);
 
-        for later in [reading(12, 8, 4_000), reading(12, 7, 500)] {
+        for later in [sample(12, 8, 4_000), sample(12, 7, 500)] {
             let usage = later.usage_since(&earlier).tasks[0].usage;
             assert_eq!(usage.cpu_percent, None);
             assert_eq!(usage.network_received_bytes_per_s, None);

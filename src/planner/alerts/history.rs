@@ -96,10 +96,16 @@ impl History {
         self.episodes_of(key).iter().filter(|episode| episode.end.is_none())
     }
 
-    /// Returns whether `episode` began soon after the end of an earlier episode that was long enough for a message.
+    /// Returns the episodes with the same key and the same cause as `episode`, including `episode` itself.
+    pub(super) fn recurrences_of(&self, episode: &Episode) -> impl Iterator<Item = &Episode> {
+        let cause = episode.start.cause;
+        self.episodes_of(&episode.start.key).iter().filter(move |other| other.start.cause == cause)
+    }
+
+    /// Returns whether `episode` began soon after the end of a recurrence that was long enough for a message.
     pub(super) fn is_flapping(&self, episode: &Episode) -> bool {
         let began_at = episode.start.at;
-        self.episodes_of(&episode.start.key).iter().any(|earlier| {
+        self.recurrences_of(episode).any(|earlier| {
             let Some(end) = &earlier.end else { return false };
             earlier.is_lasting(end.at) && end.at <= began_at && began_at.since(end.at) < FLAP_WINDOW
         })

@@ -1,5 +1,6 @@
 //! Selects what one target has not been told yet.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_model::notification::{FiringProblem, MachineChange, Notification, ResolvedProblem};
@@ -8,7 +9,7 @@ use raptor_model::{EventDetail, EventKind, NewEvent, Problem, ProblemKey, Reason
 use crate::alerts::history::{Episode, EpisodeEnd, History};
 use crate::alerts::tracker::{ObservedProblems, ProblemTracker};
 use crate::alerts::wording::{self, Entries, MessageSender};
-use crate::alerts::{NOTIFY_AFTER, derived_id};
+use crate::alerts::{FLAP_WINDOW, NOTIFY_AFTER, derived_id};
 
 /// How long a new coordinator waits before its first message. Its predecessor may still be sending, and the receipt
 /// needs time to arrive.
@@ -85,6 +86,7 @@ impl<'a> Outbox<'a> {
         let entries = Entries {
             remaining: self.observation.problems.iter().filter(is_still_open).collect(),
             resolved: ended.iter().map(resolved_problem).collect(),
+            flapping: self.flapping(recipient, &reported),
             problems,
             machines,
         };
@@ -110,6 +112,50 @@ impl<'a> Outbox<'a> {
         })
     }
 
+    /// Returns whether `recipient` knows that the problem of `episode` is flapping, and still takes it for open.
+    fn is_damped(&self, recipient: &Recipient, episode: &Episode) -> bool {
+        self.history.recurrences_of(episode).any(|other| {
+            self.is_delivered(recipient, &other.id)
+                && self.awaits_resolution(recipient, other)
+                && self.history.is_flapping(other)
+        })
+    }
+
+    /// Returns whether a message may still report the end of `episode`.
+    fn awaits_resolution(&self, recipient: &Recipient, episode: &Episode) -> bool {
+        let is_due =
+            |end: &EpisodeEnd| self.is_recent(end.at) && !self.is_delivered(recipient, &end.id);
+        episode.end.as_ref().is_none_or(is_due)
+    }
+
+    /// Returns whether the problem of `episode` has been gone for too long to be flapping. Short returns do not count.
+    fn is_stable(&self, episode: &Episode) -> bool {
+        self.history.recurrences_of(episode).all(|other| match &other.end {
+            Some(end) => {
+                !other.is_lasting(end.at) || self.observation.now.since(end.at) >= FLAP_WINDOW
+            }
+            None => false,
+        })
+    }
+
+    /// Returns the subjects that are flapping after a message with the `reported` events.
+    fn flapping(&self, recipient: &Recipient, reported: &[String]) -> BTreeSet<&'a str> {
+        let mut subjects = BTreeSet::new();
+        for episode in self.history.episodes() {
+            let is_announced =
+                self.is_delivered(recipient, &episode.id) || reported.contains(&episode.id);
+            if is_announced
+                && self.awaits_resolution(recipient, episode)
+                && self.history.is_flapping(episode)
+                && !self.is_stable(episode)
+            {
+                let subject = episode.start.key.subject.as_ref();
+                subjects.insert(subject.map_or("the cluster", |subject| subject.name.as_str()));
+            }
+        }
+        subjects
+    }
+
     /// Returns whether `recipient` should hear of something that happened at `time` and is over.
     fn is_news(&self, recipient: &Recipient, time: Timestamp) -> bool {
         time >= recipient.added_at && self.muted_until.is_none_or(|until| time >= until)
@@ -131,7 +177,10 @@ impl<'a> Outbox<'a> {
                 ids.extend(episodes.iter().map(|episode| episode.id.clone()));
 
                 // Both sides of a partition may have recorded the problem. One message is enough.
-                if !episodes.iter().any(|episode| self.is_delivered(recipient, &episode.id)) {
+                let is_known = |episode: &&Episode| {
+                    self.is_delivered(recipient, &episode.id) || self.is_damped(recipient, episode)
+                };
+                if !episodes.iter().any(is_known) {
                     let age = |episode: &&Episode| self.tracker.age(episode, self.observation.now);
                     undelivered_age =
                         episodes.iter().filter_map(age).fold(undelivered_age, Duration::max);
@@ -155,16 +204,16 @@ impl<'a> Outbox<'a> {
             let Some(end) = &episode.end else {
                 is_more_expected |= is_announced
                     && self.tracker.is_ending(episode)
-                    && !self.history.is_flapping(episode);
+                    && !self.is_damped(recipient, episode);
                 continue;
             };
 
             // The target, or all full members, may have been down for as long as the problem lasted.
             let is_missed = episode.is_lasting(end.at) && self.is_news(recipient, end.at);
-            if (is_announced || is_missed)
-                && self.is_recent(end.at)
-                && !self.is_delivered(recipient, &end.id)
-            {
+            if !(is_announced || is_missed) || !self.awaits_resolution(recipient, episode) {
+                continue;
+            }
+            if self.is_stable(episode) || !self.is_damped(recipient, episode) {
                 due.push(EndedEpisode { episode, end });
             }
         }

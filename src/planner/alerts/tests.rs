@@ -153,9 +153,27 @@ fn slowly_flapping_problem_falls_silent_until_it_is_stable() {
         messages.extend(sender.observe(&[], 90));
     }
     assert_eq!(messages.len(), 3, "{:?}", titles(&messages));
+    assert!(messages[2].text.contains("Flapping: shop/db."), "{}", messages[2].text);
+    assert_eq!(sender.problem_texts().len(), 20, "the journal has every outage");
 
-    let [last] = &sender.observe(&[], 300)[..] else { panic!() };
-    assert_eq!(last.status, NotificationStatus::Resolved);
+    let [last] = &sender.observe(&[], 100)[..] else { panic!() };
+    assert_eq!(last.title, "Resolved: shop/db was down for 1m 30s");
+    assert!(!last.text.contains("Flapping"), "{}", last.text);
+    assert_eq!(sender.observe(&problem, 70).len(), 1);
+}
+
+#[test]
+fn flapping_does_not_hide_an_outage_with_another_cause() {
+    let mut sender = Sender::new();
+    let down = of_service(Reason::ServiceDown);
+    let outage =
+        [Problem { consequences: vec![down.clone()], ..of_member(Reason::MemberFailed, "b") }];
+    for _ in 0..2 {
+        sender.observe(&outage, 90);
+        sender.observe(&[], 90);
+    }
+
+    assert_eq!(titles(&sender.observe(&[down], 70)), ["shop/db: ServiceDown"]);
 }
 
 #[test]

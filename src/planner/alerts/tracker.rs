@@ -11,7 +11,7 @@ use raptor_model::{
 use serde_json::json;
 
 use crate::alerts::history::{Episode, History};
-use crate::alerts::{END_AFTER, END_FLAPPING_AFTER, RECORD_AFTER, derived_id, wording};
+use crate::alerts::{END_AFTER, RECORD_AFTER, derived_id, wording};
 
 /// A longer time between two observations means that the agent was suspended, or that its clock has jumped.
 const OBSERVATION_GAP_MAX: Duration = Duration::from_secs(30);
@@ -53,6 +53,13 @@ impl ObservedProblems {
             }
         }
         keys
+    }
+
+    /// Returns the reason in the key of the root cause of `problem`.
+    fn cause_of(&self, problem: &Problem) -> Reason {
+        let root = self.problems.iter().find(|root| root.consequences.contains(problem));
+        let keys = self.keys_of(root.unwrap_or(problem));
+        keys.first().map_or(problem.reason, |key| key.reason)
     }
 
     /// Returns the problems that the journal records.
@@ -180,6 +187,7 @@ impl ProblemTracker {
                 let members = problem.names_of(SubjectKind::Member).take(MEMBERS_MAX);
                 let start = ProblemStart {
                     key,
+                    cause: observation.cause_of(problem),
                     at,
                     members: members.map(str::to_owned).collect(),
                     isolated_observer: observation.isolated_observer.clone(),
@@ -207,13 +215,11 @@ impl ProblemTracker {
             }
 
             let since = self.gone_since.get(&episode.id).copied().unwrap_or(now);
-            let required =
-                if history.is_flapping(episode) { END_FLAPPING_AFTER } else { END_AFTER };
 
             // Only the result of a deploy shows whether that deploy has helped.
             let app = episode.start.key.subject.as_ref().and_then(Subject::app_name);
             let is_deploying = app.is_some_and(|app| observation.deploying_apps.contains(app));
-            if now.since(since) >= required && !is_deploying {
+            if now.since(since) >= END_AFTER && !is_deploying {
                 events.push(end(episode, since));
             } else {
                 gone_since.insert(episode.id.clone(), since);

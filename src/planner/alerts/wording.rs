@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::display::printable_prefix;
+use raptor_model::display::{abridged_list, printable_prefix};
 use raptor_model::event::ProblemStart;
 use raptor_model::notification::{
     FiringProblem, MachineChange, Notification, NotificationStatus, ResolvedProblem,
 };
 use raptor_model::{Name, Problem, Reason, Timestamp};
 
+use crate::alerts::FLAP_WINDOW;
 use crate::alerts::history::Episode;
 
 /// The most characters of a problem's message that are repeated. A character has up to four bytes, and the text must
@@ -37,6 +38,8 @@ pub(super) struct Entries<'a> {
     pub(super) machines: Vec<MachineChange>,
     /// The problems of earlier messages that still exist. They keep "resolved" from sounding as if all were well.
     pub(super) remaining: Vec<&'a Problem>,
+    /// The subjects whose problems cause no further message until they are stable.
+    pub(super) flapping: BTreeSet<&'a str>,
 }
 
 /// Returns the text of the event that records the beginning of `problem` for one subject.
@@ -60,7 +63,7 @@ pub(super) fn summary(episode: &Episode, ended_at: Timestamp) -> String {
         Reason::ServiceDown => format!("{name} was down for {duration}"),
         Reason::TooFewReady => format!("{name} had too few tasks for {duration}"),
         reason if reason.is_outage() => format!("{name} was unreachable for {duration}"),
-        _ => format!("{} (for {duration})", episode.text),
+        _ => format!("this problem ended after {duration}: {}", episode.text),
     };
     match isolated_observer {
         Some(observer) => format!("{summary}, as seen from {observer}"),
@@ -78,7 +81,7 @@ pub(super) fn notification(
     sender: &MessageSender,
     entries: Entries<'_>,
 ) -> Notification {
-    let Entries { problems, resolved, machines, remaining } = entries;
+    let Entries { problems, resolved, machines, remaining, flapping } = entries;
 
     let (status, title) = if let Some(firing) = problems.first() {
         (NotificationStatus::Firing, shortened(&firing.problem.message))
@@ -110,6 +113,13 @@ pub(super) fn notification(
     paragraphs.extend(list("Resolved:", ended.into_iter()));
     paragraphs.extend(list("Machines:", machines.iter().map(|change| &change.message)));
     paragraphs.extend(list("Still open:", remaining.iter().map(|problem| &problem.message)));
+    if !flapping.is_empty() {
+        paragraphs.push(format!(
+            "Flapping: {}. The next message about this comes after {} stable minutes.",
+            abridged_list(flapping, LINES_MAX),
+            FLAP_WINDOW.as_secs() / 60
+        ));
+    }
     if status == NotificationStatus::Test {
         paragraphs.push(format!("{title}."));
     }

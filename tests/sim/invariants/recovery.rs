@@ -457,6 +457,19 @@ fn remedy(world: &World, problem: &Problem) -> Vec<Operation> {
     if let Some(unpack) = find("--as NEW") {
         return [unpack].into_iter().chain(find("volume forget")).map(paste).collect();
     }
+
+    // The log of a crashing task tells the operator to fix the app.
+    let broken = App::ALL.into_iter().find(|app| find(&format!("logs {}", app.name())).is_some());
+    let fix = broken.map(|app| Operation::Deploy {
+        app,
+        version: format!("fix{serial}"),
+        crashes: false,
+        patch: None,
+    });
+    if find("deploy").is_some() && fix.is_some() {
+        return Vec::from_iter(fix);
+    }
+
     if let Some(command) = [
         "volume recover",
         "volume create",
@@ -471,15 +484,7 @@ fn remedy(world: &World, problem: &Problem) -> Vec<Operation> {
     {
         return vec![paste(command)];
     }
-
-    // The log of a crashing task tells the operator to fix the app.
-    let broken = App::ALL.into_iter().find(|app| find(&format!("logs {}", app.name())).is_some());
-    Vec::from_iter(broken.map(|app| Operation::Deploy {
-        app,
-        version: format!("fix{serial}"),
-        crashes: false,
-        patch: None,
-    }))
+    Vec::from_iter(fix)
 }
 
 /// Returns the arguments of the commands that a message quotes.

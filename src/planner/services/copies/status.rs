@@ -268,7 +268,10 @@ impl<'a> Assessment<'a> {
                 None => format!("the age of the copy on {standby} is unknown"),
             };
             let Failure { cause, remedy } = error.unwrap_or_else(|| {
-                failure("its upload takes long", "raise `every` or `volumes.max_rate`, or wait")
+                failure(
+                    "the next copy has not arrived yet",
+                    "wait, or raise `every` or `volumes.max_rate`",
+                )
             });
             let message = format!("{names}: {state}: {cause}");
             let remedy = remedy.as_deref().unwrap_or(RETRY_REMEDY);
