@@ -107,7 +107,7 @@ volumes: {store: {}}
     let store = wait_until(LIMIT, "the reason", || {
         let store = shop.service("store");
         let note = text(&store["note"]);
-        let parts = [&format!("{home} does not answer"), "(shop_store)"];
+        let parts = [&format!("{home}, which is unreachable"), "(shop_store)"];
         let is_told = parts.iter().all(|part| note.contains(*part));
         if is_told { Ok(store) } else { Err(store.to_string()) }
     });

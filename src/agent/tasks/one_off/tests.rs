@@ -92,7 +92,7 @@ async fn task_goes_to_the_data_and_new_data_is_recorded_first() {
     assert_eq!((found.node, found.volumes.len()), (owner, 0));
     cluster.kill_agent(1);
     pass(10).await;
-    assert!(place(&cluster).unwrap_err().to_string().contains("m1 does not answer"));
+    assert!(place(&cluster).unwrap_err().to_string().contains("on m1, which is unreachable"));
 }
 
 #[tokio::test(start_paused = true)]
