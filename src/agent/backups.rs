@@ -35,6 +35,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
+use crate::cluster::backups::LastBackup;
+
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("the cluster has no recovery key, so nobody could open a backup")]
@@ -90,6 +92,18 @@ pub fn ancestors(document: &Value) -> AncestorClusters {
         Some((id.parse().ok()?, serde_json::from_value(at.clone()).ok()?))
     };
     known.into_iter().flatten().filter_map(entry).collect()
+}
+
+/// Returns the changes that make the members retry their failed backups at once.
+pub fn retry_failed(document: &Value) -> Vec<FieldChange> {
+    let mut changes = Vec::new();
+    for target in document[CONFIG]["backup"]["targets"].as_object().into_iter().flat_map(Map::keys)
+    {
+        // Without a readable record, the backup is due anyway.
+        let Ok(record) = LastBackup::deserialize(&document[BACKUPS][target]) else { continue };
+        changes.extend(record.retry_now(target));
+    }
+    changes
 }
 
 /// Marks a cluster that `raptor restore` has created and not finished, so that the same command can continue.

@@ -242,7 +242,7 @@ fn sorted_names<'a>(members: &[&'a MissingMember]) -> Vec<&'a str> {
 pub(crate) fn restart_advice(names: &[&str]) -> String {
     format!(
         "bring {} back: start the machine, or run `raptor agent start` on it (`raptor doctor` finds the \
-         cause, such as blocked UDP)",
+         cause, such as a hung agent or blocked UDP)",
         spoken_list(names, NAMES_MAX)
     )
 }

@@ -266,9 +266,11 @@ fn task_problem(subject: &Subject, service: &ServiceReport) -> Option<Problem> {
     Some(problem.warning_if(severity == Severity::Warning))
 }
 
-/// The values for [`Problem::remedy`] and [`Problem::command`].
+/// What the user should do about a problem.
 struct Remedy {
+    /// The advice, which quotes the command.
     text: String,
+    /// The arguments of the suggested `raptor` command.
     command: String,
 }
 
@@ -284,10 +286,12 @@ fn task_remedy(service: &str, task: &TaskReport) -> Remedy {
 
     if task.is_out_of_memory {
         let command = format!("top {} --since 1h", task.id.app());
-        let text = format!(
-            "raise its `mem_limit` and run `raptor deploy`, or free memory on its member \
-             (`raptor {command}` shows the memory usage)"
-        );
+        let mut text =
+            format!("free memory on its member (`raptor {command}` shows the memory usage)");
+        // A process task has no memory limit.
+        if task.is_container {
+            text = format!("raise its `mem_limit` and run `raptor deploy`, or {text}");
+        }
         return Remedy { text, command };
     }
 

@@ -83,8 +83,11 @@ pub enum EventDetail {
     ProblemEnded {
         /// The id of the event that recorded the beginning.
         began: String,
-        /// When the problem was last seen.
+        /// When the problem was first found to be gone.
         at: Timestamp,
+        /// Whether the problem may have ended long before `at`, because no coordinator could observe it just before.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_upper_bound: bool,
     },
     /// The members have created a machine by themselves.
     MachineCreated,

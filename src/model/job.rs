@@ -64,7 +64,8 @@ pub struct RecordedRun {
     /// A Lamport clock. It is greater than that of every entry which the coordinator knew.
     serial: u64,
     run: JobRun,
-    /// Whether `run` is active, and the last run that has finished has failed.
+    /// Whether `run` is a retry: it has not finished yet, and the job's last finished run has failed. The entry of a new
+    /// run replaces that of the failed run, so only this flag keeps the job's problem open.
     #[serde(default)]
     follows_failure: bool,
 }

@@ -210,7 +210,7 @@ pub struct TaskExit {
     /// True if its status 0 followed `docker stop`, and so does not say that its work is done.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped: bool,
-    /// True if the kernel has killed it for lack of memory.
+    /// Whether the kernel's OOM killer has caused this exit. It is false if the task survived the kill of a child process.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_out_of_memory: bool,
     #[serde(default)]

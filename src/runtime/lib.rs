@@ -7,6 +7,7 @@
 mod docker;
 pub mod error;
 mod health;
+mod oom;
 pub mod process;
 pub mod restart;
 

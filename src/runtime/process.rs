@@ -6,7 +6,6 @@
 mod checks;
 mod folder;
 mod logs;
-mod oom;
 mod plugin;
 mod program;
 mod supervisor;

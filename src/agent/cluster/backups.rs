@@ -50,6 +50,12 @@ pub struct LastBackup {
 }
 
 impl LastBackup {
+    /// Returns the change that makes the backup to `target` due at once, or `None` if the last attempt has not failed.
+    pub(crate) fn retry_now(&self, target: &str) -> Option<FieldChange> {
+        self.error.as_ref()?;
+        Some(FieldChange::Unset { path: fields::backup(target).path().join("tried_at") })
+    }
+
     /// The changes that make it the record `name` in place of `before`. Objects are merged, so what has ended
     /// must be removed.
     pub(crate) fn changes(&self, name: &str, before: &Self) -> Vec<FieldChange> {

@@ -15,7 +15,7 @@ use raptor_model::{Facts, Ipv4Range, Name, Problem, Reason, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-pub(crate) use crate::cluster::faults::wording::{CHANGE_RANGE, SEPARATE_COPY};
+pub(crate) use crate::cluster::faults::wording::{ACCEPT_NOT_APPLIED, CHANGE_RANGE, SEPARATE_COPY};
 
 /// Key in the facts: a list of [`Fault`] for each [`Subsystem`] that has any.
 pub(crate) const FAULTS_KEY: &str = "problems";

@@ -315,7 +315,8 @@ impl Core {
         let is_starting = self.now().elapsed() < observations::INITIAL_SYNC_MAX;
         let starts = is_starting.then(|| (IS_STARTING.to_owned(), json!(true)));
         let instance = (INSTANCE.to_owned(), json!(self.instance));
-        let problems = self.own_faults().to_json().map(|faults| (FAULTS_KEY.to_owned(), faults));
+        let problems =
+            self.published_faults().to_json().map(|faults| (FAULTS_KEY.to_owned(), faults));
         drives
             .chain(restarts)
             .chain(starts)

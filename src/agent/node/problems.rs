@@ -33,9 +33,17 @@ impl Core {
     pub(crate) fn publish_problems(&mut self) {
         let facts = self.parts.gossip.facts(self.me());
         let published = facts.and_then(|facts| facts.rest.get(FAULTS_KEY));
-        if published != self.own_faults().to_json().as_ref() {
+        if published != self.published_faults().to_json().as_ref() {
             self.refresh_soon();
         }
+    }
+
+    /// Returns the faults that this member tells the others. This reads the configuration files.
+    pub(crate) fn published_faults(&self) -> Faults {
+        let mut faults = self.own_faults();
+        let problems = self.machine_problems();
+        faults.set(Subsystem::Machine, problems.iter().filter_map(Fault::of_machine));
+        faults
     }
 
     /// Returns the faults that features have announced, and those that the event loop sees itself.
@@ -58,18 +66,15 @@ impl Core {
             faults.set(Subsystem::Flapping, [Fault::Flapping]);
         }
         faults
-            .set(Subsystem::Machine, self.machine_problems().iter().filter_map(Fault::of_machine));
-        faults
     }
 
     /// Describes the faults of this member and of all reachable members. Members with the same fault share a problem.
     fn fault_problems(&self) -> Vec<Problem> {
         let mut members_by_fault = BTreeMap::<(Fault, Role), Vec<Name>>::new();
 
-        // `local_problems` and `machine_problems` describe these faults in more detail.
+        // `local_problems` describes the journal's faults in more detail.
         let mut own = self.own_faults();
         own.set(Subsystem::Journal, []);
-        own.set(Subsystem::Machine, []);
         for fault in own.into_list() {
             members_by_fault.entry((fault, Role::Full)).or_default().push(self.own_name());
         }

@@ -12,6 +12,7 @@ use raptor_model::{Facts, MemberAttributes, NodeId, Problem, Reason, Role, Statu
 use raptor_planner::workers::Worker;
 use serde_json::{Value, json};
 
+use crate::cluster::faults::ACCEPT_NOT_APPLIED;
 use crate::node::Core;
 use crate::peers::table::RecordedMembers;
 
@@ -70,19 +71,19 @@ impl Core {
         (accept != AcceptConfig::default()).then(|| (ACCEPT.to_owned(), refused))
     }
 
-    /// Its owner must not believe that the machine is closed while it is not.
+    /// Returns a problem if the machine's owner has restricted `accept` since the agent started. The owner must not believe
+    /// that the machine rejects requests which it still accepts.
     pub(crate) fn accept_problem(&self) -> Option<Problem> {
-        let (home, in_force) = (&self.parts.home, self.parts.features.tasks.accept);
-        (in_force.and(load::accept(home)).and(load::accept(&sibling_home(home))) != in_force).then(
-            || {
-                let message =
-                    format!("{} still accepts what `accept` in its file refuses", self.own_name());
-                let raptor = format!("raptor --home {}", hint_argument(home.root().display()));
-                let remedy =
-                    format!("restart its agent: `{raptor} agent stop; {raptor} agent start`");
-                self.own_problem(Reason::AcceptNotApplied, message, &remedy)
-            },
-        )
+        let home = &self.parts.home;
+        let in_force = self.parts.features.tasks.accept;
+        if in_force.and(load::accept(home)).and(load::accept(&sibling_home(home))) == in_force {
+            return None;
+        }
+
+        let message = format!("on {}: {ACCEPT_NOT_APPLIED}", self.own_name());
+        let raptor = format!("raptor --home {}", hint_argument(home.root().display()));
+        let remedy = format!("restart its agent: `{raptor} agent stop; {raptor} agent start`");
+        Some(self.own_problem(Reason::AcceptNotApplied, message, &remedy))
     }
 
     pub(crate) fn no_full_member_problem(&self) -> Option<Problem> {

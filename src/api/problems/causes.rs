@@ -14,6 +14,10 @@ pub(super) type Dependencies = BTreeMap<Subject, BTreeSet<Subject>>;
 /// The most remedies of consequences that one remedy repeats.
 const CURES_MAX: usize = 3;
 
+/// The members cannot tell a dead machine from a hung agent or a network partition, and tasks outlive their agent.
+const CHECK_BEFORE_RECOVERY: &str = "before you recover a volume, check that its machine is really down: if only \
+    the agent is unreachable, the tasks there may still accept writes";
+
 /// Moves each problem that another problem explains into the `consequences` of its root cause.
 ///
 /// The result and each list of consequences are sorted with the worst problem first.
@@ -190,6 +194,9 @@ fn add_cures(outage: &mut Problem, consequences: &[Problem]) {
     let members: Vec<&str> = outage.names_of(SubjectKind::Member).collect();
     let mut steps = vec![restart_advice(&members)];
     steps.extend(harmless_cures);
+    if recoveries.iter().any(|problem| problem.reason != Reason::LeaseExpired) {
+        steps.push(CHECK_BEFORE_RECOVERY.to_owned());
+    }
     steps.extend(recoveries.iter().take(CURES_MAX).map(|problem| problem.remedy.clone()));
     if recoveries.len() > CURES_MAX {
         steps.push("`raptor status` then names the next volumes".to_owned());

@@ -93,9 +93,12 @@ fn problems_of_a_service_are_also_about_the_members_that_cause_them() {
 fn remedy_of_a_service_fits_the_fault_of_its_task() {
     let mut killed = task("starting");
     killed["is_out_of_memory"] = json!(true);
+    let mut killed_process = killed.clone();
+    killed_process["is_container"] = json!(false);
 
     for (task, expected) in [
         (killed, "raise its `mem_limit`"),
+        (killed_process, "free memory on its member"),
         (task("ended"), "`raptor service restart shop/db` starts it again"),
         (task("unhealthy"), "correct the cause that `raptor logs shop/db` shows"),
     ] {
@@ -169,6 +172,7 @@ fn two_dead_machines_are_one_problem_with_the_worst_consequence_first() {
 
     assert!(outage.remedy.starts_with("bring b and c back"), "{outage}");
     assert!(outage.remedy.ends_with("; `raptor volume recover shop_db` helps"), "{outage}");
+    assert!(outage.remedy.contains("may still accept writes"), "{outage}");
     assert!(!outage.remedy.contains("prune"), "{outage}");
     assert_eq!(outage.command.as_deref(), Some("volume recover shop_db"));
 }

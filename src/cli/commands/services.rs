@@ -429,6 +429,13 @@ mod tests {
     }
 
     #[test]
+    fn count_above_the_replicas_is_explained() {
+        let note_with = |ready| extra_tasks_note(&service(ready, &json!(null)));
+        assert_eq!(note_with(1), None);
+        assert_eq!(note_with(3).as_deref(), Some("2 extra tasks will be stopped"));
+    }
+
+    #[test]
     fn logs_of_a_job_without_a_task_say_why_they_are_empty() {
         let app = json!({
             "app": "shop", "revision": "a", "desired": "a", "state": "ready", "error": null, "nodes": [],

@@ -15,7 +15,7 @@ use crate::cli::output::{Report, Text};
 ///
 /// Starts this machine's agent and all `local` members of this home, then the cluster's stopped containers
 /// and Vagrant machines. If no member answers then, it also starts the agents of the members that this home
-/// reaches over SSH. Running agents are not touched. The exit status is 3 if members are still down.
+/// reaches over SSH. Running agents are not touched. The exit status is 3 if members are still unreachable.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor agent start
@@ -40,8 +40,9 @@ impl Report for Started {
         if !self.down.is_empty() {
             let names: Vec<&str> = self.down.iter().map(Name::as_str).collect();
             text.message(format!(
-                "error: still not running: {}\n  hint: switch each on and run `sudo raptor agent start` \
-                 there; `raptor prune` removes those that are gone for good",
+                "error: still unreachable: {}\n  hint: switch each machine on and run `sudo raptor agent start` \
+                 there; if its agent is running already, `raptor doctor` shows whether it hangs; `raptor prune` \
+                 removes members that will not return",
                 names.join(", ")
             ));
         } else if self.started.is_empty() {

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::network::hop_table;
-use crate::cli::web::dialog_ui::{DialogUi, ShownPlan};
+use crate::cli::web::dialog_ui::{DialogContent, DialogUi};
 
 /// As `raptor net ping` and `raptor net trace` have by default, but without a second between two pings.
 const PINGS: u64 = 4;
@@ -41,7 +41,7 @@ pub struct ActionRequest {
     dry_run: bool,
     /// The response to the dry run, to which the user has agreed.
     #[serde(default)]
-    plan: ShownPlan,
+    plan: DialogContent,
 }
 
 #[derive(Debug, Deserialize)]
@@ -87,48 +87,30 @@ enum Action {
 pub struct ActionResponse {
     /// Empty for a plan.
     message: String,
-    lines: Vec<String>,
-    /// What the command would print to standard error, such as warnings.
-    notes: Vec<String>,
-    /// What the command would ask before it begins.
-    question: Option<String>,
+    #[serde(flatten)]
+    content: DialogContent,
 }
 
 impl ActionResponse {
+    fn plan(content: DialogContent) -> Self {
+        Self { message: String::new(), content }
+    }
+
     fn result(message: impl Into<String>, lines: Vec<String>) -> Self {
-        Self { message: message.into(), lines, ..Self::default() }
+        Self {
+            message: message.into(),
+            content: DialogContent { lines, ..DialogContent::default() },
+        }
     }
 }
 
 type ActionResult = Result<ActionResponse, CommandError>;
 
-/// What all actions need.
-struct Context {
+/// The cluster on which an action works, and the dialog that has requested the action.
+struct ActionContext {
     session: Session,
     connection: Connection,
     ui: DialogUi,
-}
-
-impl Context {
-    /// Returns the response to a dry run, or `None` if the action may be performed.
-    ///
-    /// # Errors
-    ///
-    /// Fails if this is no dry run, and the dialog has shown another plan.
-    fn review(
-        &self,
-        lines: Vec<String>,
-        question: Option<String>,
-    ) -> Result<Option<ActionResponse>, CommandError> {
-        let plan = ShownPlan { lines, notes: self.ui.take_messages(), question };
-        if !self.session.dry_run {
-            self.ui.check_agreement(&plan)?;
-            return Ok(None);
-        }
-
-        let ShownPlan { lines, notes, question } = plan;
-        Ok(Some(ActionResponse { message: String::new(), lines, notes, question }))
-    }
 }
 
 /// Plans or performs an action.
@@ -157,14 +139,14 @@ pub async fn perform(
         warn_if_cut_off(&session, &connection);
     }
 
-    let context = Context { session, connection, ui };
+    let context = ActionContext { session, connection, ui };
     let mut response = dispatch(&context, action).await?;
-    response.notes.extend(context.ui.take_messages());
+    response.content.notes.extend(context.ui.take_messages());
     Ok(response)
 }
 
-async fn dispatch(context: &Context, action: Action) -> ActionResult {
-    let Context { session, connection, .. } = context;
+async fn dispatch(context: &ActionContext, action: Action) -> ActionResult {
+    let ActionContext { session, connection, .. } = context;
     match action {
         Action::Ping { member } => ping(connection, &member).await,
         Action::Trace { member } => trace(connection, &member).await,
@@ -193,14 +175,16 @@ async fn write_note(session: &Session, connection: &Connection, text: &str) -> A
     Ok(ActionResponse::result("The note is in the journal.", Vec::new()))
 }
 
-async fn evict(context: &Context, member: &str, typed_name: Option<String>) -> ActionResult {
-    let Context { session, connection, .. } = context;
+async fn evict(context: &ActionContext, member: &str, typed_name: Option<String>) -> ActionResult {
+    let ActionContext { session, connection, ui } = context;
     let eviction = Eviction::prepare(session, connection, member, false).await?;
     eviction.evacuation.check()?;
     let cluster = &connection.status.cluster;
-    if let Some(plan) = context.review(eviction.lines(cluster), Some(eviction.question(cluster)))? {
-        return Ok(plan);
+    let plan = ui.plan(eviction.lines(cluster), Some(eviction.question(cluster)));
+    if session.dry_run {
+        return Ok(ActionResponse::plan(plan));
     }
+    ui.check_agreement(&plan)?;
 
     let name = eviction.name().as_str();
     if typed_name.as_deref() != Some(name) {
@@ -214,26 +198,30 @@ async fn evict(context: &Context, member: &str, typed_name: Option<String>) -> A
     ))
 }
 
-async fn recover(context: &Context, volume: String) -> ActionResult {
-    let Context { session, connection, .. } = context;
+async fn recover(context: &ActionContext, volume: String) -> ActionResult {
+    let ActionContext { session, connection, ui } = context;
     let recovery = PlannedRecovery::prepare(session, connection, volume, None, None).await?;
 
     // The question repeats the whole plan.
-    if let Some(plan) = context.review(Vec::new(), Some(recovery.question()))? {
-        return Ok(plan);
+    let plan = ui.plan(Vec::new(), Some(recovery.question()));
+    if session.dry_run {
+        return Ok(ActionResponse::plan(plan));
     }
+    ui.check_agreement(&plan)?;
 
     let mut lines = recovery.perform(session, connection, &interrupt().1).await?.lines;
     Ok(ActionResponse::result(lines.remove(0), lines))
 }
 
-async fn roll_back(context: &Context, app: String, revision: Option<String>) -> ActionResult {
-    let Context { session, connection, .. } = context;
+async fn roll_back(context: &ActionContext, app: String, revision: Option<String>) -> ActionResult {
+    let ActionContext { session, connection, ui } = context;
     check_app(&connection.client.apps().await?, &app)?;
     let rollback = Rollback::prepare(&connection.client, app, revision).await?;
-    if let Some(plan) = context.review(vec![rollback.request.note.clone()], None)? {
-        return Ok(plan);
+    let plan = ui.plan(vec![rollback.request.note.clone()], None);
+    if session.dry_run {
+        return Ok(ActionResponse::plan(plan));
     }
+    ui.check_agreement(&plan)?;
 
     rollback.write(session, &connection.client).await?;
     let response = under_way(&rollback.request);
@@ -265,11 +253,13 @@ async fn trace(connection: &Connection, member: &str) -> ActionResult {
     Ok(ActionResponse::result(message, hop_table(&hops).lines().map(str::to_owned).collect()))
 }
 
-async fn set_paused(context: &Context, is_paused: bool) -> ActionResult {
-    let Context { session, connection, .. } = context;
-    if let Some(plan) = context.review(rules::describe_pause(is_paused), None)? {
-        return Ok(plan);
+async fn set_paused(context: &ActionContext, is_paused: bool) -> ActionResult {
+    let ActionContext { session, connection, ui } = context;
+    let plan = ui.plan(rules::describe_pause(is_paused), None);
+    if session.dry_run {
+        return Ok(ActionResponse::plan(plan));
     }
+    ui.check_agreement(&plan)?;
 
     rules::set_paused(session, &connection.client, is_paused).await?;
     Ok(ActionResponse::result(
@@ -279,19 +269,21 @@ async fn set_paused(context: &Context, is_paused: bool) -> ActionResult {
 }
 
 async fn change(
-    context: &Context,
+    context: &ActionContext,
     app: &str,
     service: &str,
     plan: impl FnOnce(AppService<'_>) -> Result<ServiceWrite, CommandError>,
 ) -> ActionResult {
-    let Context { session, connection, .. } = context;
+    let ActionContext { session, connection, ui } = context;
     let selector: ServiceSelector =
         format!("{app}/{service}").parse().map_err(CommandError::usage)?;
     let apps = connection.client.apps().await?;
     let write = plan(selector.find_service(&apps)?)?;
-    if let Some(plan) = context.review(vec![write.request.note.clone()], None)? {
-        return Ok(plan);
+    let plan = ui.plan(vec![write.request.note.clone()], None);
+    if session.dry_run {
+        return Ok(ActionResponse::plan(plan));
     }
+    ui.check_agreement(&plan)?;
 
     write.write(session, &connection.client).await?;
     Ok(under_way(&write.request))

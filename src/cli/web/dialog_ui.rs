@@ -7,12 +7,12 @@ use raptor_client::error::CommandError;
 use raptor_client::ui::{DefaultChoice, MessageKind, Ui};
 use raptor_model::{NoProgress, Progress};
 use raptor_sys::sync::lock;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
-/// What a dialog shows before the user agrees.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+/// What a dialog shows: the plan of an action, or the details of its result.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct ShownPlan {
+pub(super) struct DialogContent {
     pub(super) lines: Vec<String>,
     /// What the command would print to standard error, such as warnings.
     pub(super) notes: Vec<String>,
@@ -24,13 +24,18 @@ pub(super) struct ShownPlan {
 /// messages.
 #[derive(Clone)]
 pub(super) struct DialogUi {
-    agreed_plan: ShownPlan,
+    agreed_plan: DialogContent,
     messages: Arc<Mutex<Vec<String>>>,
 }
 
 impl DialogUi {
-    pub(super) fn new(agreed_plan: ShownPlan) -> Self {
+    pub(super) fn new(agreed_plan: DialogContent) -> Self {
         Self { agreed_plan, messages: Arc::default() }
+    }
+
+    /// Returns the current plan of an action, which includes the messages so far.
+    pub(super) fn plan(&self, lines: Vec<String>, question: Option<String>) -> DialogContent {
+        DialogContent { lines, notes: self.take_messages(), question }
     }
 
     /// Checks that the user has agreed to the `current` plan.
@@ -38,7 +43,7 @@ impl DialogUi {
     /// # Errors
     ///
     /// Fails if the plan has changed since the dialog showed it, for example because another user has deployed.
-    pub(super) fn check_agreement(&self, current: &ShownPlan) -> Result<(), CommandError> {
+    pub(super) fn check_agreement(&self, current: &DialogContent) -> Result<(), CommandError> {
         if *current == self.agreed_plan {
             return Ok(());
         }

@@ -10,13 +10,11 @@ use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, identity_file};
 use raptor_machines::recovery_key;
-use raptor_model::FieldChange;
 use raptor_store::backup::{BackupLocation, Credentials, StoreAccess, catalog, store};
-use raptor_store::document::{BACKUPS, CONFIG};
 use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::change::PlannedChange;
 use crate::configuration::trust;
@@ -121,13 +119,7 @@ async fn record(session: &Session, client: &ApiClient, document: &Value) {
     let mut changes = vec![fields::backup(MANUAL_BACKUP).set(&json!({ "at": wall_clock() }))];
 
     // A target that works from this host may still fail on the members, so only their own attempt ends the problem.
-    for target in document[CONFIG]["backup"]["targets"].as_object().into_iter().flat_map(Map::keys)
-    {
-        if document[BACKUPS][target]["error"].is_string() {
-            changes
-                .push(FieldChange::Unset { path: fields::backup(target).path().join("tried_at") });
-        }
-    }
+    changes.extend(backups::retry_failed(document));
 
     if let Err(error) = client.write(&WriteRequest { note: "backup".to_owned(), changes }).await {
         session.note(&format!("the cluster could not record the time of this backup: {error}"));

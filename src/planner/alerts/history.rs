@@ -32,6 +32,8 @@ pub(super) struct EpisodeEnd {
     /// The id of the event that recorded the end.
     pub(super) id: String,
     pub(super) at: Timestamp,
+    /// See [`EventDetail::ProblemEnded`].
+    pub(super) is_upper_bound: bool,
 }
 
 /// An index of the events that have an [`EventDetail`].
@@ -60,8 +62,8 @@ impl History {
                 Some(EventDetail::ProblemBegan(start)) => {
                     episodes.push(Episode { id, start: start.clone(), text, end: None });
                 }
-                Some(EventDetail::ProblemEnded { began, at }) => {
-                    ends.insert(began, EpisodeEnd { id, at: *at });
+                Some(EventDetail::ProblemEnded { began, at, is_upper_bound }) => {
+                    ends.insert(began, EpisodeEnd { id, at: *at, is_upper_bound: *is_upper_bound });
                 }
                 Some(EventDetail::MachineCreated | EventDetail::MachineDestroyed) => {
                     history.machines.push(MachineChange { id, message: text, time: event.time });

@@ -86,7 +86,7 @@ impl<'a> Outbox<'a> {
         let entries = Entries {
             remaining: self.observation.problems.iter().filter(is_still_open).collect(),
             resolved: ended.iter().map(resolved_problem).collect(),
-            flapping: self.flapping(recipient, &reported),
+            flapping: self.flapping_subjects(recipient, &reported),
             problems,
             machines,
         };
@@ -115,10 +115,13 @@ impl<'a> Outbox<'a> {
     /// Returns whether `recipient` knows that the problem of `episode` is flapping, and still takes it for open.
     fn is_damped(&self, recipient: &Recipient, episode: &Episode) -> bool {
         self.history.recurrences_of(episode).any(|other| {
-            self.is_delivered(recipient, &other.id)
-                && self.awaits_resolution(recipient, other)
-                && self.history.is_flapping(other)
+            self.is_delivered(recipient, &other.id) && self.is_unresolved_flap(recipient, other)
         })
+    }
+
+    /// Returns whether `episode` is the return of a flapping problem, and `recipient` has not been told of its end.
+    fn is_unresolved_flap(&self, recipient: &Recipient, episode: &Episode) -> bool {
+        self.history.is_flapping(episode) && self.awaits_resolution(recipient, episode)
     }
 
     /// Returns whether a message may still report the end of `episode`.
@@ -138,15 +141,15 @@ impl<'a> Outbox<'a> {
         })
     }
 
-    /// Returns the subjects that are flapping after a message with the `reported` events.
-    fn flapping(&self, recipient: &Recipient, reported: &[String]) -> BTreeSet<&'a str> {
+    /// Returns the names for a message's "Flapping" paragraph: the subjects that will cause no further message until they
+    /// are stable. `reported` has the ids of the events in that message.
+    fn flapping_subjects(&self, recipient: &Recipient, reported: &[String]) -> BTreeSet<&'a str> {
         let mut subjects = BTreeSet::new();
         for episode in self.history.episodes() {
             let is_announced =
                 self.is_delivered(recipient, &episode.id) || reported.contains(&episode.id);
             if is_announced
-                && self.awaits_resolution(recipient, episode)
-                && self.history.is_flapping(episode)
+                && self.is_unresolved_flap(recipient, episode)
                 && !self.is_stable(episode)
             {
                 let subject = episode.start.key.subject.as_ref();
@@ -251,7 +254,7 @@ fn resolved_problem(EndedEpisode { episode, end }: &EndedEpisode<'_>) -> Resolve
     ResolvedProblem {
         id: episode.id.clone(),
         key: episode.start.key.clone(),
-        message: wording::summary(episode, end.at),
+        message: wording::summary(episode, end),
         began_at: episode.start.at,
         ended_at: end.at,
     }

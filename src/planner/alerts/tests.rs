@@ -325,3 +325,43 @@ fn worker_cannot_flood_a_target_with_changing_reasons() {
     }
     assert_eq!(titles(&messages), ["worker: ClockSkewed"]);
 }
+
+#[test]
+fn worker_cannot_flood_a_target_with_forks() {
+    let messages_for_three_forks = |member: &str| {
+        let mut sender = Sender::new();
+        let mut forks = Vec::new();
+        let mut messages = Vec::new();
+        for name in ["fork-1", "fork-2", "fork-3"] {
+            let subjects = [Subject::member(member), Subject::new(SubjectKind::Snapshot, name)];
+            forks.push(Problem::new(Reason::ForkKept, subjects, name, "restore it"));
+            messages.extend(sender.observe(&forks, 200));
+        }
+        messages.len()
+    };
+
+    assert_eq!(messages_for_three_forks("worker"), 1);
+    assert_eq!(messages_for_three_forks("b"), 3);
+}
+
+#[test]
+fn duration_is_an_upper_bound_if_the_coordinator_did_not_see_the_end() {
+    let mut sender = Sender::new();
+    sender.observe(&[of_service(Reason::ServiceDown)], 90);
+    sender.observe(&[], 30);
+
+    sender.tracker = ProblemTracker::default();
+    assert_eq!(titles(&sender.observe(&[], 100)), ["Resolved: shop/db was down for up to 2m"]);
+}
+
+#[test]
+fn duration_is_an_upper_bound_if_another_problem_hid_the_end() {
+    let mut sender = Sender::new();
+    sender.observe(&[of_member(Reason::DiskFull, "b")], 90);
+    sender.observe(&[of_member(Reason::MemberFailed, "b")], 90);
+    sender.observe(&[], 100);
+
+    let texts = sender.problem_texts();
+    assert!(texts.contains(&"resolved: b: DiskFull (lasted up to 3m)"), "{texts:?}");
+    assert!(texts.contains(&"resolved: b was unreachable for 1m 30s"), "{texts:?}");
+}

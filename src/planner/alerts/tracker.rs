@@ -10,7 +10,7 @@ use raptor_model::{
 };
 use serde_json::json;
 
-use crate::alerts::history::{Episode, History};
+use crate::alerts::history::{Episode, EpisodeEnd, History};
 use crate::alerts::{END_AFTER, RECORD_AFTER, derived_id, wording};
 
 /// A longer time between two observations means that the agent was suspended, or that its clock has jumped.
@@ -34,8 +34,8 @@ pub struct ObservedProblems {
 }
 
 impl ObservedProblems {
-    /// Like [`Problem::keys`], but the less common faults of a worker share one key. Otherwise a hostile worker could
-    /// report one reason after the other, and use up the quota of a target.
+    /// Like [`Problem::keys`], but a worker causes only a few different keys. Otherwise a hostile worker could report one
+    /// reason after the other, or upload one fork after the other, and use up the quota of a target.
     pub(super) fn keys_of(&self, problem: &Problem) -> Vec<ProblemKey> {
         let mut keys = problem.keys();
         if problem.reason.is_outage()
@@ -47,9 +47,17 @@ impl ObservedProblems {
         let is_worker = |subject: &Subject| {
             subject.kind == SubjectKind::Member && self.workers.contains(&subject.name)
         };
+        let Some(worker) = problem.subjects.iter().find(|subject| is_worker(subject)) else {
+            return keys;
+        };
+
         for key in &mut keys {
-            if key.subject.as_ref().is_some_and(is_worker) {
-                key.reason = Reason::Unknown;
+            match &key.subject {
+                Some(subject) if is_worker(subject) => key.reason = Reason::Unknown,
+                Some(subject) if subject.kind == SubjectKind::Snapshot => {
+                    key.subject = Some(worker.clone());
+                }
+                _ => {}
             }
         }
         keys
@@ -92,8 +100,10 @@ pub struct ProblemTracker {
     watched: Option<TimeSpan>,
     /// When each present problem was first seen.
     first_seen: BTreeMap<ProblemKey, Timestamp>,
-    /// When each open episode that is gone now was first missed, by its id.
-    gone_since: BTreeMap<String, Timestamp>,
+    /// The problems that were present at the last observation.
+    last_present: BTreeSet<ProblemKey>,
+    /// The ends that will be recorded unless their problems return soon, by the id of the episode.
+    pending_ends: BTreeMap<String, EpisodeEnd>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -113,6 +123,7 @@ impl ProblemTracker {
 
         let mut events = self.beginnings(observation, history);
         events.extend(self.ends(observation, &present, history));
+        self.last_present = present;
         events
     }
 
@@ -130,7 +141,7 @@ impl ProblemTracker {
 
     /// Returns whether the problem of an open episode is gone, but not yet for long enough.
     pub(super) fn is_ending(&self, episode: &Episode) -> bool {
-        self.gone_since.contains_key(&episode.id)
+        self.pending_ends.contains_key(&episode.id)
     }
 
     fn note_observation(&mut self, now: Timestamp) {
@@ -206,7 +217,7 @@ impl ProblemTracker {
     ) -> Vec<NewEvent> {
         let now = observation.now;
         let mut events = Vec::new();
-        let mut gone_since = BTreeMap::new();
+        let mut pending_ends = BTreeMap::new();
         for episode in history.episodes().filter(|episode| episode.end.is_none()) {
             if present.contains(&episode.start.key)
                 || is_hidden(&episode.start, present, observation)
@@ -214,18 +225,22 @@ impl ProblemTracker {
                 continue;
             }
 
-            let since = self.gone_since.get(&episode.id).copied().unwrap_or(now);
+            let end = self.pending_ends.remove(&episode.id).unwrap_or_else(|| EpisodeEnd {
+                id: derived_id([episode.id.as_str(), "end"]),
+                at: now,
+                is_upper_bound: !self.last_present.contains(&episode.start.key),
+            });
 
             // Only the result of a deploy shows whether that deploy has helped.
             let app = episode.start.key.subject.as_ref().and_then(Subject::app_name);
             let is_deploying = app.is_some_and(|app| observation.deploying_apps.contains(app));
-            if now.since(since) >= END_AFTER && !is_deploying {
-                events.push(end(episode, since));
+            if now.since(end.at) >= END_AFTER && !is_deploying {
+                events.push(ending(episode, end));
             } else {
-                gone_since.insert(episode.id.clone(), since);
+                pending_ends.insert(episode.id.clone(), end);
             }
         }
-        self.gone_since = gone_since;
+        self.pending_ends = pending_ends;
         events
     }
 }
@@ -277,11 +292,13 @@ fn beginning(start: ProblemStart, problem: &Problem, history: &History) -> NewEv
     NewEvent { detail: Some(EventDetail::ProblemBegan(start)), ..event }
 }
 
-fn end(episode: &Episode, at: Timestamp) -> NewEvent {
-    let id = derived_id([episode.id.as_str(), "end"]);
-    let text = format!("resolved: {}", wording::summary(episode, at));
+fn ending(episode: &Episode, end: EpisodeEnd) -> NewEvent {
+    let text = format!("resolved: {}", wording::summary(episode, &end));
+    let EpisodeEnd { id, at, is_upper_bound } = end;
+    let detail = EventDetail::ProblemEnded { began: episode.id.clone(), at, is_upper_bound };
+
     let event = NewEvent::new(id, EventKind::Problem, subject_name(&episode.start.key), text);
-    NewEvent { detail: Some(EventDetail::ProblemEnded { began: episode.id.clone(), at }), ..event }
+    NewEvent { detail: Some(detail), ..event }
 }
 
 fn subject_name(key: &ProblemKey) -> String {

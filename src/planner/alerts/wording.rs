@@ -8,10 +8,10 @@ use raptor_model::event::ProblemStart;
 use raptor_model::notification::{
     FiringProblem, MachineChange, Notification, NotificationStatus, ResolvedProblem,
 };
-use raptor_model::{Name, Problem, Reason, Timestamp};
+use raptor_model::{Name, Problem, Reason};
 
 use crate::alerts::FLAP_WINDOW;
-use crate::alerts::history::Episode;
+use crate::alerts::history::{Episode, EpisodeEnd};
 
 /// The most characters of a problem's message that are repeated. A character has up to four bytes, and the text must
 /// fit into an event.
@@ -54,16 +54,19 @@ pub(super) fn beginning(start: &ProblemStart, problem: &Problem) -> String {
 }
 
 /// Describes an episode that has ended, as in "shop/db was down for 12m 5s".
-pub(super) fn summary(episode: &Episode, ended_at: Timestamp) -> String {
+pub(super) fn summary(episode: &Episode, end: &EpisodeEnd) -> String {
     let ProblemStart { key, at, isolated_observer, .. } = &episode.start;
-    let duration = humantime::format_duration(Duration::from_secs(ended_at.since(*at).as_secs()));
     let name = key.subject.as_ref().map_or("", |subject| &subject.name);
+
+    let whole_seconds = Duration::from_secs(end.at.since(*at).as_secs());
+    let bound = if end.is_upper_bound { "up to " } else { "" };
+    let duration = format!("{bound}{}", humantime::format_duration(whole_seconds));
 
     let summary = match key.reason {
         Reason::ServiceDown => format!("{name} was down for {duration}"),
         Reason::TooFewReady => format!("{name} had too few tasks for {duration}"),
         reason if reason.is_outage() => format!("{name} was unreachable for {duration}"),
-        _ => format!("this problem ended after {duration}: {}", episode.text),
+        _ => format!("{} (lasted {duration})", episode.text),
     };
     match isolated_observer {
         Some(observer) => format!("{summary}, as seen from {observer}"),

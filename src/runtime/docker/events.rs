@@ -14,7 +14,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::docker::status::{Container, NODE_LABEL, TASK_LABEL, out_of_memory_reason};
+use crate::docker::status::{Container, NODE_LABEL, TASK_LABEL};
+use crate::oom::exit_after_oom_kill;
 
 /// The events that change a task's status. Others come with each health check.
 const EVENTS: [&str; 9] =
@@ -55,7 +56,7 @@ struct EventState {
 #[derive(Debug, Clone, Copy)]
 struct ExitEvent {
     code: Option<i32>,
-    is_out_of_memory: bool,
+    had_oom_kill: bool,
     /// Whether the container has started since. Later events then belong to its next run.
     has_restarted: bool,
 }
@@ -71,13 +72,13 @@ impl EventState {
                 if let Some(exit) = self.exits.get_mut(task)
                     && !exit.has_restarted
                 {
-                    exit.is_out_of_memory = true;
+                    exit.had_oom_kill = true;
                 }
             }
             Some("die") => {
                 let code = attributes["exitCode"].as_str().and_then(|code| code.parse().ok());
-                let is_out_of_memory = self.out_of_memory.contains(task);
-                let exit = ExitEvent { code, is_out_of_memory, has_restarted: false };
+                let had_oom_kill = self.out_of_memory.contains(task);
+                let exit = ExitEvent { code, had_oom_kill, has_restarted: false };
                 self.exits.insert(task.to_owned(), exit);
             }
             Some("kill")
@@ -142,14 +143,10 @@ impl Events {
         memory_limit_bytes: Option<u64>,
     ) -> Option<TaskExit> {
         let exit = *lock(&self.state).exits.get(&task.to_string())?;
-        let reason =
-            exit.is_out_of_memory.then(|| out_of_memory_reason(exit.code, memory_limit_bytes));
-        Some(TaskExit {
-            code: exit.code,
-            reason,
-            is_out_of_memory: exit.is_out_of_memory,
-            ..TaskExit::default()
-        })
+        if exit.had_oom_kill {
+            return Some(exit_after_oom_kill(exit.code, memory_limit_bytes));
+        }
+        Some(TaskExit { code: exit.code, ..TaskExit::default() })
     }
 
     pub(super) fn was_signalled(&self, task: &TaskId) -> bool {

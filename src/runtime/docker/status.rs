@@ -12,8 +12,8 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Deserializer};
 
-use crate::EXIT_KILLED;
 use crate::docker::time::parse_time;
+use crate::oom::exit_after_oom_kill;
 use crate::{BOOT_MARKER, ContainerSummary, LEASE_MARKER, NO_LEASE, SECRETS_PATH};
 
 pub(super) const TASK_LABEL: &str = "raptor.task";
@@ -26,24 +26,6 @@ pub(super) const READINESS_LABEL: &str = "raptor.readiness";
 pub(super) const UNNAMED_VOLUMES_LABEL: &str = "raptor.unnamed-volumes";
 /// The names of the networks that may reach the cloud's metadata for this task, with spaces between them.
 pub(super) const CLOUD_METADATA_LABEL: &str = "raptor.cloud-metadata";
-
-/// Returns the reason for the exit of a container in which the kernel's OOM killer has acted.
-pub(super) fn out_of_memory_reason(exit_code: Option<i32>, limit_bytes: Option<u64>) -> String {
-    let limit = match limit_bytes {
-        Some(bytes) => format!(" (limit {} MiB)", bytes.div_ceil(1 << 20)),
-        None => String::new(),
-    };
-
-    // The engine also reports the kill of a child process, which the container may survive for days.
-    match exit_code {
-        None | Some(EXIT_KILLED) => format!("killed for lack of memory{limit}"),
-        Some(code) => {
-            format!(
-                "exited {code}; earlier, one of its processes was killed for lack of memory{limit}"
-            )
-        }
-    }
-}
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize, serde::Serialize)]
 #[serde(default)]
@@ -287,16 +269,15 @@ impl Container {
             let reason = Some("it waits for the agent to mount its paths again".to_owned());
             return TaskExit { reason, at, ..TaskExit::default() };
         }
-        let reason = if *out_of_memory {
-            Some(out_of_memory_reason(Some(*exit_code), self.memory_limit_bytes()))
-        } else {
-            Some(error.clone()).filter(|error| !error.is_empty())
-        };
+        if *out_of_memory {
+            let exit = exit_after_oom_kill(Some(*exit_code), self.memory_limit_bytes());
+            return TaskExit { at, ..exit };
+        }
         TaskExit {
             code: Some(*exit_code),
-            reason,
+            reason: Some(error.clone()).filter(|error| !error.is_empty()),
             is_stopped: self.is_stopped,
-            is_out_of_memory: *out_of_memory,
+            is_out_of_memory: false,
             at,
         }
     }

@@ -16,14 +16,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
+use crate::oom::OomWatch;
 use crate::process::checks::{self, Change, Checks};
 use crate::process::folder::{ProcessState, TaskFolder, notify_agent};
 use crate::process::logs::LogCopier;
-use crate::process::oom::OomWatch;
 use crate::process::program::{Program, kill_strays, parse_signal};
 use crate::process::user::User;
 use crate::restart::RestartCounter;
-use crate::{NO_LEASE, STOP_GRACE};
+use crate::{EXIT_KILLED, NO_LEASE, STOP_GRACE};
 
 /// How often to check whether the task's folder is gone: then its machine was destroyed.
 const FOLDER_INTERVAL: Duration = Duration::from_secs(2);
@@ -144,8 +144,12 @@ impl Supervisor {
     /// Returns how the task is left if a signal comes first.
     async fn await_lease(&mut self, terminate: &mut Terminate) -> Option<TaskExit> {
         // Without a code, it would count as a program that cannot start.
-        let (code, reason) = (Some(128 + Signal::KILL.as_raw()), Some(NO_LEASE.to_owned()));
-        let exit = TaskExit { code, reason, at: Some(now()), ..TaskExit::default() };
+        let exit = TaskExit {
+            code: Some(EXIT_KILLED),
+            reason: Some(NO_LEASE.to_owned()),
+            at: Some(now()),
+            ..TaskExit::default()
+        };
         self.state.phase = TaskPhase::Restarting { exit: exit.clone() };
         self.save();
         while self.lacks_lease() && !self.must_stop() {

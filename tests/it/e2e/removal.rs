@@ -169,7 +169,7 @@ fn prune_destroys_failed_members() {
         .stderr_contains("local-2 is down");
     // This home cannot start it.
     let start = sandbox.raptor(["agent", "start", "--home"]).arg(sandbox.machine("local-1"));
-    start.run().status(3).stderr_contains("still not running: local-2");
+    start.run().status(3).stderr_contains("still unreachable: local-2");
     // It must not seem to be starting after the members that saw it fail have restarted.
     for name in ["local-1", "local-3"] {
         sandbox.agent(name, "run").unwrap().kill();

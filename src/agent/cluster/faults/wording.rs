@@ -17,6 +17,10 @@ pub(crate) const CHANGE_RANGE: &str =
 pub(crate) const SEPARATE_COPY: &str = "run `sudo raptor clean` on the copy to make it a separate machine, and then \
     restart the agent of the original";
 
+/// An agent reads `accept` only when it starts.
+pub(crate) const ACCEPT_NOT_APPLIED: &str =
+    "the stricter `accept` settings in the configuration file are not in effect yet";
+
 const SET_CLOCK: &str = "run `timedatectl set-ntp true` on the member whose clock is wrong (`raptor doctor` compares the clocks)";
 
 const FREE_SPACE: &str = "free space there; `docker system df` shows Docker's share";
@@ -342,7 +346,7 @@ impl Fault {
                 )
             }
             Self::AcceptNotApplied => {
-                let text = "the agent still accepts what `accept` in its file refuses".to_owned();
+                let text = ACCEPT_NOT_APPLIED.to_owned();
                 Wording::on_members(Reason::AcceptNotApplied, text)
                     .remedy("run `raptor agent stop` and `raptor agent start` there")
             }

@@ -48,7 +48,8 @@ function serviceRow({ app }, report) {
   const engines = (engine_problems ?? []).map(({ message, remedy }) => `${message}; ${remedy}`);
   const oldTasks = tasks.filter((task) => task.state === "ready").length - ready;
   const serving = !job && ready < replicas && oldTasks > 0 && `${count(oldTasks, "old task")} still serving`;
-  const notes = [note, serving, lately, ...unpublished.map((port) => port.message), ...engines].filter(Boolean);
+  const extra = ready > replicas && `${count(ready - replicas, "extra task")} will be stopped`;
+  const notes = [note, serving, extra, lately, ...unpublished.map((port) => port.message), ...engines].filter(Boolean);
   const share = ready === null ? "?" : `${ready} of ${replicas}`;
   const isBroken = brokenServices.value.has(`${app}/${service}`);
   const shapes = tasks.map((task) => html`<${Shape} tone=${toneOf(task.state)} />`);

@@ -130,7 +130,7 @@ fn local_members_refuse_what_the_file_of_their_computer_refuses() {
         .raptor_at("local-1", ["status"])
         .run()
         .status(1)
-        .stdout_contains("local-1 still accepts");
+        .stdout_contains("on local-1: the stricter `accept` settings");
     for verb in ["stop", "start"] {
         sandbox.raptor(["agent", verb, "--home"]).arg(sandbox.machine("local-1")).success();
     }
