@@ -13,6 +13,7 @@ struct Sender {
     tracker: ProblemTracker,
     journal: Vec<Event>,
     is_target_up: bool,
+    is_isolated: bool,
     deploying_apps: BTreeSet<String>,
 }
 
@@ -24,6 +25,7 @@ impl Sender {
             tracker: ProblemTracker::default(),
             journal: Vec::new(),
             is_target_up: true,
+            is_isolated: false,
             deploying_apps: BTreeSet::new(),
         }
     }
@@ -45,7 +47,7 @@ impl Sender {
                 now: self.now,
                 problems: problems.to_vec(),
                 deploying_apps: self.deploying_apps.clone(),
-                isolated_observer: None,
+                isolated_observer: self.is_isolated.then(|| sender.member.clone()),
                 workers: ["worker".to_owned()].into(),
             };
             let events = self.tracker.update(&observation, &History::new(&self.journal));
@@ -364,4 +366,13 @@ fn duration_is_an_upper_bound_if_another_problem_hid_the_end() {
     let texts = sender.problem_texts();
     assert!(texts.contains(&"resolved: b: DiskFull (lasted up to 3m)"), "{texts:?}");
     assert!(texts.contains(&"resolved: b was unreachable for 1m 30s"), "{texts:?}");
+}
+
+#[test]
+fn wrong_clock_is_not_resolved_while_there_is_no_other_clock_to_compare() {
+    let mut sender = Sender::new();
+    sender.observe(&[of_member(Reason::ClockSkewed, "a")], 90);
+
+    sender.is_isolated = true;
+    assert_eq!(sender.observe(&[], 300), []);
 }
