@@ -289,9 +289,15 @@ pub struct JobReport {
     /// True if it could not begin at its last scheduled time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_missed: bool,
-    /// True while it runs again after a failed run.
+    /// True if `raptor service stop` has paused its schedule.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_paused: bool,
+    /// True while it runs although its previous run, or the run of another replica, has failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_retry: bool,
+    /// True if its last run belongs to another revision than the current revision, such as one that was rolled back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_from_other_revision: bool,
 }
 
 /// Whether a service could run on another member.

@@ -1,17 +1,19 @@
 //! The cluster's list of problems, which `status`, `plan` and the web page show. Pure.
 
 mod causes;
+mod jobs;
 
 use std::fmt::Display;
 
 use raptor_model::gateway::ListenerError;
-use raptor_model::{JobState, Name, Problem, Reason, Severity, Subject, SubjectKind};
+use raptor_model::{Name, Problem, Reason, Severity, Subject, SubjectKind};
 use raptor_planner::machines::{BlockReason, BlockedAction, FleetPlan};
 
 use crate::problems::causes::{Dependencies, group_by_cause};
+use crate::problems::jobs::{has_failed_the_deploy, job_problem};
 use crate::{
-    AgentStatus, AppState, AppStatus, JobReport, ReportedState, ServiceReport, TaskCounts,
-    TaskReport, UnpublishedPort,
+    AgentStatus, AppState, AppStatus, ReportedState, ServiceReport, TaskCounts, TaskReport,
+    UnpublishedPort,
 };
 
 /// For a port that nobody has agreed to open on a public address.
@@ -179,7 +181,13 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
         }
         AppState::RollingBack | AppState::RolledBack => {
             let message = format!("the last deploy of {name} failed: {why}");
-            problems.push(deploy(Reason::RolledBack, message).warning());
+            let mut warning = deploy(Reason::RolledBack, message).warning();
+
+            // This warning stands for the failure of the job. The subject keeps an earlier failure from being resolved.
+            let failed_job =
+                app.services.iter().find(|service| has_failed_the_deploy(app, service));
+            warning.subjects.extend(failed_job.map(|job| Subject::service(name, &job.service)));
+            problems.push(warning);
         }
         AppState::Deploying | AppState::Ready | AppState::Degraded | AppState::Removing => {}
     }
@@ -363,61 +371,6 @@ fn readiness_problem(
 
     let problem = Problem::new(reason, subjects, message, text).offering(&command);
     Some(problem.warning_if(is_harmless))
-}
-
-fn job_problem(
-    subject: &Subject,
-    app: &AppStatus,
-    service: &ServiceReport,
-    job: &JobReport,
-) -> Option<Problem> {
-    let name = &subject.name;
-    let subjects = [subject.clone()];
-    let is_blamed = matches!(app.state, AppState::RollingBack | AppState::RolledBack)
-        && app.blamed_service().is_some_and(|blamed| blamed.service == service.service);
-
-    let (reason, what) = match job.state {
-        Some(JobState::Unknown) => {
-            (Reason::JobOutcomeUnknown, "the outcome of its last run is unknown")
-        }
-        Some(JobState::Failed) if !is_blamed => (Reason::JobFailed, "its last run has failed"),
-        // Only a success ends the problem. Otherwise a job that always fails would be resolved by each start.
-        // A deploy reports the outcome of its jobs itself.
-        Some(JobState::Pending | JobState::Running)
-            if job.is_retry && app.state != AppState::Deploying =>
-        {
-            let message = format!("{name}: its previous run has failed, and it is running again");
-            let command = format!("logs {name} --previous");
-            let effect = "shows why; the problem ends when a run succeeds";
-            return Some(Problem::with_command(
-                Reason::JobFailed,
-                subjects,
-                message,
-                &command,
-                effect,
-            ));
-        }
-        Some(JobState::Running) if job.is_missed => {
-            let message =
-                format!("{name}: a scheduled run was skipped, because the last one goes on");
-            let command = format!("service stop {name}");
-            let skipped =
-                Problem::with_command(Reason::JobSkipped, subjects, message, &command, "ends it");
-            return Some(skipped.warning());
-        }
-        _ if job.is_missed => (Reason::JobMissed, "it could not begin at its last scheduled time"),
-        _ => return None,
-    };
-    let remedy = format!(
-        "`raptor service restart {name}` runs it again, `raptor service stop {name}` gives it up, and \
-         `raptor logs {name}` shows its output"
-    );
-    let message = if reason == Reason::JobFailed && !service.note.is_empty() {
-        format!("{name}: {what}: {}", service.note)
-    } else {
-        format!("{name}: {what}")
-    };
-    Some(Problem::new(reason, subjects, message, remedy))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::app::Revision;
 use crate::identity::NodeId;
+use crate::schedule::Schedule;
 use crate::time::Timestamp;
 
 /// The request for one run of a job. A later one replaces it.
@@ -26,17 +27,34 @@ pub struct JobTrigger {
 }
 
 impl JobTrigger {
-    /// Returns the trigger that a schedule makes in place of `previous`. `answered` is the [`JobRun::trigger`] of the
-    /// last run.
-    pub fn scheduled(
-        at: Timestamp,
-        revision: Revision,
+    /// Returns the trigger that `schedule` requires at `now` in place of `previous`, or `None` if nothing must change.
+    /// `answered` is the [`JobRun::trigger`] of the job's last run.
+    pub fn next_scheduled(
+        schedule: &Schedule,
+        now: Timestamp,
+        revision: &Revision,
         previous: Option<&Self>,
         answered: Option<Timestamp>,
-    ) -> Self {
-        let follows_miss = previous
-            .is_some_and(|trigger| trigger.is_scheduled && trigger.awaits_run(&revision, answered));
-        Self { at, revision, is_scheduled: true, follows_miss }
+    ) -> Option<Self> {
+        let waiting =
+            previous.filter(|trigger| trigger.is_scheduled && answered != Some(trigger.at));
+
+        // A deploy has finished within the minute of a run that had to wait for that deploy.
+        if let Some(waiting) = waiting
+            && waiting.revision != *revision
+            && schedule.due(now, None) == Some(waiting.at)
+        {
+            return Some(Self { revision: revision.clone(), ..waiting.clone() });
+        }
+
+        // `raptor service rollback` deletes the triggers, so the last run may be the only record of this minute.
+        let last = previous.map(|trigger| trigger.at).or(answered);
+        Some(Self {
+            at: schedule.due(now, last)?,
+            revision: revision.clone(),
+            is_scheduled: true,
+            follows_miss: waiting.is_some(),
+        })
     }
 
     /// True if it counts for `revision` and has no run. `answered` is the [`JobRun::trigger`] of the last.
@@ -135,15 +153,35 @@ mod tests {
     use super::*;
     use crate::identity::testing::key;
 
+    /// Returns the next trigger of a job that runs every minute.
+    fn next(
+        seconds: u64,
+        revision: &str,
+        previous: Option<&JobTrigger>,
+        answered: Option<Timestamp>,
+    ) -> Option<JobTrigger> {
+        let schedule = Schedule { cron: "* * * * *".to_owned(), timezone: None };
+        let now = Timestamp::from_millis(seconds * 1000);
+        JobTrigger::next_scheduled(&schedule, now, &revision.into(), previous, answered)
+    }
+
     #[test]
     fn scheduled_trigger_knows_that_the_previous_run_never_began() {
-        let next = |previous, answered| {
-            JobTrigger::scheduled(Timestamp::default(), "a".into(), previous, answered)
-        };
-        let first = next(None, None);
+        let first = next(0, "a", None, None).unwrap();
         assert!(!first.follows_miss);
-        assert!(!next(Some(&first), Some(first.at)).follows_miss);
-        assert!(next(Some(&first), None).follows_miss);
+        assert!(!next(60, "a", Some(&first), Some(first.at)).unwrap().follows_miss);
+        assert!(next(60, "a", Some(&first), None).unwrap().follows_miss);
+        assert!(next(60, "b", Some(&first), None).unwrap().follows_miss);
+    }
+
+    #[test]
+    fn deploy_or_rollback_within_the_minute_neither_drops_nor_repeats_a_scheduled_run() {
+        let first = next(0, "a", None, None).unwrap();
+        assert_eq!(next(30, "a", Some(&first), None), None);
+        assert!(next(30, "b", Some(&first), None).unwrap().awaits_run(&"b".into(), None));
+
+        assert_eq!(next(30, "b", Some(&first), Some(first.at)), None);
+        assert_eq!(next(30, "b", None, Some(first.at)), None);
     }
 
     #[test]

@@ -6,7 +6,8 @@ use std::time::Duration;
 use raptor_api::JobReport;
 use raptor_api::app_fields::{IntentFields, ObservedFields};
 use raptor_model::{
-    AppRecord, FieldChange, JobState, JobTrigger, NodeId, RecordedRuns, ServiceSpec, Timestamp,
+    AppRecord, FieldChange, JobRun, JobState, JobTrigger, NodeId, RecordedRuns, ServiceSpec,
+    Timestamp,
 };
 use raptor_planner::services::plan::JobRuns;
 use raptor_planner::services::{AppView, ServicePlan};
@@ -45,21 +46,45 @@ pub(super) fn changes(
     for service in &plan.observed_jobs {
         changes.push(ObservedFields(name).observed_jobs().entry(service).set(&true));
     }
-    // A revision that is on its way, or has never been ready, may lack what its jobs need.
-    let accepted = app.target_spec().filter(|_| view.last_good.as_ref() == Some(view.target()));
-    for (service, spec) in accepted.into_iter().flat_map(|spec| &spec.services) {
-        let previous = record.intent.job_triggers.get(service);
-        let last = previous.map(|trigger| trigger.at);
-        if let Some(at) = spec.schedule.as_ref().and_then(|schedule| schedule.due(now, last))
-            && !view.stopped.contains(service)
+    changes.extend(scheduled_triggers(app, view, now));
+    changes
+}
+
+/// Writes a trigger for each scheduled job whose time has come.
+///
+/// A revision that is still being deployed may lack what its jobs need, so the triggers name the last good revision.
+/// Such a trigger starts no run during a deploy, but it lets `raptor status` report the skipped run.
+fn scheduled_triggers(app: &KnownApp, view: &AppView, now: Timestamp) -> Vec<FieldChange> {
+    let Some(revision) = &view.last_good else { return Vec::new() };
+    let Some(spec) = app.specs.get(revision) else { return Vec::new() };
+
+    let mut changes = Vec::new();
+    for (service, spec) in &spec.services {
+        let Some(schedule) = &spec.schedule else { continue };
+
+        // A deploy that removes the schedule may have written a trigger of its own.
+        let target = app.target_spec().and_then(|target| target.services.get(service));
+        if view.stopped.contains(service) || target.is_none_or(|target| target.schedule.is_none()) {
+            continue;
+        }
+
+        let previous = app.record.intent.job_triggers.get(service);
+        let answered = runs_of(&app.record, service).filter_map(|run| run.trigger).max();
+        if let Some(trigger) =
+            JobTrigger::next_scheduled(schedule, now, revision, previous, answered)
         {
-            let runs = record.observed.job_runs.get(service).into_iter().flat_map(BTreeMap::values);
-            let answered = runs.filter_map(|run| run.trigger).max();
-            let trigger = JobTrigger::scheduled(at, view.target().clone(), previous, answered);
-            changes.push(IntentFields(name).job_triggers().entry(service).set(&trigger));
+            changes.push(IntentFields(&view.name).job_triggers().entry(service).set(&trigger));
         }
     }
     changes
+}
+
+/// Returns the last run of each replica of a job.
+pub(super) fn runs_of<'a>(
+    record: &'a AppRecord,
+    service: &str,
+) -> impl Iterator<Item = &'a JobRun> + use<'a> {
+    record.observed.job_runs.get(service).into_iter().flat_map(BTreeMap::values)
 }
 
 /// Records the runs that `plan` has changed. A run that has won a merge is recorded again, because the losing run
@@ -95,27 +120,39 @@ pub(super) fn report(
     members: &KnownReports,
     now: Timestamp,
 ) -> JobReport {
-    let runs = record.observed.job_runs.get(service).into_iter().flat_map(BTreeMap::values);
-    let states = runs.map(|run| {
+    let state_of = |run: &JobRun| {
         let is_lost = run.state.is_active() && !members.contains_key(&run.node);
-        (run.trigger, if is_lost { JobState::Unknown } else { run.state })
+        if is_lost { JobState::Unknown } else { run.state }
+    };
+    let last = runs_of(record, service).max_by_key(|run| {
+        let state = state_of(run);
+        (run.trigger, state.is_active(), state != JobState::Succeeded)
     });
-    let last =
-        states.max_by_key(|(at, state)| (*at, state.is_active(), *state != JobState::Succeeded));
-    let at = last.and_then(|(at, _)| at);
-    let is_missed = record.intent.job_triggers.get(service).is_some_and(|trigger| {
+    let at = last.and_then(|run| run.trigger);
+    let state = last.map(state_of);
+
+    let trigger = record.intent.job_triggers.get(service);
+    let is_stopped = record.intent.stopped.get(service) == Some(&true);
+    let is_overdue = |trigger: &JobTrigger| {
         trigger.is_scheduled
-            && trigger.awaits_run(&plan.revision, at)
+            && at != Some(trigger.at)
             && (trigger.follows_miss || now.since(trigger.at) >= SCHEDULE_WINDOW)
-            && !record.intent.stopped.contains_key(service)
-    });
+    };
+
+    // A replica that has just failed counts too, because a replica that still runs hides its state.
     let mut recorded =
         record.observed.recorded_runs.get(service).into_iter().flat_map(BTreeMap::values);
+    let has_failure = recorded.any(RecordedRuns::is_retry)
+        || runs_of(record, service).any(|run| run.trigger == at && run.state == JobState::Failed);
+
     JobReport {
-        is_missed,
-        is_retry: recorded.any(RecordedRuns::is_retry),
-        state: last.map(|(_, state)| state),
+        state,
         at,
         schedule: spec.schedule.as_ref().map(|schedule| schedule.cron.clone()),
+        is_missed: spec.schedule.is_some() && !is_stopped && trigger.is_some_and(is_overdue),
+        is_paused: spec.schedule.is_some() && is_stopped,
+        is_retry: has_failure && state.is_some_and(JobState::is_active),
+        is_from_other_revision: trigger
+            .is_some_and(|trigger| at == Some(trigger.at) && trigger.revision != plan.revision),
     }
 }

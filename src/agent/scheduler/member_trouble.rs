@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use raptor_api::{AppReport, MemberReport, MemberTask, ReportedState, RuntimeProblem};
 use raptor_model::exposure::Scope;
 use raptor_model::service::{PublishedPort, Runtime};
-use raptor_model::{AppRecord, AppSpec, Name, Problem, Reason, Subject};
+use raptor_model::{AppRecord, AppSpec, Name, NodeId, Problem, Reason, Subject};
 use raptor_planner::services::{ServicePlan, Step};
 use raptor_sys::error::mentions_full_disk;
 
 use crate::scheduler::app_status::{KnownReport, KnownReports};
+use crate::scheduler::jobs;
 use crate::scheduler::membership::Membership;
 
 /// The report of the member `name`, whose tasks do not know where they run.
@@ -33,10 +34,16 @@ pub(super) fn note_unreachable_members(
     seen: &Membership,
     reports: &KnownReports,
 ) {
-    // The state of a job's run already says if its member is unreachable.
-    for service in report.services.iter_mut().filter(|service| service.job.is_none()) {
-        let last_seen_on = record.observed.nodes.get(&service.service).into_iter().flatten();
+    for service in &mut report.services {
+        let last_seen_on: Vec<NodeId> = if service.job.is_some() {
+            // A run that has finished does not need its member.
+            let runs = jobs::runs_of(record, &service.service);
+            runs.filter(|run| run.state.is_active()).map(|run| run.node).collect()
+        } else {
+            record.observed.nodes.get(&service.service).into_iter().flatten().copied().collect()
+        };
         service.unreachable_nodes = last_seen_on
+            .iter()
             .filter(|node| !reports.contains_key(node))
             .filter_map(|node| Some(seen.members.get(node)?.name.clone()))
             .collect();

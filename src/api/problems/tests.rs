@@ -115,6 +115,41 @@ fn message_of_a_failed_job_has_its_exit_code() {
 }
 
 #[test]
+fn job_that_has_failed_a_deploy_is_a_subject_of_the_rollback_warning() {
+    let job = json!({"ready": 0, "job": {"state": "failed", "is_from_other_revision": true}});
+    let problems = of_apps(&[app("rolled_back", &job)]);
+    assert_eq!(kinds(&problems), ["Warning Deploy"]);
+    assert!(problems[0].subjects.contains(&Subject::service("shop", "db")));
+}
+
+#[test]
+fn no_remedy_ends_a_schedule_unnoticed() {
+    for mut job in [
+        json!({"state": "running", "is_missed": true}),
+        json!({"state": "running", "is_missed": true, "is_retry": true}),
+        json!({"state": "stopped", "is_paused": true}),
+    ] {
+        job["schedule"] = json!("* * * * *");
+        let [problem] = &of_apps(&[app("ready", &json!({"job": job}))])[..] else {
+            panic!("{job}")
+        };
+        assert!(problem.remedy.contains("`raptor service start shop/db`"), "{problem}");
+        assert_ne!(problem.command.as_deref(), Some("service stop shop/db"));
+    }
+}
+
+#[test]
+fn job_on_an_unreachable_member_is_a_consequence_of_the_outage() {
+    let lost =
+        json!({"ready": 0, "tasks": [], "job": {"state": "unknown"}, "unreachable_nodes": ["c"]});
+    let blog = AppStatus { app: "blog".to_owned(), ..app("degraded", &lost) };
+
+    let [outage] = &problems_in_an_outage(Vec::new(), &[blog])[..] else { panic!() };
+    let is_job = |problem: &Problem| problem.message.ends_with("it may still be running on c");
+    assert!(outage.consequences.iter().any(is_job), "{outage:?}");
+}
+
+#[test]
 fn silent_engine_is_named_once_and_before_its_services() {
     let changes = json!({
         "ready": 0, "note": "Docker does not answer on c", "tasks": [task("unknown")],
@@ -235,7 +270,7 @@ fn only_what_harms_now_is_a_problem() {
         ("failed", down.clone(), &["Problem Deploy"]),
         ("rolled_back", json!({}), &["Warning Deploy"]),
         ("rolled_back", down.clone(), &["Problem Service", "Warning Deploy"]),
-        ("rolled_back", job("failed"), &["Warning Deploy"]),
+        ("rolled_back", job("failed"), &["Problem Job", "Warning Deploy"]),
         ("rolled_back", job("unknown"), &["Problem Job", "Warning Deploy"]),
         ("degraded", job("failed"), &["Problem Job"]),
         ("degraded", job("running"), &[]),

@@ -124,7 +124,7 @@ reasons! {
         PluginMissing,
     ]
     Task: [TaskRestarts, TaskNotStopped, ProcessesUnreadable]
-    Job: [JobFailed, JobOutcomeUnknown, JobMissed, JobSkipped]
+    Job: [JobFailed, JobOutcomeUnknown, JobMissed, JobSkipped, JobPaused]
     Port: [
         PortTaken,
         PortConflict,

@@ -376,3 +376,14 @@ fn wrong_clock_is_not_resolved_while_there_is_no_other_clock_to_compare() {
     sender.is_isolated = true;
     assert_eq!(sender.observe(&[], 300), []);
 }
+
+#[test]
+fn failed_job_is_not_resolved_by_a_failed_deploy_or_a_run_without_a_known_outcome() {
+    for later in [of_service(Reason::RolledBack).warning(), of_service(Reason::JobOutcomeUnknown)] {
+        let mut sender = Sender::new();
+        sender.observe(&[of_service(Reason::JobFailed)], 100);
+
+        let messages = sender.observe(&[later], 300);
+        assert!(messages.iter().all(|message| message.resolved.is_empty()), "{messages:?}");
+    }
+}

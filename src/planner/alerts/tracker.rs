@@ -262,10 +262,21 @@ fn is_hidden(
         unreachable.any(|member| start.members.contains(&member.name))
     };
 
+    // A job that has made a deploy fail is listed only as a subject of the warning about the rollback.
+    let has_failed_a_deploy = || {
+        let mut rollbacks =
+            observation.problems.iter().filter(|problem| problem.reason == Reason::RolledBack);
+        key.subject
+            .as_ref()
+            .is_some_and(|job| rollbacks.any(|warning| warning.subjects.contains(job)))
+    };
+
     match key.reason.kind() {
         _ if key.reason.is_outage() => false,
+        ProblemKind::Job if has_failed_a_deploy() => true,
         ProblemKind::Fleet if key.reason != Reason::FleetStepFails => has(Reason::MachinesUnknown),
-        ProblemKind::Service | ProblemKind::Deploy | ProblemKind::Job => {
+        ProblemKind::Job => has(Reason::AppsUnknown) || has_for_subject(Reason::JobOutcomeUnknown),
+        ProblemKind::Service | ProblemKind::Deploy => {
             has(Reason::AppsUnknown) || has_for_subject(Reason::ServiceDown)
         }
         ProblemKind::Engine | ProblemKind::Volume | ProblemKind::Task | ProblemKind::Port => {

@@ -3,9 +3,11 @@
 use std::sync::atomic::Ordering;
 
 use raptor_api::AppReport;
-use raptor_model::{ProblemKind, ServiceSpec, SubjectKind};
+use raptor_model::service::Replicas;
+use raptor_model::{ProblemKind, Schedule, ServiceSpec, SubjectKind, TaskPhase};
+use serde_json::json;
 
-use crate::scheduler::testing::{Call, Cluster, pass};
+use crate::scheduler::testing::{Call, Cluster, exited, pass};
 use crate::scheduler::tests::{NONE, db, running, web};
 
 fn report(cluster: &Cluster) -> AppReport {
@@ -160,4 +162,52 @@ async fn report_is_outdated_while_planning_waits_for_long() {
     cluster.members[1].withholds_reports.store(false, Ordering::Relaxed);
     pass(2).await;
     assert!(!is_outdated());
+}
+
+fn job_of_every_minute(word: &str) -> ServiceSpec {
+    let schedule = Schedule { cron: "* * * * *".to_owned(), timezone: None };
+    ServiceSpec { ports: Vec::new(), schedule: Some(schedule), ..web(word) }
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_that_a_long_deploy_holds_back_is_reported_as_missed() {
+    let cluster = Cluster::start(1).await;
+    let deploy = |word| {
+        let services =
+            [("job".to_owned(), job_of_every_minute("job")), ("web".to_owned(), web(word))];
+        cluster.deploy_services("shop", services.into());
+    };
+    deploy("one");
+    pass(5).await;
+
+    cluster.members[0].docker.hang(&[Call::Fetch]);
+    deploy("two");
+    pass(5).await;
+    assert!(!cluster.is_deployed("shop"));
+
+    // The wall clock does not follow the paused clock, so the job's last minute is moved into the past instead.
+    cluster.edit(|apps| {
+        apps["shop"]["job_triggers"]["job"]["at"] = json!("2020-01-01T00:00:00Z");
+        apps["shop"]["recorded_runs"] = json!({});
+    });
+    pass(5).await;
+    assert!(cluster.record("shop").intent.job_triggers["job"].follows_miss);
+    assert!(report(&cluster).services[0].job.as_ref().unwrap().is_missed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_replica_of_a_job_does_not_hide_a_failed_replica() {
+    let cluster = Cluster::start(1).await;
+    cluster
+        .deploy("shop", ServiceSpec { replicas: Replicas::Count(2), ..job_of_every_minute("job") });
+    pass(5).await;
+    let is_retry = || report(&cluster).services[0].job.as_ref().unwrap().is_retry;
+    assert!(!is_retry());
+
+    cluster.members[0].docker.change_tasks(|tasks| {
+        let task = tasks.values_mut().find(|task| task.phase == TaskPhase::Running).unwrap();
+        task.phase = exited(1);
+    });
+    pass(5).await;
+    assert!(is_retry());
 }

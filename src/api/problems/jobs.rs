@@ -1,0 +1,114 @@
+//! The problems of jobs.
+
+use raptor_model::{JobState, Name, Problem, Reason, Subject};
+
+use crate::{AppState, AppStatus, JobReport, ServiceReport};
+
+/// Returns whether the last run of `service` belongs to a deploy that was rolled back because that run failed.
+pub(super) fn has_failed_the_deploy(app: &AppStatus, service: &ServiceReport) -> bool {
+    let Some(job) = &service.job else { return false };
+    matches!(app.state, AppState::RollingBack | AppState::RolledBack)
+        && app.failed_service.as_ref() == Some(&service.service)
+        && job.state == Some(JobState::Failed)
+        && job.is_from_other_revision
+}
+
+/// Returns the worst problem of the job `service`.
+pub(super) fn job_problem(
+    subject: &Subject,
+    app: &AppStatus,
+    service: &ServiceReport,
+    job: &JobReport,
+) -> Option<Problem> {
+    let name = &subject.name;
+    let problem = |reason, what: &str, remedy: String| {
+        Problem::new(reason, [subject.clone()], format!("{name}: {what}"), remedy)
+    };
+
+    if job.is_paused {
+        let command = format!("service start {name}");
+        let remedy = format!("`raptor {command}` resumes it");
+        let paused = problem(Reason::JobPaused, "its schedule is paused", remedy);
+        return Some(paused.offering(&command).warning());
+    }
+
+    if job.state == Some(JobState::Unknown) {
+        return Some(unknown_outcome(subject, service, job));
+    }
+
+    if job.state == Some(JobState::Failed) && !has_failed_the_deploy(app, service) {
+        let mut what = "its last run has failed".to_owned();
+        if !service.note.is_empty() {
+            what = format!("{what}: {}", service.note);
+        }
+        return Some(problem(Reason::JobFailed, &what, retry_advice(name, job)));
+    }
+
+    // Only a success ends the problem. Otherwise a job that always fails would be resolved by each start.
+    // A deploy reports the outcome of its jobs itself.
+    if job.is_retry && app.state != AppState::Deploying {
+        if job.is_missed {
+            let what =
+                "a run has failed, and the next run takes so long that later runs are skipped";
+            return Some(problem(Reason::JobFailed, what, end_run_advice(name)));
+        }
+
+        let command = format!("logs {name} --previous");
+        let what = "a run has failed, and another run is in progress";
+        let remedy = format!("`raptor {command}` shows why; the problem ends when a run succeeds");
+        return Some(problem(Reason::JobFailed, what, remedy).offering(&command));
+    }
+
+    if !job.is_missed {
+        return None;
+    }
+
+    if job.state == Some(JobState::Running) {
+        let what = "a scheduled run was skipped, because the previous run has not finished";
+        return Some(problem(Reason::JobSkipped, what, end_run_advice(name)).warning());
+    }
+
+    if app.state == AppState::Deploying {
+        let what = "a scheduled run was skipped, because a deploy of its app has not finished";
+        let command = format!("services {}", app.app);
+        let remedy = format!(
+            "wait for the deploy, or end it with `raptor service rollback {}` (`raptor {command}` shows \
+             what it waits for)",
+            app.app
+        );
+        return Some(problem(Reason::JobMissed, what, remedy).offering(&command));
+    }
+
+    let what = "it could not begin at its last scheduled time";
+    Some(problem(Reason::JobMissed, what, retry_advice(name, job)))
+}
+
+fn unknown_outcome(subject: &Subject, service: &ServiceReport, job: &JobReport) -> Problem {
+    let name = &subject.name;
+    let members: Vec<&str> = service.unreachable_nodes.iter().map(Name::as_str).collect();
+
+    let mut message = format!("{name}: the outcome of its last run is unknown");
+    if !members.is_empty() {
+        message = format!("{message}, and it may still be running on {}", members.join(", "));
+    }
+
+    let remedy = format!("first check what that run has done; then {}", retry_advice(name, job));
+    let subjects = members.iter().map(Subject::member).chain([subject.clone()]);
+    Problem::new(Reason::JobOutcomeUnknown, subjects, message, remedy)
+}
+
+fn retry_advice(name: &str, job: &JobReport) -> String {
+    let stop_effect = if job.schedule.is_some() { "pauses its schedule" } else { "gives it up" };
+    format!(
+        "`raptor service restart {name}` runs it again, `raptor service stop {name}` {stop_effect}, and \
+         `raptor logs {name}` shows its output"
+    )
+}
+
+/// `service stop` alone would also pause the schedule, so no single command is safe to paste.
+fn end_run_advice(name: &str) -> String {
+    format!(
+        "if the run hangs, end it with `raptor service stop {name}`, and then resume the schedule with \
+         `raptor service start {name}`"
+    )
+}
