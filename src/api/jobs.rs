@@ -63,6 +63,14 @@ pub fn trigger(app: &str, job: &str, revision: &Revision, at: Timestamp) -> [Fie
     ]
 }
 
+/// Returns the changes that keep a rollback from starting any job.
+///
+/// A scheduled trigger stays. It expires by itself, and it is the only record of a missed run.
+pub fn cancel_triggers(app: &str, record: &AppRecord) -> Vec<FieldChange> {
+    let requested = record.intent.job_triggers.iter().filter(|(_, trigger)| !trigger.is_scheduled);
+    requested.map(|(job, _)| IntentFields(app).job_triggers().entry(job).unset()).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use raptor_model::service::{Dependency, DependencyCondition, LifecycleCommand};
@@ -134,5 +142,19 @@ mod tests {
         record.intent.desired = Attempt::new(&app("2").revision(), 1);
         assert_eq!(due(Some(&record), "2", &[]), "");
         assert_eq!(due(Some(&record), "1", &[]), "");
+    }
+
+    #[test]
+    fn rollback_keeps_the_record_of_a_missed_run() {
+        let mut record = AppRecord::default();
+        for (job, is_scheduled) in [("backup", true), ("migrate", false)] {
+            let at = Timestamp::default();
+            let trigger =
+                JobTrigger { at, revision: "a".into(), is_scheduled, follows_miss: false };
+            record.intent.job_triggers.insert(job.to_owned(), trigger);
+        }
+
+        let cancelled = IntentFields("shop").job_triggers().entry("migrate").unset();
+        assert_eq!(cancel_triggers("shop", &record), [cancelled]);
     }
 }

@@ -47,7 +47,7 @@ impl JobTrigger {
             return Some(Self { revision: revision.clone(), ..waiting.clone() });
         }
 
-        // `raptor service rollback` deletes the triggers, so the last run may be the only record of this minute.
+        // `raptor service stop` deletes the trigger, so the last run may be the only record of this minute.
         let last = previous.map(|trigger| trigger.at).or(answered);
         Some(Self {
             at: schedule.due(now, last)?,

@@ -15,6 +15,7 @@ use raptor_planner::services::plan::{MoveOutcome, ProgramState};
 use raptor_planner::services::{AppView, TaskState, TaskView, Traffic};
 use serde_json::Value;
 
+use crate::scheduler::jobs;
 use crate::tasks::known_app::KnownApp;
 
 /// For so long, connections wait for a task to become ready. Then they go to one that only runs.
@@ -187,6 +188,8 @@ pub(crate) fn changed_slots(app: &KnownApp, view: &AppView) -> Vec<FieldChange> 
 
 pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Vec<FieldChange> {
     let mut changes = vec![accept(app, record, revision)];
+    changes.extend(jobs::delete_obsolete_triggers(app, record, revision));
+
     let has_service = |name: &&String| {
         let service = owning_service(name);
         record.all_specs().any(|spec| spec.services.contains_key(service))

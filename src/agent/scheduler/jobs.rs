@@ -6,8 +6,8 @@ use std::time::Duration;
 use raptor_api::JobReport;
 use raptor_api::app_fields::{IntentFields, ObservedFields};
 use raptor_model::{
-    AppRecord, FieldChange, JobRun, JobState, JobTrigger, NodeId, RecordedRuns, ServiceSpec,
-    Timestamp,
+    AppRecord, FieldChange, JobRun, JobState, JobTrigger, NodeId, RecordedRuns, Revision,
+    ServiceSpec, Timestamp,
 };
 use raptor_planner::services::plan::JobRuns;
 use raptor_planner::services::{AppView, ServicePlan};
@@ -63,8 +63,14 @@ fn scheduled_triggers(app: &KnownApp, view: &AppView, now: Timestamp) -> Vec<Fie
         let Some(schedule) = &spec.schedule else { continue };
 
         // A deploy that removes the schedule may have written a trigger of its own.
-        let target = app.target_spec().and_then(|target| target.services.get(service));
-        if view.stopped.contains(service) || target.is_none_or(|target| target.schedule.is_none()) {
+        let new_spec = app.target_spec().and_then(|target| target.services.get(service));
+        if new_spec.is_none_or(|new_spec| new_spec.schedule.is_none()) {
+            continue;
+        }
+
+        // A stopped job has no replicas either.
+        let target = view.revisions.get(view.target()).and_then(|targets| targets.get(service));
+        if target.is_none_or(|target| target.replicas == 0) {
             continue;
         }
 
@@ -74,6 +80,27 @@ fn scheduled_triggers(app: &KnownApp, view: &AppView, now: Timestamp) -> Vec<Fie
             JobTrigger::next_scheduled(schedule, now, revision, previous, answered)
         {
             changes.push(IntentFields(&view.name).job_triggers().entry(service).set(&trigger));
+        }
+    }
+    changes
+}
+
+/// Deletes the scheduled triggers whose times are not in the schedules of the accepted `revision`. They would count as
+/// missed runs.
+pub(super) fn delete_obsolete_triggers(
+    app: &str,
+    record: &AppRecord,
+    revision: &Revision,
+) -> Vec<FieldChange> {
+    let Some(spec) = record.spec(revision) else { return Vec::new() };
+
+    let mut changes = Vec::new();
+    for (service, trigger) in &record.intent.job_triggers {
+        let schedule = spec.services.get(service).and_then(|service| service.schedule.as_ref());
+        let is_in_schedule =
+            schedule.is_some_and(|schedule| schedule.due(trigger.at, None).is_some());
+        if trigger.is_scheduled && !is_in_schedule {
+            changes.push(IntentFields(app).job_triggers().entry(service).unset());
         }
     }
     changes
@@ -133,6 +160,7 @@ pub(super) fn report(
 
     let trigger = record.intent.job_triggers.get(service);
     let is_stopped = record.intent.stopped.get(service) == Some(&true);
+    let has_replicas = plan.replicas.get(service) != Some(&0);
     let is_overdue = |trigger: &JobTrigger| {
         trigger.is_scheduled
             && at != Some(trigger.at)
@@ -149,7 +177,7 @@ pub(super) fn report(
         state,
         at,
         schedule: spec.schedule.as_ref().map(|schedule| schedule.cron.clone()),
-        is_missed: spec.schedule.is_some() && !is_stopped && trigger.is_some_and(is_overdue),
+        is_missed: spec.schedule.is_some() && has_replicas && trigger.is_some_and(is_overdue),
         is_paused: spec.schedule.is_some() && is_stopped,
         is_retry: has_failure && state.is_some_and(JobState::is_active),
         is_from_other_revision: trigger

@@ -60,12 +60,12 @@ pub(super) fn note_unreachable_members(
 
 pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
     let (name, why) = (&member.name, member.report.gateway_problem.as_ref()?);
-    let remedy = "end the process `raptor agent gateway` there with `kill -9`, and raptor starts another; \
-                  if none runs, that command shows why";
+    let remedy = "find its process there with `pgrep -af 'agent gateway'`, and end it with `kill -9`, so that \
+                  raptor starts a new gateway; if none is running, `raptor agent gateway` shows why";
     Some(Problem::new(
         Reason::GatewayFailed,
         [Subject::member(name)],
-        format!("the gateway of {name} does not work: {why}"),
+        format!("the gateway of {name} does not work, so its published ports may be down: {why}"),
         remedy,
     ))
 }

@@ -570,6 +570,17 @@ impl Schedule {
             pause_max: group.pause_max(),
             ..SnapshotPlan::new(&self.app, record, &group.volumes)
         };
+
+        // The snapshot of a recovered volume may take minutes. `status` must not advise another recovery meanwhile.
+        if self.report.left_out.values().any(|why| *why == LeftOut::Missing)
+            && let Ok((_, left_out)) = plan.sources(&self.agent).await
+        {
+            self.report
+                .left_out
+                .retain(|name, why| *why != LeftOut::Missing || left_out.contains_key(name));
+            self.publish();
+        }
+
         let (started, interval) = (Instant::now(), group.interval());
         let due = match plan.take(&self.agent, standby).await {
             Ok(round) => {

@@ -36,6 +36,18 @@ pub(super) fn job_problem(
         return Some(unknown_outcome(subject, service, job));
     }
 
+    // This comes before a failure, whose remedy would run the job of a revision that is not ready yet.
+    if job.is_missed && app.state == AppState::Deploying && job.state != Some(JobState::Running) {
+        let what = "a scheduled run was skipped, because a deploy of its app has not finished";
+        let command = format!("services {}", app.app);
+        let remedy = format!(
+            "wait for the deploy, or end it with `raptor service rollback {}` (`raptor {command}` shows \
+             what it waits for)",
+            app.app
+        );
+        return Some(problem(Reason::JobMissed, what, remedy).offering(&command));
+    }
+
     if job.state == Some(JobState::Failed) && !has_failed_the_deploy(app, service) {
         let mut what = "its last run has failed".to_owned();
         if !service.note.is_empty() {
@@ -66,17 +78,6 @@ pub(super) fn job_problem(
     if job.state == Some(JobState::Running) {
         let what = "a scheduled run was skipped, because the previous run has not finished";
         return Some(problem(Reason::JobSkipped, what, end_run_advice(name)).warning());
-    }
-
-    if app.state == AppState::Deploying {
-        let what = "a scheduled run was skipped, because a deploy of its app has not finished";
-        let command = format!("services {}", app.app);
-        let remedy = format!(
-            "wait for the deploy, or end it with `raptor service rollback {}` (`raptor {command}` shows \
-             what it waits for)",
-            app.app
-        );
-        return Some(problem(Reason::JobMissed, what, remedy).offering(&command));
     }
 
     let what = "it could not begin at its last scheduled time";

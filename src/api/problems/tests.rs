@@ -123,6 +123,13 @@ fn job_that_has_failed_a_deploy_is_a_subject_of_the_rollback_warning() {
 }
 
 #[test]
+fn failed_run_does_not_hide_that_a_deploy_blocks_the_schedule() {
+    let job = json!({"ready": 0, "job": {"state": "failed", "is_missed": true}});
+    let problems = of_apps(&[app("deploying", &job)]);
+    assert!(problems[0].message.ends_with("a deploy of its app has not finished"), "{problems:?}");
+}
+
+#[test]
 fn no_remedy_ends_a_schedule_unnoticed() {
     for mut job in [
         json!({"state": "running", "is_missed": true}),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raptor_api::app_fields::{IntentFields, ObservedFields};
 use raptor_api::deploy::{self, DeployResult};
-use raptor_api::jobs::trigger;
+use raptor_api::jobs::{cancel_triggers, trigger};
 use raptor_api::{ApiClient, AppStatus, ServiceReport, WriteRequest};
 use raptor_model::{
     AppRecord, Attempt, Deploy, EventKind, FieldChange, JobState, NodeId, Progress, Revision,
@@ -238,9 +238,16 @@ pub fn restart(target @ (app, service): AppService<'_>) -> Result<ServiceWrite, 
 pub fn stop(target @ (app, service): AppService<'_>) -> ServiceWrite {
     let words = (["stop", "stopped"], "");
     let change = IntentFields(&app.app).stopped().entry(&service.service).set(&true);
-    ServiceWrite::new(target, words, change, |now| {
+    let mut write = ServiceWrite::new(target, words, change, |now| {
         now.replicas() == Some(0) && now.tasks.is_empty()
-    })
+    });
+
+    // Otherwise a run that was skipped before the pause would be reported as missed after the pause.
+    if service.job.as_ref().is_some_and(|job| job.schedule.is_some()) {
+        let trigger = IntentFields(&app.app).job_triggers().entry(&service.service);
+        write.request.changes.push(trigger.unset());
+    }
+    write
 }
 
 /// Starts a stopped service, or runs a job again.
@@ -348,7 +355,7 @@ impl Rollback {
                 .with_hint(format!("`raptor service history {app}` lists its revisions")));
         };
         let mut changes = deploy::desire(&app, Some(record), &attempt, json, &by, by.at);
-        changes.push(IntentFields(&app).job_triggers().unset());
+        changes.extend(cancel_triggers(&app, record));
         let current = record.intent.desired.revision();
         let note = format!("roll {app} back from {current} to {revision}");
         let request = WriteRequest { note, changes };

@@ -18,7 +18,7 @@ use raptor_api::{
 };
 use raptor_gateway::client::GatewayClient;
 use raptor_model::data_note::DataNote;
-use raptor_model::gateway::GatewayPart;
+use raptor_model::gateway::{GatewayPart, GatewayTls};
 use raptor_model::pool::POOL;
 use raptor_model::snapshot::StoreId;
 use raptor_model::{
@@ -600,6 +600,7 @@ async fn close_ports(job: &DestroyJob) {
         let gateway = GatewayClient::new(&Home::new(home).gateway_folder());
         // There is none if no service ever published a port.
         let _ = gateway.put(&node.to_string(), &GatewayPart::default()).await;
+        let _ = gateway.put_tls(&node.to_string(), &GatewayTls::default()).await;
     }
 }
 

@@ -118,7 +118,7 @@ pub(super) fn notification(
     paragraphs.extend(list("Still open:", remaining.iter().map(|problem| &problem.message)));
     if !flapping.is_empty() {
         paragraphs.push(format!(
-            "Flapping: {}. The next message about this comes after {} stable minutes.",
+            "Flapping: {}. Messages about these are held back until they have been stable for {} minutes.",
             abridged_list(flapping, LINES_MAX),
             FLAP_WINDOW.as_secs() / 60
         ));

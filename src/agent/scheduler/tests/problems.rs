@@ -211,3 +211,26 @@ async fn running_replica_of_a_job_does_not_hide_a_failed_replica() {
     pass(5).await;
     assert!(is_retry());
 }
+
+#[tokio::test(start_paused = true)]
+async fn trigger_of_a_former_schedule_is_no_missed_run() {
+    let cluster = Cluster::start(1).await;
+    cluster.deploy("shop", job_of_every_minute("job"));
+    pass(5).await;
+    assert!(cluster.record("shop").intent.job_triggers.contains_key("main"));
+
+    let never = Schedule { cron: "0 0 31 2 *".to_owned(), timezone: None };
+    cluster.deploy("shop", ServiceSpec { schedule: Some(never), ..job_of_every_minute("job") });
+    pass(5).await;
+    assert!(cluster.record("shop").intent.job_triggers.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_without_replicas_is_not_scheduled() {
+    let cluster = Cluster::start(1).await;
+    cluster
+        .deploy("shop", ServiceSpec { replicas: Replicas::Count(0), ..job_of_every_minute("job") });
+    pass(5).await;
+    assert!(cluster.is_deployed("shop"));
+    assert!(cluster.record("shop").intent.job_triggers.is_empty());
+}

@@ -111,3 +111,20 @@ fn schedule_runs_a_job_once_in_its_minute_on_one_member() {
     });
     shop.sandbox.raptor(["status"]).success();
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn stopped_schedule_is_a_warning_until_it_is_started() {
+    let shop = Shop::new(1);
+    let job = process(&shop, "slow", "sleep 999", "    x-raptor: {schedule: '* * * * *'}\n");
+    shop.write("compose.yaml", &format!("services:\n{job}"));
+    shop.deploy(&["--set", "V=1"]).success();
+    wait_for_runs(&shop, "slow", 1, LIMIT);
+
+    shop.sandbox.raptor(["service", "stop", "shop/slow"]).success();
+    shop.sandbox.raptor(["status"]).success().stdout_contains("shop/slow: its schedule is paused");
+
+    shop.sandbox.raptor(["service", "start", "shop/slow"]).success();
+    let status = shop.sandbox.raptor(["status"]).success().stdout;
+    assert!(!status.contains("shop/slow"), "{status}");
+}

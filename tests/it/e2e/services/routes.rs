@@ -1,6 +1,7 @@
 //! The options of `x-ports`, `app_protocol: http` and the access log, as `curl` sees them.
 
 use std::fs;
+use std::net::{Ipv4Addr, TcpStream};
 
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::json;
@@ -64,6 +65,26 @@ fn certificate_does_not_overwrite_a_secret_with_its_name() {
 
     raptor(&["secret", "rm", "tls-shop-test"]).success();
     wait_for_field("expires_at");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn destroying_local_members_closes_their_https_port() {
+    let shop = Shop::new(1);
+    let https = free_port();
+    let ports = json!({"http_port": free_port(), "https_port": https, "issuer": "internal"});
+    shop.sandbox.raptor(["config", "set", "certificates", &ports.to_string()]).success();
+    shop.write_web("hello", 1, "    x-ports: ['shop.test:8000/https']\n");
+    shop.deploy(&[]).success();
+
+    let connect = || TcpStream::connect((Ipv4Addr::LOCALHOST, https));
+    wait_until(LIMIT, "the HTTPS port to open", connect);
+
+    shop.sandbox.raptor(["destroy", "--all", "--yes"]).success();
+    wait_until(LIMIT, "the HTTPS port to close", || match connect() {
+        Ok(_) => Err("it is still open"),
+        Err(_) => Ok(()),
+    });
 }
 
 #[test]
