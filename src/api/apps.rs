@@ -279,6 +279,7 @@ mod nullable_counts {
 
 /// The last run of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent JSON keys")]
 pub struct JobReport {
     /// None if it has never run. `unknown` also while the member that runs it does not answer.
     pub state: Option<JobState>,
