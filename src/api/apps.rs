@@ -293,10 +293,10 @@ pub struct JobReport {
     /// True if `raptor service stop` has paused its schedule.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,
-    /// True while it runs although its previous run, or the run of another replica, has failed.
+    /// True if the job is running now, and either its previous run or the current run of another replica has failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_retry: bool,
-    /// True if its last run belongs to another revision than the current revision, such as one that was rolled back.
+    /// True if the job's last run was started for a revision that the app no longer runs, for example before a rollback.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_from_other_revision: bool,
 }

@@ -144,6 +144,11 @@ pub struct DataOwnership {
 }
 
 impl AppRecord {
+    /// Returns whether a user has stopped `service` with `raptor service stop`.
+    pub fn is_stopped(&self, service: &str) -> bool {
+        self.intent.stopped.get(service) == Some(&true)
+    }
+
     /// Reads all fields that it can. An app that is left out would count as removed, and lose its tasks.
     pub fn read(json: &str) -> Self {
         let record: Self = serde_json::from_str(json).unwrap_or_else(|error| {

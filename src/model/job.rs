@@ -27,8 +27,10 @@ pub struct JobTrigger {
 }
 
 impl JobTrigger {
-    /// Returns the trigger that `schedule` requires at `now` in place of `previous`, or `None` if nothing must change.
-    /// `answered` is the [`JobRun::trigger`] of the job's last run.
+    /// Returns a new trigger if a job with `schedule` is due at `now`, or `None` if it is not due or already triggered.
+    ///
+    /// `previous` is the job's stored trigger, which the new trigger replaces. `answered` is the [`JobRun::trigger`] of the
+    /// job's last run.
     pub fn next_scheduled(
         schedule: &Schedule,
         now: Timestamp,

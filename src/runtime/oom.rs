@@ -47,7 +47,8 @@ impl OomWatch {
         self.older = std::mem::replace(&mut self.newer, kills);
     }
 
-    /// Describes an exit with `code`, including whether it was an OOM kill. `kills` is the counter now.
+    /// Describes an exit with `code`, including whether it was an OOM kill. `kills` is the kernel's current count of OOM
+    /// kills.
     pub(crate) fn describe_exit(&self, code: Option<i32>, kills: Option<u64>) -> TaskExit {
         let has_killed = self.older.is_some() && kills > self.older;
         if has_killed && code == Some(EXIT_KILLED) {

@@ -201,7 +201,7 @@ impl ServiceNames {
                     continue;
                 };
                 // Its callers would wait for a task.
-                if publisher.record.intent.stopped.get(name) == Some(&true) {
+                if publisher.record.is_stopped(name) {
                     continue;
                 }
                 listeners.extend(ports.iter().map(|&(port, protocol)| {

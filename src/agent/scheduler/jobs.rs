@@ -50,10 +50,11 @@ pub(super) fn changes(
     changes
 }
 
-/// Writes a trigger for each scheduled job whose time has come.
+/// Returns the changes that request a run of each scheduled job that is due at `now`.
 ///
-/// A revision that is still being deployed may lack what its jobs need, so the triggers name the last good revision.
-/// Such a trigger starts no run during a deploy, but it lets `raptor status` report the skipped run.
+/// A job must not run during a deploy, because the services that it needs may not be ready. So each trigger names the
+/// last good revision. The planner ignores that trigger while it deploys another revision, and `raptor status` reports
+/// the run as skipped.
 fn scheduled_triggers(app: &KnownApp, view: &AppView, now: Timestamp) -> Vec<FieldChange> {
     let Some(revision) = &view.last_good else { return Vec::new() };
     let Some(spec) = app.specs.get(revision) else { return Vec::new() };
@@ -159,7 +160,6 @@ pub(super) fn report(
     let state = last.map(state_of);
 
     let trigger = record.intent.job_triggers.get(service);
-    let is_stopped = record.intent.stopped.get(service) == Some(&true);
     let has_replicas = plan.replicas.get(service) != Some(&0);
     let is_overdue = |trigger: &JobTrigger| {
         trigger.is_scheduled
@@ -178,7 +178,7 @@ pub(super) fn report(
         at,
         schedule: spec.schedule.as_ref().map(|schedule| schedule.cron.clone()),
         is_missed: spec.schedule.is_some() && has_replicas && trigger.is_some_and(is_overdue),
-        is_paused: spec.schedule.is_some() && is_stopped,
+        is_paused: spec.schedule.is_some() && record.is_stopped(service),
         is_retry: has_failure && state.is_some_and(JobState::is_active),
         is_from_other_revision: trigger
             .is_some_and(|trigger| at == Some(trigger.at) && trigger.revision != plan.revision),

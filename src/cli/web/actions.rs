@@ -92,10 +92,6 @@ pub struct ActionResponse {
 }
 
 impl ActionResponse {
-    fn plan(content: DialogContent) -> Self {
-        Self { message: String::new(), content }
-    }
-
     fn result(message: impl Into<String>, lines: Vec<String>) -> Self {
         Self {
             message: message.into(),
@@ -111,6 +107,28 @@ struct ActionContext {
     session: Session,
     connection: Connection,
     ui: DialogUi,
+}
+
+impl ActionContext {
+    /// In a dry run, returns the plan for the dialog to show. Otherwise checks that the user has agreed to the same plan,
+    /// and returns `None`, after which the caller may perform the action.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the plan has changed since the dialog showed it.
+    fn show_or_check_plan(
+        &self,
+        lines: Vec<String>,
+        question: Option<String>,
+    ) -> Result<Option<ActionResponse>, CommandError> {
+        let content = DialogContent { lines, notes: self.ui.take_messages(), question };
+        if self.session.dry_run {
+            return Ok(Some(ActionResponse { message: String::new(), content }));
+        }
+
+        self.ui.check_agreement(&content)?;
+        Ok(None)
+    }
 }
 
 /// Plans or performs an action.
@@ -176,15 +194,15 @@ async fn write_note(session: &Session, connection: &Connection, text: &str) -> A
 }
 
 async fn evict(context: &ActionContext, member: &str, typed_name: Option<String>) -> ActionResult {
-    let ActionContext { session, connection, ui } = context;
+    let ActionContext { session, connection, .. } = context;
     let eviction = Eviction::prepare(session, connection, member, false).await?;
     eviction.evacuation.check()?;
     let cluster = &connection.status.cluster;
-    let plan = ui.plan(eviction.lines(cluster), Some(eviction.question(cluster)));
-    if session.dry_run {
-        return Ok(ActionResponse::plan(plan));
+    if let Some(plan) =
+        context.show_or_check_plan(eviction.lines(cluster), Some(eviction.question(cluster)))?
+    {
+        return Ok(plan);
     }
-    ui.check_agreement(&plan)?;
 
     let name = eviction.name().as_str();
     if typed_name.as_deref() != Some(name) {
@@ -199,29 +217,25 @@ async fn evict(context: &ActionContext, member: &str, typed_name: Option<String>
 }
 
 async fn recover(context: &ActionContext, volume: String) -> ActionResult {
-    let ActionContext { session, connection, ui } = context;
+    let ActionContext { session, connection, .. } = context;
     let recovery = PlannedRecovery::prepare(session, connection, volume, None, None).await?;
 
     // The question repeats the whole plan.
-    let plan = ui.plan(Vec::new(), Some(recovery.question()));
-    if session.dry_run {
-        return Ok(ActionResponse::plan(plan));
+    if let Some(plan) = context.show_or_check_plan(Vec::new(), Some(recovery.question()))? {
+        return Ok(plan);
     }
-    ui.check_agreement(&plan)?;
 
     let mut lines = recovery.perform(session, connection, &interrupt().1).await?.lines;
     Ok(ActionResponse::result(lines.remove(0), lines))
 }
 
 async fn roll_back(context: &ActionContext, app: String, revision: Option<String>) -> ActionResult {
-    let ActionContext { session, connection, ui } = context;
+    let ActionContext { session, connection, .. } = context;
     check_app(&connection.client.apps().await?, &app)?;
     let rollback = Rollback::prepare(&connection.client, app, revision).await?;
-    let plan = ui.plan(vec![rollback.request.note.clone()], None);
-    if session.dry_run {
-        return Ok(ActionResponse::plan(plan));
+    if let Some(plan) = context.show_or_check_plan(vec![rollback.request.note.clone()], None)? {
+        return Ok(plan);
     }
-    ui.check_agreement(&plan)?;
 
     rollback.write(session, &connection.client).await?;
     let response = under_way(&rollback.request);
@@ -254,12 +268,10 @@ async fn trace(connection: &Connection, member: &str) -> ActionResult {
 }
 
 async fn set_paused(context: &ActionContext, is_paused: bool) -> ActionResult {
-    let ActionContext { session, connection, ui } = context;
-    let plan = ui.plan(rules::describe_pause(is_paused), None);
-    if session.dry_run {
-        return Ok(ActionResponse::plan(plan));
+    let ActionContext { session, connection, .. } = context;
+    if let Some(plan) = context.show_or_check_plan(rules::describe_pause(is_paused), None)? {
+        return Ok(plan);
     }
-    ui.check_agreement(&plan)?;
 
     rules::set_paused(session, &connection.client, is_paused).await?;
     Ok(ActionResponse::result(
@@ -274,16 +286,14 @@ async fn change(
     service: &str,
     plan: impl FnOnce(AppService<'_>) -> Result<ServiceWrite, CommandError>,
 ) -> ActionResult {
-    let ActionContext { session, connection, ui } = context;
+    let ActionContext { session, connection, .. } = context;
     let selector: ServiceSelector =
         format!("{app}/{service}").parse().map_err(CommandError::usage)?;
     let apps = connection.client.apps().await?;
     let write = plan(selector.find_service(&apps)?)?;
-    let plan = ui.plan(vec![write.request.note.clone()], None);
-    if session.dry_run {
-        return Ok(ActionResponse::plan(plan));
+    if let Some(plan) = context.show_or_check_plan(vec![write.request.note.clone()], None)? {
+        return Ok(plan);
     }
-    ui.check_agreement(&plan)?;
 
     write.write(session, &connection.client).await?;
     Ok(under_way(&write.request))

@@ -33,11 +33,6 @@ impl DialogUi {
         Self { agreed_plan, messages: Arc::default() }
     }
 
-    /// Returns the current plan of an action, which includes the messages so far.
-    pub(super) fn plan(&self, lines: Vec<String>, question: Option<String>) -> DialogContent {
-        DialogContent { lines, notes: self.take_messages(), question }
-    }
-
     /// Checks that the user has agreed to the `current` plan.
     ///
     /// # Errors

@@ -233,7 +233,7 @@ fn failure_action(service: &ServiceSpec, dependents: &[&Dependency]) -> FailureA
 
 /// A number set by hand counts more than the file's. `deploy` removes it if the file has one.
 fn replicas(app: &AppRecord, name: &str, service: &ServiceSpec) -> u32 {
-    if app.intent.stopped.get(name) == Some(&true) {
+    if app.is_stopped(name) {
         return 0;
     }
     let in_file = match service.replicas {
