@@ -35,7 +35,7 @@ pub struct Arguments {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     Spawn(commands::spawn::SpawnArguments),
-    #[command(visible_alias = "add")]
+    #[command(alias = "add")]
     Slave(commands::slave::SlaveArguments),
     Join(commands::join::JoinArguments),
     Members(commands::status::MembersArguments),
@@ -51,7 +51,7 @@ pub enum Command {
 
     Deploy(commands::deploy::DeployArguments),
     Run(commands::deploy::RunArguments),
-    #[command(visible_alias = "ps")]
+    #[command(alias = "ps")]
     Services(commands::services::ServicesArguments),
     Logs(commands::services::LogsArguments),
     #[command(subcommand)]

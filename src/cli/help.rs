@@ -78,10 +78,7 @@ fn list(root: &Command) -> String {
 
 /// The name of a command and its summary. clap does not wrap the text of a template.
 fn entry(command: &Command) -> String {
-    let mut about = command.get_about().map(ToString::to_string).unwrap_or_default();
-    for alias in command.get_visible_aliases() {
-        let _ = write!(about, " [alias: {alias}]");
-    }
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     let mut text = String::new();
     let mut line = format!("  {:1$}", command.get_name(), NAME_WIDTH - 1);
     for word in about.split(' ') {
@@ -351,7 +348,7 @@ fn suggest(word: &str, command: &Command) -> Option<String> {
     }
     // The hidden short forms count too: `pign` means `ping`.
     let commands = command.get_subcommands().filter(|one| one.get_name() != "connect-stream");
-    let names = commands.flat_map(|one| one.get_name_and_visible_aliases());
+    let names = commands.flat_map(|one| one.get_all_aliases().chain([one.get_name()]));
     let alike = names.map(|name| (strsim::jaro_winkler(name, &word), name));
     let nearest = alike.max_by(|left, right| left.0.total_cmp(&right.0))?;
     // Whoever means a command that removes something knows its name.
@@ -380,6 +377,19 @@ mod tests {
         visible.sort_unstable();
         listed.sort_unstable();
         assert_eq!(listed, visible);
+    }
+
+    #[test]
+    fn no_command_shows_a_second_spelling() {
+        let root = Arguments::command();
+        let mut commands = vec![&root];
+        while let Some(command) = commands.pop() {
+            assert_eq!(command.get_visible_aliases().next(), None, "{}", command.get_name());
+            commands.extend(command.get_subcommands());
+        }
+
+        assert!(!help("raptor service --help").contains("\n  ls "));
+        assert!(!help("raptor config --help").contains("\n  show "));
     }
 
     #[test]

@@ -57,7 +57,6 @@ const LOG_END: usize = 4096;
   raptor agent status
   raptor agent logs web-1
   raptor agent start
-  raptor agent supervise
   raptor agent stop --leave")]
 pub enum AgentCommand {
     /// Create the identity of this machine; reads and prints JSON
@@ -71,8 +70,7 @@ pub enum AgentCommand {
   raptor agent run -v")]
     Run,
     /// Run the agent, and restart it whenever it ends
-    #[command(after_long_help = "Examples:
-  raptor agent supervise")]
+    #[command(hide = true)]
     Supervise,
     /// Show the status of this home's agent, or that of --connect; exit status 0 if it answers
     #[command(after_long_help = "Examples:

@@ -38,7 +38,7 @@ use crate::cli::output::{AlwaysJson, Report, Table, Text};
 #[derive(Debug, Subcommand)]
 #[command(after_help = "What `docker compose config` does is `raptor service config`.")]
 #[command(after_long_help = "Examples:
-  raptor config show
+  raptor config get
   raptor config get default_compute_type
   raptor config set default_compute_type docker
   raptor config set mesh '{\"rings\": 4}' --note 'more links'
@@ -49,17 +49,16 @@ use crate::cli::output::{AlwaysJson, Report, Table, Text};
   raptor config revert 3f9ac1")]
 pub enum ConfigCommand {
     /// Print the whole configuration as JSON
-    #[command(after_long_help = "Examples:
-  raptor config show
-  raptor config show --layer document")]
+    #[command(hide = true)]
     Show(LayerArguments),
-    /// Print the value at a path as JSON
+    /// Print a setting, or the whole configuration, as JSON
     #[command(after_long_help = "Examples:
+  raptor config get
   raptor config get default_compute_type
-  raptor config get mesh")]
+  raptor config get mesh --layer document")]
     Get {
-        /// Path: `a.b.c` or `/a/b/c`
-        path: FieldPath,
+        /// Setting, as `a.b.c` or `/a/b/c` [default: the whole configuration]
+        path: Option<FieldPath>,
         #[command(flatten)]
         layer: LayerArguments,
     },
@@ -170,7 +169,7 @@ pub enum ConfigCommand {
 #[derive(Debug, Args)]
 pub struct LayerArguments {
     /// All layers merged (default)
-    #[arg(long, conflicts_with = "layer")]
+    #[arg(long, hide = true, conflicts_with = "layer")]
     effective: bool,
 
     /// Only this layer
@@ -188,12 +187,16 @@ pub struct NoteArguments {
 
 pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResult<'_> {
     match command {
-        ConfigCommand::Show(layer) => Ok(AlwaysJson(read(globals, &layer).await?).into()),
-        ConfigCommand::Get { path, layer } => match path.find(&read(globals, &layer).await?) {
-            Some(value) => Ok(AlwaysJson(value.clone()).into()),
-            None => Err(CommandError::user(format!("nothing is set at {path}"))
-                .with_hint("`raptor config show` prints all values")),
-        },
+        ConfigCommand::Show(layer) | ConfigCommand::Get { path: None, layer } => {
+            Ok(AlwaysJson(read(globals, &layer).await?).into())
+        }
+        ConfigCommand::Get { path: Some(path), layer } => {
+            match path.find(&read(globals, &layer).await?) {
+                Some(value) => Ok(AlwaysJson(value.clone()).into()),
+                None => Err(CommandError::user(format!("nothing is set at {path}"))
+                    .with_hint("`raptor config get` prints all values")),
+            }
+        }
         ConfigCommand::Set { path, value, note } => {
             Ok(write::plan(globals, vec![assignment(&path, value.as_deref())?], note.note)
                 .await?

@@ -56,15 +56,10 @@ pub enum ServiceCommand {
   raptor service tasks shop/web -o json")]
     Tasks(OneService),
     /// List the services of all apps, as `raptor services` does
-    #[command(
-        visible_alias = "ps",
-        after_long_help = "Examples:
-  raptor service ls"
-    )]
+    #[command(hide = true, alias = "ps")]
     Ls(ServicesArguments),
     /// Print what services write, as `raptor logs` does
-    #[command(after_long_help = "Examples:
-  raptor service logs -f shop/web")]
+    #[command(hide = true)]
     Logs(LogsArguments),
     /// List the revisions of an app: when, by whom, what changed and what became of it
     #[command(after_long_help = "Examples:

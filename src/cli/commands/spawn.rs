@@ -65,7 +65,7 @@ pub struct SpawnArguments {
     pub ttl: Option<Duration>,
 
     /// Only check whether the compute type can create machines
-    #[arg(long)]
+    #[arg(long, hide = true)]
     pub check_available: bool,
 }
 
