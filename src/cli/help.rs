@@ -9,13 +9,22 @@ use clap::builder::Styles;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command};
 
-/// The headings of `raptor --help`. Every visible command is under exactly one.
-const GROUPS: [(&str, &str); 5] = [
-    ("Machines", "spawn slave join members ssh exec cp scale drain evict destroy prune clean"),
-    ("Apps", "deploy run services logs service volume image"),
-    ("Cluster", "status top plan ui events chat config secret backup restore upgrade doctor"),
-    ("Network", "net"),
-    ("Setup", "rule pool notify ticket context module compute artefact agent completion version"),
+/// The commands that `raptor --help` lists under one heading.
+#[derive(Debug)]
+pub struct CommandGroup {
+    /// The heading, without a colon.
+    pub heading: &'static str,
+    /// The names of the commands, separated by spaces.
+    pub commands: &'static str,
+}
+
+/// The sections of `raptor --help` and of the command reference. Every visible command is in exactly one group.
+pub const GROUPS: [CommandGroup; 5] = [
+    CommandGroup { heading: "Machines", commands: "spawn slave join members ssh exec cp scale drain evict destroy prune clean" },
+    CommandGroup { heading: "Apps", commands: "deploy run services logs service volume image" },
+    CommandGroup { heading: "Cluster", commands: "status top plan ui events chat config secret backup restore upgrade doctor" },
+    CommandGroup { heading: "Network", commands: "net" },
+    CommandGroup { heading: "Setup", commands: "rule pool notify ticket context module compute artefact agent completion version" },
 ];
 
 /// Columns of the list of commands, and of the names in it.
@@ -66,9 +75,9 @@ fn compare(command: Command) -> Command {
 fn list(root: &Command) -> String {
     let style = root.get_styles().get_header();
     let mut text = String::new();
-    for (heading, names) in GROUPS {
+    for CommandGroup { heading, commands } in GROUPS {
         let _ = writeln!(text, "{style}{heading}:{style:#}");
-        for command in names.split(' ').filter_map(|name| root.find_subcommand(name)) {
+        for command in commands.split(' ').filter_map(|name| root.find_subcommand(name)) {
             text.push_str(&entry(command));
         }
         text.push('\n');
@@ -373,7 +382,7 @@ mod tests {
         let root = Arguments::command();
         let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
         let mut visible: Vec<&str> = visible.map(Command::get_name).collect();
-        let mut listed: Vec<&str> = GROUPS.iter().flat_map(|group| group.1.split(' ')).collect();
+        let mut listed: Vec<&str> = GROUPS.iter().flat_map(|group| group.commands.split(' ')).collect();
         visible.sort_unstable();
         listed.sort_unstable();
         assert_eq!(listed, visible);
