@@ -32,6 +32,14 @@ samples:
     cargo build --locked
     tests/samples/record.sh "${CARGO_TARGET_DIR:-target}"/*/debug/raptor
 
+# opens the documentation in a browser; needs mdBook
+book:
+    mdbook serve --open docs
+
+# regenerates the references of commands, settings and differences from Compose
+reference:
+    INSTA_UPDATE=always cargo test --locked --test it -- docs::reference documented_differences
+
 # format and lints
 lint:
     .ci/lint
@@ -63,7 +71,7 @@ cross-linux target:
 bench name="":
     cargo bench --locked {{ if name == "" { "" } else { "--bench " + name } }}
 
-# whole agents under random commands and faults: see docs/simulation.md
+# whole agents under random commands and faults: see docs/internals/simulation.md
 simulate-agents seeds="0..5000":
     SEEDS={{seeds}} cargo test --locked --profile simulation --test sim random
 

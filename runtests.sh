@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs raptor's tests. docs/testing.md describes the three tiers.
+# Runs raptor's tests. docs/internals/testing.md describes the three tiers.
 set -euo pipefail
 cd "$(dirname "$0")"
 

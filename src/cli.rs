@@ -23,7 +23,7 @@ pub(crate) mod commands;
 pub mod embedded;
 #[allow(clippy::doc_markdown)]
 pub(crate) mod global_options;
-mod help;
+pub mod help;
 mod internal;
 pub(crate) mod outcome;
 pub(crate) mod output;

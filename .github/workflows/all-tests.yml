@@ -1,4 +1,4 @@
-# Runs the third tier of tests every night and before each release. See docs/testing.md.
+# Runs the third tier of tests every night and before each release. See docs/internals/testing.md.
 name: all tests
 
 on:

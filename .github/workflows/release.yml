@@ -8,7 +8,7 @@ on:
 permissions:
   contents: read
 
-# Built into the programs, which download their own version for other processors. See docs/releases.md.
+# Built into the programs, which download their own version for other processors. See docs/internals/releases.md.
 env:
   RAPTOR_RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/v{version}
   RAPTOR_RELEASE_KEY: ${{ vars.RAPTOR_RELEASE_KEY }}
@@ -65,7 +65,7 @@ jobs:
         run: |
           export RAPTOR_SIGNING_KEY_FILE="$RUNNER_TEMP/signing-key"
           trap 'rm -f "$RAPTOR_SIGNING_KEY_FILE"' EXIT
-          (umask 077 && printf '%s\n' "${SIGNING_KEY:?docs/releases.md says how to make one}" >"$RAPTOR_SIGNING_KEY_FILE")
+          (umask 077 && printf '%s\n' "${SIGNING_KEY:?docs/internals/releases.md says how to make one}" >"$RAPTOR_SIGNING_KEY_FILE")
           packaging/index.sh dist "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
         env:
           SIGNING_KEY: ${{ secrets.RAPTOR_SIGNING_KEY }}

@@ -1,4 +1,4 @@
-//! The journal in the agent: writes, lists and follows events. `docs/journal.md` has the design.
+//! The journal in the agent: writes, lists and follows events. `docs/internals/journal.md` has the design.
 //!
 //! It has no thread and no timer. The file is used on a thread of the blocking pool, by one caller at a time.
 

@@ -25,14 +25,14 @@ pub const BODY_SIZE_MAX: usize = 8 * 1024 * 1024;
 pub enum PeerRequest {
     /// Gossip push-pull: client and server send a frame in turn, until the client ends its stream.
     Exchange,
-    /// Compares the documents and exchanges what either lacks. Messages: `docs/document.md`, "Exchange".
+    /// Compares the documents and exchanges what either lacks. Messages: `docs/internals/document.md`, "Exchange".
     /// The server's last frame is the digest of its journal.
     Sync {
         /// The digest of the client's journal.
         #[serde(default)]
         journal: Option<u64>,
     },
-    /// A frame of new events. Messages: `docs/journal.md`.
+    /// A frame of new events. Messages: `docs/internals/journal.md`.
     PushEvents,
     /// Gets the events that the client lacks.
     PullEvents { digest: u64 },

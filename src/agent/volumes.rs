@@ -1,4 +1,4 @@
-//! Copies of volumes (`docs/volumes.md`). As an owner, a member takes snapshots ([`owner`]) and sends them to
+//! Copies of volumes (`docs/guides/volumes.md`). As an owner, a member takes snapshots ([`owner`]) and sends them to
 //! its standbys; as a standby, it keeps their [`stores`]. All that touches a volume's files or needs
 //! `rustic_core` runs in the [`copier`], a process of its own.
 

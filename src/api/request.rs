@@ -1,7 +1,7 @@
 //! Every request that an agent answers: its method, its path and its answer.
 //!
 //! A request is one value. The fields that its path names go there. The others go into the query of a `GET`,
-//! and otherwise into a JSON body. `docs/api.md` describes the routes for users.
+//! and otherwise into a JSON body. `docs/reference/api.md` describes the routes for users.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};

@@ -1,6 +1,6 @@
 //! The CPU, memory, disk and network usage of members and tasks, now and over the last 24 hours.
 //!
-//! An unknown value is `None`, never zero. `docs/monitoring.md` says how each value is measured.
+//! An unknown value is `None`, never zero. `docs/guides/monitoring.md` says how each value is measured.
 
 use std::collections::BTreeSet;
 

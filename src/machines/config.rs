@@ -28,3 +28,17 @@ pub use schema::{
     CertificateIssuer, CertificatesConfig, Config, DnsMode, DnsResolver, GatewayConfig,
     InterfaceMode, MeshEngine, NotifyConfig, NotifyTarget,
 };
+
+/// Timers that exist for tests and measurements. They can be set, but the reference of settings and the example
+/// configuration leave them out.
+pub const TUNING_TIMERS: [&str; 9] = [
+    "fleet.adopt_after_ms",
+    "fleet.lease_ms",
+    "fleet.removal_delay_ms",
+    "fleet.stabilization_window_ms",
+    "fleet.ttl_warning_ms",
+    "membership.probe_period_ms",
+    "membership.probe_timeout_ms",
+    "mesh.link_timeout_ms",
+    "mesh.ping_interval_ms",
+];

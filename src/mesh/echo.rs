@@ -2,7 +2,7 @@
 //! time to live ends. `raptor net ping` and `raptor net trace` use them to measure a path and to name its
 //! hops.
 //!
-//! Each answer carries a mac under a key that only the asker and the answerer can compute. `docs/mesh.md`
+//! Each answer carries a mac under a key that only the asker and the answerer can compute. `docs/internals/mesh.md`
 //! describes the message.
 
 use std::collections::BTreeMap;

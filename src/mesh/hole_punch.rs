@@ -335,7 +335,7 @@ mod tests {
         }
     }
 
-    /// The bytes in `docs/mesh.md`, written out so that encoder and decoder cannot be wrong together.
+    /// The bytes in `docs/internals/mesh.md`, written out so that encoder and decoder cannot be wrong together.
     #[test]
     fn rendezvous_message_has_the_documented_format() {
         let to = key(1).node_id().address();

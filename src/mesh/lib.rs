@@ -2,7 +2,7 @@
 //!
 //! [`Mesh`] is one machine's part of the mesh. Datagrams, payloads and the time go in, [`MeshOutput`]s come
 //! out. `core.rs` has its state, `receive.rs` and `timers.rs` dispatch packets and timers, and each other
-//! file with an `impl Mesh` is one sub-protocol. `docs/mesh.md` describes them.
+//! file with an `impl Mesh` is one sub-protocol. `docs/internals/mesh.md` describes them.
 //!
 //! The protocols must not do I/O or read a clock, so that they can be simulated. Only `socket`, `interfaces`,
 //! `stream` and `tun` touch the system.

@@ -1,4 +1,4 @@
-//! The network that a rule for choosing neighbours gives a number of hosts. `docs/ring.md` explains the
+//! The network that a rule for choosing neighbours gives a number of hosts. `docs/internals/ring.md` explains the
 //! rules and the figures.
 //!
 //! All chance comes from the seed through [`Dice`], so that a seed means the same on every computer.

@@ -1,4 +1,4 @@
-//! The token that goes round ring 0 while somebody watches. `docs/ring.md` describes the protocol.
+//! The token that goes round ring 0 while somebody watches. `docs/internals/ring.md` describes the protocol.
 //!
 //! The first member of the ring that answers is the monitor, as in IEEE 802.5: it sends the token out for one
 //! lap at a time, when a watcher asks. A member ticks once for each number of a lap, and a lap is repeated

@@ -1,4 +1,4 @@
-//! Encodes and decodes packets and frames. `docs/mesh.md` describes them. All numbers are big-endian.
+//! Encodes and decodes packets and frames. `docs/internals/mesh.md` describes them. All numbers are big-endian.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 

@@ -1,4 +1,4 @@
-//! The messages that tell people about problems. `docs/notifications.md` describes them for users.
+//! The messages that tell people about problems. `docs/guides/notifications.md` describes them for users.
 
 use std::fmt;
 

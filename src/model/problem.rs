@@ -51,7 +51,7 @@ pub enum Severity {
     Warning,
 }
 
-/// Causes come before their effects. `docs/status.md` describes each kind.
+/// Causes come before their effects. `docs/reference/problems.md` describes each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemKind {

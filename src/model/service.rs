@@ -41,7 +41,7 @@ const DEFAULT_NETWORK: &str = "default";
 pub struct ServiceSpec {
     #[serde_with(skip_apply)]
     pub runtime: Runtime,
-    /// For a process: the runtime plug-in through which all its commands run (`docs/runtimes.md`).
+    /// For a process: the runtime plug-in through which all its commands run (`docs/guides/runtime-plugins.md`).
     pub plugin: Option<Name>,
     /// Replaces the image's command. For a process: the program and its arguments.
     pub command: Option<Vec<String>>,

@@ -1,4 +1,4 @@
-//! Which version this program is, and which others it works with (`docs/compatibility.md`).
+//! Which version this program is, and which others it works with (`docs/internals/compatibility.md`).
 
 use crate::field_path::FieldChange;
 

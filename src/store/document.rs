@@ -1,7 +1,7 @@
 //! The replicated document: the desired state of the cluster. Every member has a copy, and any can write.
 //!
 //! A [`Document`] is in memory and pure: no clock, no randomness, no file. Every write is a signed
-//! [`Batch`]; the same batches give the same document in any order. Rules and formats: `docs/document.md`.
+//! [`Batch`]; the same batches give the same document in any order. Rules and formats: `docs/internals/document.md`.
 //!
 //! [`Document::write`] and [`Document::receive`] return batches to store. Other members get them after
 //! [`Document::commit`]; if the disk refuses them, [`Document::abort`] undoes them. The [`store`] has the

@@ -1,4 +1,4 @@
-//! The journal: the signed events of all members. Rules and formats: `docs/journal.md`.
+//! The journal: the signed events of all members. Rules and formats: `docs/internals/journal.md`.
 //!
 //! A [`Journal`] is the index in memory, and pure. The texts are only in the file of the [`store`]. The same
 //! events give the same journal in any order, also beyond its bounds: so no member keeps what another drops.

@@ -1,4 +1,4 @@
-//! Lets a simulation stand in for the kernel on the current thread (`docs/simulation.md`).
+//! Lets a simulation stand in for the kernel on the current thread (`docs/internals/simulation.md`).
 //!
 //! Clocks, randomness and disks are used in hundreds of places, so they are not passed around. The functions of
 //! this crate that provide them ask [`current`] first. The `raptor` binary has no implementation of [`Kernel`], which

@@ -138,7 +138,7 @@ fn listed_differences_have_the_recorded_answers() {
 fn documented_differences_are_the_listed_ones() {
     let rows: String = differences().iter().map(Difference::row).collect();
     let table = format!("| behaviour | Compose | raptor | note |\n|---|---|---|---|\n{rows}");
-    let path = source::root().join("docs/services.md");
+    let path = source::root().join("docs/reference/compose.md");
     let page = fs::read_to_string(&path).unwrap();
     let (before, rest) = page.split_once(TABLE_BEGIN).unwrap();
     let (documented, after) = rest.split_once(TABLE_END).unwrap();

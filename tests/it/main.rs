@@ -15,6 +15,7 @@
 mod cloud;
 mod compose;
 mod dependencies;
+mod docs;
 mod e2e;
 mod firewall_guard;
 mod layers;

@@ -8,7 +8,7 @@ use crate::source;
 use crate::source::Source;
 
 /// Everything that is allowed in the top folder.
-const TOP_LEVEL: [&str; 29] = [
+const TOP_LEVEL: [&str; 30] = [
     ".cargo",
     ".ci",
     ".config",
@@ -24,6 +24,7 @@ const TOP_LEVEL: [&str; 29] = [
     "LICENSE-APACHE",
     "LICENSE-MIT",
     "README.md",
+    "SECURITY.md",
     "action.yml",
     "benches",
     "clippy.toml",
@@ -47,7 +48,7 @@ const OWN_FOLDER: &str = "tests";
 const SLEEPER: &str = "tests/it/support/wait.rs";
 
 /// Fails with one line for each fault.
-fn assert_none(found: &[String]) {
+pub fn assert_none(found: &[String]) {
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
@@ -126,8 +127,7 @@ fn no_file_contains_the_path_of_this_checkout() {
 #[test]
 fn tests_that_the_security_document_names_exist() {
     let files = text_files();
-    let read = |name| fs::read_to_string(source::root().join(name)).unwrap();
-    let document = ["docs/security.md", "docs/workers.md"].map(read).concat();
+    let document = fs::read_to_string(source::root().join("docs/internals/security.md")).unwrap();
     let brackets = document.split("(`").skip(1).filter_map(|rest| rest.split_once("`)"));
     let names =
         brackets.flat_map(|(names, _)| names.split('`')).filter(|it| it.matches('_').count() > 2);

@@ -1,4 +1,4 @@
-//! The language of histories. `docs/simulation.md` describes it.
+//! The language of histories. `docs/internals/simulation.md` describes it.
 //!
 //! Every fault names its own duration, so any step can be deleted without making the others invalid.
 

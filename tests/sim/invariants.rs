@@ -1,4 +1,4 @@
-//! What must hold in every history. `docs/simulation.md` lists the guarantee behind each invariant.
+//! What must hold in every history. `docs/internals/simulation.md` lists the guarantee behind each invariant.
 //!
 //! The checks look at the fake machines: their tasks, gateways and files. They read the document only to learn
 //! what the operators have asked for, and never believe raptor's reports.

@@ -1,4 +1,4 @@
-//! Runs whole agents and real commands on fake machines, in simulated time, from a seed. `docs/simulation.md`
+//! Runs whole agents and real commands on fake machines, in simulated time, from a seed. `docs/internals/simulation.md`
 //! explains how to use it.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the tests print timelines")]
@@ -125,7 +125,7 @@ fn messages_match_random_outages() {
 
 #[test]
 fn two_processes_print_the_same_timeline() {
-    // Some other seeds have late packets of QUIC handshakes, which cannot be replayed yet: see docs/simulation.md.
+    // Some other seeds have late packets of QUIC handshakes, which cannot be replayed yet: see docs/internals/simulation.md.
     check_all(seeds("COMPARED_SEEDS", 5..7), |seed| {
         let first = run_in_child(seed)?;
         let second = run_in_child(seed)?;

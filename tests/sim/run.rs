@@ -70,7 +70,7 @@ fn run_here(history: &History) -> Run {
 
     let verdict = result.unwrap_or_else(|payload| match payload.downcast_ref() {
         Some(Mistake(reason)) => {
-            Invariant::ValidHistory.violated(format!("{reason}; see docs/simulation.md"))
+            Invariant::ValidHistory.violated(format!("{reason}; see docs/internals/simulation.md"))
         }
         None => Invariant::NoPanic.violated("see the message of the panic above"),
     });

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Usage: conda-tool.sh [--find] nomad|ntfy
+# Usage: conda-tool.sh [--find] mdbook|nomad|ntfy
 #
 # Prints the path of a binary that Debian does not package. If the binary is missing, this installs it into its own
 # directory with micromamba. With --find, this fails instead.
@@ -13,6 +13,7 @@ fi
 
 name=${1:?the name of the tool is missing}
 case $name in
+mdbook) package='mdbook=0.5' ;;
 nomad) package='nomad=1.11' ;;
 ntfy) package='ntfy=2' ;;
 *) echo "conda-tool.sh: unknown tool: $name" >&2 && exit 2 ;;

@@ -24,6 +24,7 @@ declare -A NEEDED_BY=(
     [docker]=$DOCKER_TESTS
     [host-image]=$DOCKER_TESTS
     [hypervisor-image]="e2e::hosts::hypervisors::"
+    [mdbook]="docs::book"
     [moto]="e2e::moto::"
     [nomad]="e2e::hosts::orchestrators::nomad"
     [ntfy]="e2e::notify::ntfy"
@@ -37,7 +38,7 @@ declare -A NEEDED_BY=(
     [chromium]="e2e::browser::"
     [cloud-init]="compute::cloud::user_data::"
     [curl]="e2e::port_forwarding::proxy e2e::install:: e2e::services::routes:: e2e::diagnostics::metrics
-        e2e::notify::ntfy e2e::hosts::monitoring::prometheus"
+        e2e::notify::ntfy e2e::hosts::monitoring::prometheus e2e::hosts::walkthroughs:: e2e::ci::example"
     [dpkg]="e2e::install::debian_package"
     [free]="e2e::hosts::monitoring::top"
     [git]="e2e::modules::"
@@ -52,6 +53,7 @@ declare -A NEEDED_BY=(
     [ping]="e2e::namespaces::external:: e2e::namespaces::interface::"
     [pkill]="ssh::tests::connecting::"
     [promtool]="e2e::hosts::monitoring::prometheus"
+    [python3]="e2e::ci::example"
     [restic]="e2e::copies::snapshots_of e2e::copies::idle e2e::copies::offsite:: e2e::hosts::copies::databases"
     [script]="e2e::terminal:: e2e::chat:: e2e::hosts::"
     [ssh]="ssh:: release:: executor:: e2e::loopback:: e2e::install:: e2e::moto:: e2e::secrets::
@@ -71,15 +73,16 @@ declare -A PACKAGE_OF=(
     [nginx]=nginx-light [npm]=npm [pebble]=pebble [perl]=perl-base [ping]=iputils-ping [pkill]=procps
     [restic]=restic [script]=bsdutils [ssh]=openssh-client [sshd]=openssh-server [tcpdump]=tcpdump
     [bwrap]=bubblewrap [vagrant]=vagrant [wget]=wget [yggdrasil]=yggdrasil
-    [free]=procps [promtool]=prometheus
+    [free]=procps [promtool]=prometheus [python3]=python3
 )
 
 # The requirements that `set_up` provides, in the order in which they depend on each other.
-FIXTURES=(docker host-image hypervisor-image moto nomad ntfy axe crates advisories)
+FIXTURES=(docker host-image hypervisor-image mdbook moto nomad ntfy axe crates advisories)
 declare -A SETUP_OF=(
     [docker]="start a Docker engine until the tests finish (installs docker.io if it is missing)"
     [host-image]="build a Docker image for the test hosts (installs mmdebstrap if it is missing)"
     [hypervisor-image]="build a 1.1 GB Docker image with libvirt and LXC (installs mmdebstrap if it is missing)"
+    [mdbook]="install mdBook in /var/lib/raptor-tests with micromamba"
     [moto]="install moto in /var/lib/raptor-tests with pip (installs python3-venv if it is missing)"
     [nomad]="install Nomad in /var/lib/raptor-tests with micromamba"
     [ntfy]="install ntfy in /var/lib/raptor-tests with micromamba"
@@ -137,6 +140,7 @@ find_fixture() {
     docker) tests/support/docker.sh status ;;
     host-image) export_output RAPTOR_TEST_IMAGE tests/support/base-image.sh --find ;;
     hypervisor-image) export_output RAPTOR_TEST_HYPERVISORS tests/support/hypervisors-image.sh --find ;;
+    mdbook) export_output RAPTOR_TEST_MDBOOK tests/support/conda-tool.sh --find mdbook ;;
     moto) directory=$(tests/support/moto.sh --find) && PATH=$PATH:$directory ;;
     nomad) export_output RAPTOR_TEST_NOMAD tests/support/conda-tool.sh --find nomad ;;
     ntfy) export_output RAPTOR_TEST_NTFY tests/support/conda-tool.sh --find ntfy ;;
@@ -158,7 +162,7 @@ set_up() {
         python3 -c 'import ensurepip' 2>/dev/null || apt_install python3-venv
         as_root tests/support/moto.sh
         ;;
-    nomad | ntfy) as_root tests/support/conda-tool.sh "$1" ;;
+    mdbook | nomad | ntfy) as_root tests/support/conda-tool.sh "$1" ;;
     axe) tests/support/axe.sh ;;
     crates) cargo fetch --locked ;;
     advisories) timeout 120 cargo deny fetch db && FETCHED_ADVISORIES=yes ;;

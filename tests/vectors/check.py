@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A second implementation of docs/mesh.md's handshakes and datagrams, checked against mesh.json.
+"""A second implementation of docs/internals/mesh.md's handshakes and datagrams, checked against mesh.json.
 
 Needs the package `cryptography`. Says nothing and exits 0 when every byte agrees.
 """

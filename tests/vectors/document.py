@@ -1,4 +1,4 @@
-"""Writes the batches of document.json anew, from docs/document.md alone: python3 document.py
+"""Writes the batches of document.json anew, from docs/internals/document.md alone: python3 document.py
 
 A second implementation of the format. Needs the package `cryptography`.
 """

@@ -35,7 +35,7 @@ const LEVELS: [(Level, &str, usize); 4] = [
     (Level::Warning, "warning:", 380),
 ];
 
-/// A module begins a problem with these words if Docker is at fault. See "Report health" in `docs/modules.md`.
+/// A module begins a problem with these words if Docker is at fault. See "Report health" in `docs/guides/modules.md`.
 const ENGINE_PREFIX: &str = "Docker does not answer";
 
 /// Passes the reports in a directory on to all members.

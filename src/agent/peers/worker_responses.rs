@@ -2,7 +2,7 @@
 //!
 //! A request is sent to a worker only if [`rule_for`] lists it, or if it opens a terminal or a port. The response is
 //! parsed, bound to the worker and to the request, and encoded again. So no caller sees a worker speak for another member.
-//! `docs/workers.md` lists the other paths on which data from a worker arrives.
+//! `docs/internals/security.md` lists the other paths on which data from a worker arrives.
 
 use std::sync::Arc;
 

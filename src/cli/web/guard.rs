@@ -1,4 +1,4 @@
-//! Decides which route a request may use. Pure. `docs/security.md` explains the rules.
+//! Decides which route a request may use. Pure. `docs/internals/security.md` explains the rules.
 
 use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::request::Parts;

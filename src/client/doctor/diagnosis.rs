@@ -50,7 +50,7 @@ const BACKUP_DELAY: Duration = Duration::from_secs(600);
 
 const NO_AGENT: &str = "no agent answers";
 
-/// Causes come before their effects. `docs/troubleshooting.md` describes each.
+/// Causes come before their effects. `docs/guides/troubleshooting.md` describes each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Check {

@@ -1,6 +1,6 @@
 //! Driver `plugin`: other programs, `raptor-driver-NAME`, create the machines. Each call runs one process.
 //!
-//! `docs/drivers.md` describes the protocol. Answers are verified: a machine must have the requested labels,
+//! `docs/guides/drivers.md` describes the protocol. Answers are verified: a machine must have the requested labels,
 //! and only a machine with the right labels is destroyed.
 
 pub mod process;

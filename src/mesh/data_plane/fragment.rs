@@ -1,6 +1,6 @@
 //! Fragments of datagrams that are longer than the path to a neighbour allows. The link makes them itself,
 //! because many routers and firewalls drop IP fragments, and because a path that drops long packets often
-//! reports no error. `docs/mesh.md` describes the format.
+//! reports no error. `docs/internals/mesh.md` describes the format.
 //!
 //! ```text
 //! version kind 0 0 | receiver index (4) | counter (8) | hop mac (16)

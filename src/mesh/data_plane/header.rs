@@ -1,4 +1,4 @@
-//! The format of a data packet. `docs/mesh.md` describes it.
+//! The format of a data packet. `docs/internals/mesh.md` describes it.
 //!
 //! ```text
 //! version kind 0 0 | receiver index (4) | counter (8) | hop mac (16)

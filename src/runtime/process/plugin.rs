@@ -1,4 +1,4 @@
-//! Runtime plug-ins: executables that wrap the commands of a process task (`docs/runtimes.md`, decision 57).
+//! Runtime plug-ins: executables that wrap the commands of a process task (`docs/guides/runtime-plugins.md`, decision 57).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

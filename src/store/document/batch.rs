@@ -3,7 +3,7 @@
 //!
 //! Layout: `version u8 | signature 64 | author 32 | time u64 | previous u64 | note | certificates |
 //! changes`. The signature covers the version, the cluster's id, and everything after it. See
-//! `docs/document.md`.
+//! `docs/internals/document.md`.
 //!
 //! The certificates in a batch admit authors: they are the permission to write, signed by somebody who has
 //! it.

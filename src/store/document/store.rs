@@ -2,7 +2,7 @@
 //!
 //! The folder has generations: `document-N` starts with all batches that counted at one moment, and the
 //! later ones are appended. The generation before the newest is kept, to repair damage. Formats:
-//! `docs/document.md`.
+//! `docs/internals/document.md`.
 
 mod history;
 pub(crate) mod record;

@@ -1,4 +1,4 @@
-//! An event as members sign, store and send it. The format is in `docs/journal.md`.
+//! An event as members sign, store and send it. The format is in `docs/internals/journal.md`.
 
 use raptor_model::identity::{Signature, SigningDomain};
 use raptor_model::{ClusterId, EVENT_SIZE_MAX, EventKind, NewEvent, NodeId, SecretKey, Timestamp};

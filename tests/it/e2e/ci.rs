@@ -5,8 +5,10 @@ use std::fs;
 use serde_json::json;
 
 use crate::source;
+use crate::support::load::free_port;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
+use crate::support::walkthrough::Walkthrough;
 
 fn keys(sandbox: &Sandbox) -> usize {
     fs::read_dir(sandbox.home().join("recovery")).map_or(0, Iterator::count)
@@ -88,4 +90,16 @@ fn interrupt_at_the_end_of_spawn_is_not_lost() {
     let config = json!({"hooks": {"cancel": hook}}).to_string();
     fs::write(sandbox.home().join("mutable_config.json"), config).unwrap();
     sandbox.raptor(["spawn", "--no-join"]).run().status(130);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn example_job_tests_its_app_and_leaves_nothing_running() {
+    let sandbox = Sandbox::new();
+    let mut walkthrough = Walkthrough::of_example(&sandbox, "ci");
+    walkthrough.replace("8080", &free_port().to_string());
+
+    walkthrough.follow(|action| panic!("unknown action: {action}"));
+
+    sandbox.wait_for_silence();
 }

@@ -50,6 +50,7 @@ mod uninstall;
 mod unnamed_volumes;
 mod upgrade;
 mod vagrant;
+mod walkthroughs;
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! What released versions have written and answered, from `tests/samples`; and what a newer one may write.
-//! `docs/compatibility.md` has the rules. Never change a sample to make a test pass.
+//! `docs/internals/compatibility.md` has the rules. Never change a sample to make a test pass.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -198,7 +198,7 @@ impl ClaimRequest {
     /// Whether `mount` is read-only, but the file systems below its source are not.
     fn leaves_submounts_writable(&self, mount: &Mount) -> bool {
         let mode = mount.options.iter().find_map(|option| option.strip_prefix("bind-recursive="));
-        // `docs/runtimes.md` requires the read-only mounts of a plug-in to be recursive.
+        // `docs/guides/runtime-plugins.md` requires the read-only mounts of a plug-in to be recursive.
         self.is_container
             && mount.read_only
             && mode.map_or(!self.is_read_only_recursive, |mode| mode == "writable")

@@ -1,4 +1,4 @@
-// The frame around all pages, and the start. docs/ui.md describes the page for users.
+// The frame around all pages, and the start. docs/guides/web-ui.md describes the page for users.
 
 import { ActionDialog } from "./actions.js";
 import { Activity } from "./activity.js";

@@ -17,9 +17,9 @@ use crate::compute::{no_secrets, open_with};
 
 /// A plug-in with one file for each machine: the example in the documentation.
 fn files_program() -> &'static str {
-    let page = include_str!("../../../../docs/drivers.md");
+    let page = include_str!("../../../../docs/guides/drivers.md");
     let program = page.split("```sh\n").nth(1).and_then(|rest| rest.split("```").next());
-    program.expect("docs/drivers.md shows a program")
+    program.expect("docs/guides/drivers.md shows a program")
 }
 
 struct Bench {
@@ -262,7 +262,7 @@ async fn plugin_call_is_retried_only_after_a_retryable_error() {
 
 #[test]
 fn plugin_protocol_matches_the_documented_example() {
-    let page = include_str!("../../../../docs/drivers.md");
+    let page = include_str!("../../../../docs/guides/drivers.md");
     let blocks = page.split("```json\n").skip(1).filter_map(|rest| rest.split("```").next());
     let mut lines = blocks.skip(1).flat_map(str::lines);
     let asked: Value = serde_json::from_str(lines.next().unwrap()).unwrap();

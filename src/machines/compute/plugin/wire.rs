@@ -1,4 +1,4 @@
-//! Requests to plug-ins and their answers (`docs/drivers.md`). Pure.
+//! Requests to plug-ins and their answers (`docs/guides/drivers.md`). Pure.
 
 use std::collections::BTreeMap;
 use std::error::Error;

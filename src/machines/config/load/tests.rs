@@ -170,7 +170,9 @@ fn example_configuration_is_valid_and_shows_every_key() {
     for (section, value) in defaults.as_object().unwrap() {
         assert!(raw.get(section).is_some(), "{section} is missing");
         for key in value.as_object().into_iter().flat_map(Map::keys) {
-            assert!(raw[section].get(key).is_some(), "{section}.{key} is missing");
+            let path = format!("{section}.{key}");
+            let is_hidden = crate::config::TUNING_TIMERS.contains(&path.as_str());
+            assert_eq!(raw[section].get(key).is_none(), is_hidden, "{path}");
         }
     }
     assert!(raw.get("_comment").is_some());
@@ -185,14 +187,14 @@ fn blocks<'a>(page: &'a str, language: &'a str) -> impl Iterator<Item = &'a str>
 
 #[test]
 fn compute_type_examples_in_the_documentation_are_valid() {
-    let page = include_str!("../../../../docs/compute-types.md");
+    let page = include_str!("../../../../docs/guides/create-machines.md");
     let mut count = 0;
     for text in blocks(page, "json") {
         load_text(text).unwrap_or_else(|error| panic!("{text}: {error}"));
         count += 1;
     }
     assert_eq!(count, 3);
-    let plugin = blocks(include_str!("../../../../docs/drivers.md"), "json").next().unwrap();
+    let plugin = blocks(include_str!("../../../../docs/guides/drivers.md"), "json").next().unwrap();
     assert_eq!(load_text(plugin).unwrap().config.compute_types["lab"].driver, "plugin");
 
     // Creates the plug-in exactly as the page describes it.

@@ -10,7 +10,7 @@ use crate::support::docker::{LABEL, docker, image, run_name};
 use crate::support::sandbox::Sandbox;
 
 fn example() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/examples/raptor-driver-containers")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/drivers/raptor-driver-containers")
 }
 
 /// Arguments of `docker run` that mark the containers of this sandbox and of this test run.

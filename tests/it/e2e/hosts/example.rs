@@ -33,13 +33,6 @@ fn read_project_file(path: &str) -> String {
     fs::read_to_string(source::root().join(path)).unwrap()
 }
 
-#[test]
-fn readme_contains_the_example_verbatim() {
-    let readme = read_project_file("README.md");
-    let block = format!("```yaml\n{}```\n", read_project_file(COMPOSE_FILE));
-    assert!(readme.contains(&block), "README.md does not show {COMPOSE_FILE}:\n{block}");
-}
-
 /// Returns the command that deploys the example with [`WEB_SERVER`] on the published `port`.
 fn deploy_example(sandbox: &Sandbox, port: u16) -> Invocation {
     let script = sandbox.path().join("web-server.pl");

@@ -31,7 +31,8 @@ fn settings() -> Value {
 fn with_plug_in() -> Hypervisors {
     let computer = Hypervisors::start();
     computer.start_libvirt();
-    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/examples/raptor-driver-libvirt");
+    let example =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/drivers/raptor-driver-libvirt");
     computer.put(&example, "/root/r/drivers/raptor-driver-libvirt");
     computer
 }

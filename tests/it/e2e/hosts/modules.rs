@@ -1,13 +1,12 @@
 //! The included modules that can be installed on test machines, and a user's own module.
 
-use std::fs;
 use std::net::{SocketAddr, TcpStream};
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
 
 use crate::e2e::hosts::{Site, WORK_LIMIT, configure};
+use crate::source;
 use crate::support::container::{Container, NESTING_RIGHTS};
 use crate::support::wait::wait_until;
 
@@ -97,22 +96,6 @@ fn bundled_modules_set_up_firewall_ssh_updates_and_monitoring() {
     assert!(lets_in(&site, &host, 22));
 }
 
-/// Writes the files from docs/modules.md into the user's home, as a reader would.
-fn write_what_the_manual_shows(site: &Site) -> usize {
-    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/modules.md");
-    let manual = fs::read_to_string(manual).unwrap();
-    let mut count = 0;
-    for shown in manual.split("\n`modules/").skip(1) {
-        let (name, rest) = shown.split_once("`:\n\n```").unwrap();
-        let (_language, text) = rest.split_once('\n').unwrap();
-        let path = site.sandbox.home().join("modules").join(name);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, text.split("```").next().unwrap()).unwrap();
-        count += 1;
-    }
-    count
-}
-
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn docker_module_restarts_the_engine_without_an_init_system() {
@@ -121,7 +104,8 @@ fn docker_module_restarts_the_engine_without_an_init_system() {
     host.sh("for place in /sys/fs/cgroup /sys/fs/cgroup/*; do
                  mount -o remount,bind,rw \"$place\" 2>/dev/null || true
              done");
-    assert_eq!(write_what_the_manual_shows(&site), 2);
+    let example = source::root().join("examples/module");
+    site.sandbox.raptor(["module", "install", "--yes"]).arg(example).success();
     let types = json!({"server_types": {"both": {"modules": ["docker", "greeter"]}}});
     configure(&site.sandbox, &types);
     site.slave(&["--server-type", "both", &site.destination(&host)]).success();
@@ -141,4 +125,19 @@ fn docker_module_restarts_the_engine_without_an_init_system() {
         let output = host.try_input(&["sh", "-c", running], b"");
         if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
     });
+
+    // The module updates its own configuration file, but never one that somebody has edited.
+    let provision_with_log_size = |size: &str| {
+        site.sandbox
+            .raptor(["config", "set", "provision.variables.docker.log_size", size])
+            .success();
+        site.slave(&["--server-type", "both", &site.destination(&host)]).success()
+    };
+    provision_with_log_size("20mb");
+    host.sh("grep 20mb /etc/docker/daemon.json");
+
+    let edited = r#"{"data-root": "/srv/docker"}"#;
+    host.input(&["tee", "/etc/docker/daemon.json"], edited.as_bytes());
+    provision_with_log_size("30mb").stderr_contains("your /etc/docker/daemon.json was kept");
+    assert_eq!(host.sh("cat /etc/docker/daemon.json"), edited);
 }

@@ -168,7 +168,7 @@ fn vagrant_machine_creates_docker_machines_inside_itself() {
     assert_eq!((site.containers(), site.folders()), (String::new(), 0));
 }
 
-/// Runs the lines of `docs/origins.md`. Only the provider and the base image are configured.
+/// Runs the lines of `docs/internals/origins.md`. Only the provider and the base image are configured.
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn documented_session_gives_three_consul_servers_in_one_vagrant_machine() {
@@ -178,7 +178,9 @@ fn documented_session_gives_three_consul_servers_in_one_vagrant_machine() {
     config["compute_types"]["docker"] = json!({"base_image": image()});
     fs::write(file, json!({"compute_types": config["compute_types"]}).to_string()).unwrap();
 
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/origins.md")).unwrap();
+    let page =
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/internals/origins.md"))
+            .unwrap();
     let lines: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("$ raptor ")).collect();
     let [spawn, members, consul_exec, destroy] = lines[..] else { panic!("{lines:?}") };
 

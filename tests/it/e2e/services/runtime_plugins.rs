@@ -15,7 +15,7 @@ const PLUGIN: &str = "raptor-runtime-bubblewrap";
 fn install(shop: &Shop, member: &str) -> PathBuf {
     let directory = shop.sandbox.machine(member).join("runtimes");
     fs::create_dir(&directory).unwrap();
-    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/examples").join(PLUGIN);
+    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/runtime").join(PLUGIN);
     fs::copy(example, directory.join(PLUGIN)).unwrap();
     directory.join(PLUGIN)
 }
