@@ -1,7 +1,6 @@
-//! Actions about machines and members, as plain data. A person requests them, and so does the fleet
-//! controller.
+//! Plans that add or remove machines and members. Both users and the fleet controller request them.
 //!
-//! The planner returns them, `--dry-run` prints them, and the executor runs them without any further choice.
+//! The planner returns a plan, `--dry-run` prints it, and the executor runs it without making further choices.
 
 use std::fmt;
 
@@ -14,64 +13,91 @@ use crate::member::Role;
 use crate::name::Name;
 use crate::ssh::{JumpHosts, SshDestination};
 
+/// One operation on a machine, a member or a scaling rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 pub enum PlanAction {
     /// Create a cluster on the first machine of the plan.
     Found {
+        /// The name of the new cluster.
         cluster: Name,
     },
+    /// Create a machine with a compute type.
     Create {
+        /// The id that the machine carries as a label.
         request_id: RequestId,
+        /// The name of the new machine.
         name: Name,
+        /// The compute type that creates the machine, such as `docker`.
         compute_type: String,
+        /// The server type (list of modules) that the machine is provisioned with.
         server_type: String,
+        /// The labels of the new machine.
         labels: Labels,
-        /// Lifetime in milliseconds; none keeps it until somebody destroys it.
+        /// The machine's lifetime in milliseconds. With `None`, the machine stays until it is destroyed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ttl_ms: Option<u64>,
     },
-    /// Set up an existing machine: provision it, install the agent, let it join.
+    /// Add an existing machine to the cluster: provision it, install the agent, and let it join.
     Slave {
+        /// The key of the machine's record in the document.
         request_id: RequestId,
-        /// Its name; none keeps its host name.
+        /// The name to give the machine. With `None`, the machine keeps its host name.
         name: Option<Name>,
-        /// Its address, for a machine that raptor did not create.
+        /// The SSH address of a machine that raptor did not create.
         destination: Option<SshDestination>,
+        /// The SSH jump hosts through which the machine is reached.
         #[serde(default)]
         via: Option<JumpHosts>,
+        /// The server type (list of modules) that the machine is provisioned with.
         server_type: String,
+        /// The labels to give the machine.
         #[serde(default)]
         labels: Labels,
+        /// Whether the machine joins as a full member or as a worker.
         #[serde(default)]
         role: Role,
+        /// Whether to provision the machine.
         provision: bool,
+        /// Whether the machine joins the cluster.
         join: bool,
     },
-    /// Add a rule for at least `min` machines.
+    /// Add a scaling rule that keeps at least `min` machines running.
     Keep {
+        /// The name of the new rule.
         rule: String,
+        /// The minimum number of machines.
         min: u32,
+        /// The compute type with which the rule creates machines.
         compute_type: String,
-        /// Milliseconds after which the rule and its machines end.
+        /// The milliseconds after which the rule and its machines expire. `None` means never.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ttl_ms: Option<u64>,
     },
+    /// Remove a member from the cluster, without destroying its machine.
     Evict {
+        /// The id of the member to evict.
         node: NodeId,
+        /// The name of the member to evict.
         name: Name,
     },
-    /// Remove a machine's record from the document; the machine stays.
+    /// Remove a machine's record from the document, without destroying the machine.
     Forget {
+        /// The key of the machine's record in the document.
         request_id: RequestId,
+        /// The name of the machine to forget.
         name: Name,
-        /// True if raptor is uninstalled from it first.
+        /// Whether raptor is uninstalled from the machine first.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         uninstalls: bool,
     },
+    /// Destroy a machine through its compute type.
     Destroy {
+        /// The key of the machine's record in the document.
         request_id: RequestId,
+        /// The name of the machine to destroy.
         name: Name,
+        /// The compute type that created the machine.
         compute_type: String,
     },
 }
@@ -127,20 +153,25 @@ impl fmt::Display for PlanAction {
     }
 }
 
-/// A list of actions in the order in which they start, each with its reason.
+/// A list of actions on machines, each with its reason.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Plan {
+    /// The steps, in the order in which they start.
     pub steps: Vec<PlanStep>,
 }
 
+/// One action of a [`Plan`], with the reason for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanStep {
+    /// The operation to perform.
     #[serde(flatten)]
     pub action: PlanAction,
+    /// An explanation for the user of why the action is needed.
     pub reason: String,
 }
 
 impl Plan {
+    /// Appends `action` as the last step.
     pub fn push(&mut self, action: PlanAction, reason: impl Into<String>) {
         self.steps.push(PlanStep { action, reason: reason.into() });
     }

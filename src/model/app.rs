@@ -1,4 +1,4 @@
-//! `apps.<app>` in the document: which revision of an app must run, and where.
+//! The record of an app at `apps.<app>` in the document: which revision must run, and where.
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,56 +17,63 @@ use crate::service::{AppSpec, is_default};
 use crate::time::Timestamp;
 use crate::volume_history::{DataRecord, Generation};
 
-/// An app. The document stores the fields of all three parts side by side, at `apps.<app>`.
+/// The state of one deployed app. The document stores the fields of all three parts side by side, at `apps.<app>`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppRecord {
+    /// The desired state, which the commands of users write.
     #[serde(flatten)]
     pub intent: AppIntent,
+    /// The observed state, which the coordinator writes.
     #[serde(flatten)]
     pub observed: AppObservations,
+    /// The members that store or protect the app's data.
     #[serde(flatten)]
     pub ownership: DataOwnership,
-    /// Why this version cannot read the record. It has no revisions then, so its tasks are left alone.
+    /// The error, if this version of raptor cannot parse the record. Such a record has no revisions, so the app's
+    /// tasks are left alone.
     #[serde(skip)]
     pub unreadable: Option<String>,
-    /// Fields of newer versions.
+    /// The fields that this version of raptor does not know, preserved for newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
 
-/// What users want of an app. Each revision is one string, so that two concurrent deploys never mix.
+/// The desired state of an app. Each revision is stored as one string, so that two concurrent deploys never mix.
 #[serde_with::apply(Option => #[serde(skip_serializing_if = "Option::is_none")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppIntent {
+    /// The rollout that should be running. It is empty if the app has been removed.
     pub desired: Attempt,
     /// The member that runs the app.
     pub node: Option<NodeId>,
-    /// When it was first deployed. After `service rm`, the same name is another app.
+    /// When the app was first deployed. An app that reuses the name after `service rm` has a new time.
     pub created_at: Option<Timestamp>,
+    /// The specifications of all stored revisions, including old revisions that are kept for a rollback.
     pub revisions: BTreeMap<Revision, StoredSpec>,
-    /// Who wanted each attempt.
+    /// The user and the time of each rollout attempt.
     pub deploys: BTreeMap<Attempt, Deploy>,
-    /// The number of tasks of a service, if a person has set it.
+    /// The replica counts that a user has set with `service scale`, by service name.
     pub scale: BTreeMap<String, u32>,
-    /// Services that a person has stopped.
+    /// The services that a user has stopped, by name. Only the value `true` counts.
     pub stopped: BTreeMap<String, bool>,
-    /// A new value restarts the tasks of a service.
+    /// A restart token for each service name. Changing the token restarts the service's tasks.
     pub restarts: BTreeMap<String, String>,
-    /// The members to which a person moves services, while they move.
+    /// The destination member of each service that a user is currently moving.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub moves: BTreeMap<String, NodeId>,
     /// The destinations of the services that a user has moved since the last deploy. Their replicas are not spread
     /// again.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub moved: BTreeMap<String, NodeId>,
-    /// By service and member, the ports that may be open to the internet.
+    /// The ports that a user has allowed to be open to the internet, by service name and then by member.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub public_ports: BTreeMap<String, BTreeMap<NodeId, PortConsent>>,
-    /// By service.
+    /// The latest request to run each job, by service name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub job_triggers: BTreeMap<String, JobTrigger>,
+    /// The Docker Compose project that this app has taken over, if any.
     pub takeover: Option<Takeover>,
 }
 
@@ -81,65 +88,70 @@ pub struct AppObservations {
     /// The last command that has asked for the last good revision again. [`AppRecord::read`] adds it to
     /// [`Self::accepted`]. It is a single value, so that repeated deploys do not make the document grow.
     pub reaccepted: Option<Acceptance>,
-    /// The last accepted revision. [`AppRecord::read`] derives this field and the next from [`Self::accepted`].
+    /// The latest revision that has become ready. [`AppRecord::read`] derives this field and
+    /// [`Self::previous_good`] from [`Self::accepted`].
     pub last_good: Option<Revision>,
-    /// The one before it, for a rollback.
+    /// The accepted revision before [`Self::last_good`], which is the target of a rollback.
     pub previous_good: Option<Revision>,
     /// The attempts that did not become ready, and why.
     pub failed: BTreeMap<Attempt, AttemptFailure>,
     /// The members on which each service has tasks. Requests for a service go there from all members.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: BTreeMap<String, BTreeSet<NodeId>>,
-    /// For services with `balance: hash`: the slot and the member of each task.
+    /// The slot and the member of each task, by service name. Only services with `balance: hash` are listed.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub slots: BTreeMap<String, BTreeSet<(u32, NodeId)>>,
-    /// By worker and service, the slots that the coordinator has given to it. Only tasks in these count.
+    /// The slots that the coordinator has assigned to each worker, by worker and then by service name. Tasks that a
+    /// worker reports in other slots are ignored.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub worker_slots: BTreeMap<NodeId, BTreeMap<String, BTreeSet<u32>>>,
-    /// The services that have tasks which run, and none that is ready.
+    /// The names of the services that have running tasks but no ready task.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unready: BTreeMap<String, bool>,
-    /// By service, the hash of a command with which it has listened on a port that the file does not name.
-    /// With that command it is a server, however it ends.
+    /// The hash of a command with which a service has listened on a port that the Compose file does not declare, by
+    /// service name. With that command the service counts as a server and not as a job, however it exits.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub servers: BTreeMap<String, String>,
-    /// The services that have ended with status 0. They are jobs, although the file does not say so.
+    /// The services that have exited with status 0. They count as jobs, although the Compose file does not say so.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub observed_jobs: BTreeMap<String, bool>,
-    /// By service and slot.
+    /// The job runs that coordinators have recorded, by service name and then by slot.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub recorded_runs: BTreeMap<String, BTreeMap<String, RecordedRuns>>,
-    /// The run that counts, by service and slot. [`AppRecord::read`] derives this field from [`Self::recorded_runs`].
+    /// The effective run of each job, by service name and then by slot. [`AppRecord::read`] derives this field from
+    /// [`Self::recorded_runs`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub job_runs: BTreeMap<String, BTreeMap<String, JobRun>>,
 }
 
-/// Which members have or protect the data of an app.
+/// The members that store or protect the data of an app.
 #[serde_with::apply(BTreeMap => #[serde(skip_serializing_if = "BTreeMap::is_empty")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DataOwnership {
-    /// The member that has each piece of data. The key is the name of a volume on that member, an absolute
-    /// path, a path of the project folder (`./data`), or the name of an exclusive service.
+    /// The owner of each piece of data. The key is the name of a volume on that member, an absolute path, a path in
+    /// the project directory (`./data`), or the name of an exclusive service.
+    ///
     /// The document does not store this field: [`AppRecord::with_data`] derives it from the histories.
     pub volumes: BTreeMap<String, NodeId>,
     /// The histories of the app's data, which the document stores at `volumes.<app>`.
     #[serde(skip_serializing_if = "is_default")]
     pub data: DataRecord,
-    /// By owner, the members that keep the snapshots of its volumes.
+    /// For each owner, the members that keep the snapshots of its volumes.
     pub standbys: BTreeMap<NodeId, BTreeSet<NodeId>>,
-    /// By owner, the members that should grant its lease. Only for an app that fails over.
+    /// For each owner, the members that should grant its lease. Empty unless the app uses automatic failover.
     pub grantors: BTreeMap<NodeId, Grantors>,
     /// The former grantors of each owner. They stay recorded until they have released the lease (decision 63).
     pub outgoing_grantors: BTreeMap<NodeId, Grantors>,
-    /// The members with snapshots of it that only a person may delete.
+    /// The members that have snapshots of the app which only a user may delete.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub snapshot_holders: BTreeSet<NodeId>,
-    /// Like [`Self::volumes`] for global services, which have data on each member where they have run.
+    /// The members that have data of global services, by the same keys as [`Self::volumes`]. A global service has
+    /// data on each member where it has run.
     pub global_volumes: BTreeMap<String, BTreeSet<NodeId>>,
-    /// The volumes that the file does not name, by their name on their member.
+    /// The anonymous volumes, which the Compose file does not name. The key is the volume's name on its member.
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
-    /// What the members said about the absolute paths that services mount.
+    /// What the members have reported about each absolute host path that a service mounts.
     pub host_paths: BTreeMap<String, HostPathRecord>,
 }
 
@@ -149,7 +161,10 @@ impl AppRecord {
         self.intent.stopped.get(service) == Some(&true)
     }
 
-    /// Reads all fields that it can. An app that is left out would count as removed, and lose its tasks.
+    /// Parses an app's record from JSON, keeping as many fields as possible if some are invalid.
+    ///
+    /// This never fails, because an app that is left out would count as removed and lose its tasks. The error is
+    /// stored in [`Self::unreadable`] instead.
     pub fn read(json: &str) -> Self {
         let record: Self = serde_json::from_str(json).unwrap_or_else(|error| {
             let mut fields: Map<String, Value> = serde_json::from_str(json).unwrap_or_default();
@@ -166,7 +181,7 @@ impl AppRecord {
         record.with_derived_fields()
     }
 
-    /// Like [`Self::read`], for JSON without the field `revisions`.
+    /// Parses an app's record from JSON that lacks the field `revisions`, and fills that field from the argument.
     ///
     /// # Errors
     ///
@@ -327,63 +342,75 @@ impl AppRecord {
         all.map(|(owner, grantors)| (*owner, *grantors))
     }
 
-    /// Whether only the data of the app is left.
+    /// Returns whether the app has been removed, so that only its data is left.
     pub fn is_removed(&self) -> bool {
         self.intent.desired.is_empty()
     }
 
-    /// The current generation for a key of [`DataOwnership::volumes`].
+    /// Returns the current ownership period of a volume. `key` is a key of [`DataOwnership::volumes`].
     pub fn generation(&self, key: &str) -> Option<&Generation> {
         self.ownership.data.histories.get(key)?.current()
     }
 
-    /// None if the document lacks the revision, or this version cannot read it.
+    /// Returns the specification of `revision`, or `None` if it is not stored or this version cannot parse it.
     pub fn spec(&self, revision: &Revision) -> Option<&AppSpec> {
         self.intent.revisions.get(revision)?.spec().ok()
     }
 
-    /// The revisions that must run or still run: the desired one, then the last good one.
+    /// Returns the revisions that may have running tasks: the desired revision, then the last good revision.
     pub fn current_revisions(&self) -> impl Iterator<Item = &Revision> {
         let desired = self.intent.desired.revision();
         std::iter::once(desired)
             .chain(self.observed.last_good.iter().filter(move |good| *good != desired))
     }
 
+    /// Returns the readable specifications of the [current revisions](Self::current_revisions).
     pub fn current_specs(&self) -> impl Iterator<Item = &AppSpec> {
         self.current_revisions().filter_map(|revision| self.spec(revision))
     }
 
-    /// The takeover, until a revision has become ready. Until then Compose's containers can come back.
+    /// Returns the takeover of a Compose project, as long as no revision of the app has become ready. Until then,
+    /// Compose's own containers may be started again.
     pub fn pending_takeover(&self) -> Option<&Takeover> {
-        self.intent.takeover.as_ref().filter(|_| self.observed.last_good.is_none())
+        if self.observed.last_good.is_some() {
+            return None;
+        }
+        self.intent.takeover.as_ref()
     }
 
-    /// True if the first deploy over a Compose app has failed. Then nothing of the app runs or is published.
+    /// Returns whether the first deploy over a Compose project has failed. Nothing of the app then runs or is
+    /// published.
     pub fn is_takeover_failed(&self) -> bool {
         self.pending_takeover().is_some() && self.observed.failed.contains_key(&self.intent.desired)
     }
 
-    /// Also those that are kept for a rollback.
+    /// Returns the specifications of all readable revisions, including those that are kept for a rollback.
     pub fn all_specs(&self) -> impl Iterator<Item = &AppSpec> {
         self.intent.revisions.values().filter_map(|stored| stored.spec().ok())
     }
 }
 
-/// Identifies the writes that a member's document has among those that decide which tasks must run. Reports and
-/// orders name it, like `observedGeneration` in Kubernetes. It is a hash, so its order has no meaning.
+/// A digest of the scheduling-related writes that a member's document contains.
+///
+/// Task reports and orders carry a stamp to show which state they are based on, like `observedGeneration` in
+/// Kubernetes. A stamp is a hash, so its sort order has no meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Stamp {
+    /// The hash of the writes that decide which tasks must run.
     pub hash: u64,
     /// The time of the newest of these writes, by the document's hybrid logical clock.
     pub newest_write: u64,
 }
 
+/// The record of who started a rollout attempt, and when.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deploy {
-    /// The person, as `USER@COMPUTER`.
+    /// The user who ran the command, as `USER@HOST`.
     pub by: String,
+    /// When the user ran the deploy or the rollback.
     pub at: Timestamp,
-    /// The revision that ran then. The times do not tell: a rollback overwrites that of its attempt.
+    /// The revision that was running before this deploy. It cannot be derived from the times, because a rollback
+    /// overwrites the time of its attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<Revision>,
     /// The entries of [`AppIntent::scale`] that the deploy has discarded. They apply again if it is rolled back.
@@ -392,6 +419,7 @@ pub struct Deploy {
 }
 
 impl Deploy {
+    /// Creates the record of a deploy that has discarded no replica counts.
     pub fn new(by: String, at: Timestamp, replaces: Option<Revision>) -> Self {
         Self { by, at, replaces, discarded_scale: BTreeMap::new() }
     }
@@ -400,9 +428,9 @@ impl Deploy {
 /// Why an attempt did not become ready.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AttemptFailure {
-    /// The service that is to blame.
+    /// The name of the service that caused the failure.
     pub service: String,
-    /// The cause, for people.
+    /// The cause, as a message for users.
     pub reason: String,
 }
 
@@ -412,53 +440,60 @@ impl fmt::Display for AttemptFailure {
     }
 }
 
-/// An entry of [`AppObservations::accepted`].
+/// The record that a revision has become ready: one entry of [`AppObservations::accepted`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acceptance {
+    /// The time of the deploy or rollback that asked for the revision.
     pub at: Timestamp,
+    /// The revision that has become ready.
     pub revision: Revision,
 }
 
-/// A mount such as `/data` without a name, or a `VOLUME` of the image. Each replica has its own.
+/// An anonymous volume: a mount such as `/data` without a name, or a `VOLUME` of the image. Each replica has its
+/// own.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnnamedVolume {
+    /// The name of the service that mounts the volume.
     pub service: String,
-    /// 0 for a global service: it has one such volume on each member, and no entry in
-    /// [`DataOwnership::volumes`].
+    /// The slot of the replica that uses the volume. It is 0 for a global service, which has one such volume on
+    /// each member and no entry in [`DataOwnership::volumes`].
     pub slot: u32,
-    /// Where it is mounted.
+    /// The path at which the task mounts the volume.
     pub target: String,
 }
 
+/// What the members have reported about an absolute host path that a service mounts.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostPathRecord {
     /// The members that lack the path although others have it. They run no task that mounts it.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub lacking: BTreeSet<NodeId>,
-    /// True if every member that may run its services has answered that it lacks the path. Only then may one
-    /// create it.
+    /// Whether every member that may run the services has reported that it lacks the path. Only then may a member
+    /// create the path.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_new: bool,
 }
 
-/// The Compose app whose data this app has taken over in place.
+/// The Docker Compose project whose data an app has taken over in place.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Takeover {
+    /// The member on which the Compose project ran.
     pub node: NodeId,
     /// The name of the Compose project.
     pub project: String,
-    /// The project's folder on that member. It stays the person's.
+    /// The project directory on that member. The directory still belongs to the user.
     pub folder: String,
 }
 
 /// The apps by name. Successive states of the document share the records that have not changed.
 pub type AppRecords = BTreeMap<String, Arc<AppRecord>>;
 
-/// Adds the conversions of a type that is stored as text.
-macro_rules! like_text {
+/// Implements the conversions from and to strings for a newtype around text.
+macro_rules! impl_string_conversions {
     ($name:ident) => {
         impl $name {
+            /// Returns the text that the document stores for this value.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -484,6 +519,7 @@ macro_rules! like_text {
     };
 }
 
+/// The id of one version of an app: the first digits of the hash of its [`AppSpec`].
 #[derive(
     Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, Deref, Display,
 )]
@@ -491,7 +527,7 @@ macro_rules! like_text {
 #[deref(forward)]
 pub struct Revision(String);
 
-like_text!(Revision);
+impl_string_conversions!(Revision);
 
 impl From<String> for Revision {
     fn from(text: String) -> Self {
@@ -505,7 +541,7 @@ impl Borrow<str> for Revision {
     }
 }
 
-/// One try to make a revision ready: `REVISION`, or `REVISION.N` after it has failed.
+/// The id of one attempt to roll out a revision: `REVISION` for the first attempt, and `REVISION.N` for a retry.
 #[derive(
     Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, Deref, Display,
 )]
@@ -513,15 +549,16 @@ impl Borrow<str> for Revision {
 #[display("{_0}")]
 pub struct Attempt(#[deref(forward)] String, Revision);
 
-like_text!(Attempt);
+impl_string_conversions!(Attempt);
 
 impl Attempt {
-    /// `number` counts from 1.
+    /// Returns the id of an attempt to roll out `revision`. The first attempt has the `number` 1.
     pub fn new(revision: &Revision, number: u32) -> Self {
         let text = if number > 1 { format!("{revision}.{number}") } else { revision.to_string() };
         Self(text, revision.clone())
     }
 
+    /// Returns the revision that this attempt rolls out.
     pub fn revision(&self) -> &Revision {
         &self.1
     }
@@ -534,7 +571,7 @@ impl From<String> for Attempt {
     }
 }
 
-/// Identifies what a task runs. A task stays through all revisions in which its service has this one.
+/// A hash of the settings that a task runs with. A deploy keeps a task running if its fingerprint does not change.
 #[derive(
     Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, Deref, Display,
 )]
@@ -542,7 +579,7 @@ impl From<String> for Attempt {
 #[deref(forward)]
 pub struct Fingerprint(String);
 
-like_text!(Fingerprint);
+impl_string_conversions!(Fingerprint);
 
 impl From<String> for Fingerprint {
     fn from(text: String) -> Self {
@@ -550,17 +587,22 @@ impl From<String> for Fingerprint {
     }
 }
 
-/// The canonical JSON of a revision. It is parsed when it is first read, once for all clones.
+/// The canonical JSON of a revision's [`AppSpec`]. The JSON is parsed on first use, and all clones share the
+/// result.
 #[derive(Clone, Serialize, Deserialize, Deref, Display)]
 #[serde(from = "String", into = "String")]
 #[display("{_0}")]
 pub struct StoredSpec(#[deref(forward)] Arc<str>, Arc<OnceLock<serde_json::Result<AppSpec>>>);
 
-like_text!(StoredSpec);
+impl_string_conversions!(StoredSpec);
 
 impl StoredSpec {
-    /// Fails if a newer version has written what this one cannot read. An unknown key counts: a task must not
-    /// run without a limit or a login that its file asks for.
+    /// Returns the parsed specification.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the JSON is invalid, for example because a newer version wrote it. An unknown key is an error too:
+    /// a task must not run without a limit or a login that its Compose file asks for.
     pub fn spec(&self) -> Result<&AppSpec, &serde_json::Error> {
         self.1.get_or_init(|| serde_json::from_str(&self.0)).as_ref()
     }

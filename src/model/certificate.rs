@@ -1,5 +1,5 @@
-//! `certificates.<host>` in the document: the orders of a host's certificate. The certificate itself is the
-//! secret that [`secret_name`] names.
+//! The state of TLS certificate orders, stored at `certificates.<host>` in the document. The certificate itself is
+//! stored in the secret that [`secret_name`] names.
 
 use std::collections::BTreeMap;
 
@@ -12,47 +12,51 @@ use crate::identity::NodeId;
 use crate::secret::{ROOT_SECRET, TLS_PREFIX};
 use crate::time::Timestamp;
 
+/// The state of the certificate orders for one host name.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CertificateRecord {
-    /// Who issued the current certificate: an ACME directory, or the cluster's own authority.
+    /// The issuer of the current certificate: an ACME directory, or the cluster's own certificate authority.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub issuer: String,
-    /// Who was asked last.
+    /// The issuer to which the last order was sent.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub asked: String,
     /// When the last order began.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tried_at: Option<Timestamp>,
-    /// The member that made it.
+    /// The member that placed the last order.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub by: Option<NodeId>,
-    /// Orders in a row without a certificate. One that has begun counts, so that a member that crashes in
-    /// the middle does not order again and again.
+    /// The number of consecutive orders that produced no certificate. An order counts as soon as it begins, so that
+    /// a member that crashes during an order does not retry without limit.
     pub failures: u32,
-    /// Why there is no new certificate.
+    /// Why the last order produced no certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// Certificates from before this time are replaced, because a person wants it.
+    /// Certificates that were issued before this time must be replaced, because a user has requested it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replace_before: Option<Timestamp>,
+    /// The fields that this version of raptor does not know, preserved for newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
 
+/// The state of all certificate orders, by host name.
 pub type CertificateRecords = BTreeMap<String, CertificateRecord>;
 
-/// Longest host name in the name of a secret, so that the whole fits into 63 characters.
+/// The longest host name that appears unchanged in a secret's name, which is limited to 63 characters.
 const PLAIN_LENGTH_MAX: usize = 50;
 
-/// The secret with the private key of a host's certificate: `tls-shop-example-org` for `shop.example.org`.
-/// Hosts that would get the same name, or too long a name, have a hash at its end.
+/// Returns the name of the secret that holds the private key of a host's certificate, such as
+/// `tls-shop-example-org` for `shop.example.org`. A hash is appended if the name would be ambiguous or too long.
 pub fn secret_name(host: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'.';
     let plain = format!("{TLS_PREFIX}{}", host.replace('.', "-"));
     if host.len() <= PLAIN_LENGTH_MAX && host.bytes().all(is_plain) && plain != ROOT_SECRET {
         return plain;
     }
+
     let characters = host.chars().filter(|character| *character != '*');
     let characters =
         characters.map(|character| if character.is_ascii_alphanumeric() { character } else { '-' });

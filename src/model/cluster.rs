@@ -1,4 +1,4 @@
-//! What identifies a cluster: its founder, a nonce and its name, and the id derived from them.
+//! The identity of a cluster: its founder, a nonce, its name, and the id that is derived from them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,18 +10,20 @@ use sha2::{Digest, Sha512};
 use crate::identity::NodeId;
 use crate::name::Name;
 
-/// The origin of a cluster. It shows whether a document belongs to the cluster: every admission is signed by
-/// the founder or by members admitted before.
+/// The immutable origin of a cluster, and its root of trust. A document belongs to the cluster if every admission
+/// in it is signed by the founder or by a member that was admitted before.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Genesis {
+    /// The first member of the cluster.
     pub founder: NodeId,
-    /// Random number that distinguishes clusters of the same name.
+    /// A random number that distinguishes clusters of the same name.
     pub nonce: u64,
-    /// The cluster's name: its `DC` in the members table.
+    /// The cluster's name, which `raptor members` shows in the column `DC`.
     pub name: Name,
 }
 
 impl Genesis {
+    /// Returns the id that is derived from the cluster's nonce and name.
     pub fn cluster_id(&self) -> ClusterId {
         ClusterId::derive(self.nonce, &self.name)
     }
@@ -36,6 +38,7 @@ impl Genesis {
 pub struct ClusterId([u8; 16]);
 
 impl ClusterId {
+    /// Computes the id from the nonce and the name of a [`Genesis`], with SHA-512.
     pub fn derive(nonce: u64, name: &Name) -> Self {
         let mut hash = Sha512::new();
         hash.update(b"raptor/1 cluster\0");
@@ -47,6 +50,7 @@ impl ClusterId {
         Self(id)
     }
 
+    /// Returns the raw bytes of the id, for use in signed messages.
     pub fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }
@@ -64,6 +68,7 @@ impl fmt::Debug for ClusterId {
     }
 }
 
+/// The error for a string that is not a valid [`ClusterId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a cluster id (26 base32 characters)")]
 pub struct ClusterIdError;

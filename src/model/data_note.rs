@@ -1,24 +1,25 @@
-//! The files by which a member shows what its disk holds, even when it is unreachable (decision 45).
+//! Marker files that show which data a member's disk holds, even while its agent is unreachable (decision 45).
 
 use std::fmt;
 
 use crate::RequestId;
 use crate::snapshot::StoreId;
 
-/// The name of a file in a member's directory of data notes. `Display` prints that name.
+/// A marker file that says what kind of data a member's disk holds. `Display` prints the file's name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DataNote {
-    /// The member has regular snapshots in this store. They may be the last copy if their owner is gone.
+    /// The member has scheduled snapshots in this repository. They may be the last copy if their owner is gone.
     Copies(StoreId),
     /// The member has named snapshots or forks, or snapshots that it cannot list.
     KeptSnapshots,
-    /// This machine may run inside the member's machine.
+    /// The machine with this id may be running inside the member's machine.
     Guest(RequestId),
-    /// The member has a volume or a written path. Every unknown name counts as such data.
+    /// The member has a volume, or a path that an app writes. Every unknown file name counts as such data.
     AppData(String),
 }
 
 impl DataNote {
+    /// Parses the name of a marker file. An unknown name becomes [`Self::AppData`].
     pub fn from_file_name(name: &str) -> Self {
         let known = match name.split_once('.') {
             Some(("copies", store)) => store.parse().ok().map(Self::Copies),

@@ -1,11 +1,11 @@
-//! Keeps lists and foreign texts short enough for one line of a message.
+//! Formats lists, sizes and untrusted text so that they fit into one line of a message.
 
 use std::fmt::Display;
 
-/// `a, b and 3 more`: the first `shown_max` items, and how many follow.
+/// Joins the first `shown_max` items with commas and counts the rest, as in `a, b and 3 more`.
 pub fn abridged_list<T: Display>(items: impl IntoIterator<Item = T>, shown_max: usize) -> String {
     let mut items = items.into_iter();
-    let shown: Vec<String> = items.by_ref().take(shown_max).map(|it| it.to_string()).collect();
+    let shown: Vec<String> = items.by_ref().take(shown_max).map(|item| item.to_string()).collect();
     match items.count() {
         0 => shown.join(", "),
         more => format!("{} and {more} more", shown.join(", ")),
@@ -22,12 +22,12 @@ pub fn spoken_list<T: Display>(items: &[T], shown_max: usize) -> String {
     }
 }
 
-/// The first `length_max` characters of `text`, without those that could control a terminal.
+/// Returns the first `length_max` characters of `text`, without control characters that could affect a terminal.
 pub fn printable_prefix(text: &str, length_max: usize) -> String {
     text.chars().filter(|character| !character.is_control()).take(length_max).collect()
 }
 
-/// A size for messages, rounded to a whole number of decimal units: `110 MB`.
+/// Formats a size for a message, rounded to a whole number of decimal units, as in `110 MB`.
 pub fn decimal_size(bytes: u64) -> String {
     for (name, unit) in [("GB", 1_000_000_000), ("MB", 1_000_000), ("kB", 1_000)] {
         if bytes >= 10 * unit {

@@ -1,5 +1,7 @@
-//! Events: the entries of the journal. Most events say what somebody did. All members observe the same problems, so
-//! only the coordinator records those.
+//! Events: the entries of the journal, which is the cluster's audit log.
+//!
+//! Most events say what a user did. All members observe the same problems, so only the coordinator records
+//! problems.
 
 use std::collections::BTreeSet;
 
@@ -9,18 +11,18 @@ use crate::name::Name;
 use crate::problem::{ProblemKey, Reason};
 use crate::time::Timestamp;
 
-/// Largest sum of the texts of one event, in bytes.
+/// The maximum total size of the text fields of one event, in bytes.
 pub const EVENT_SIZE_MAX: usize = 4096;
 
-/// What an event is about.
+/// The category of an event, which also defines the meaning of its `subject` and `text`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EventKind {
-    /// A person wrote `text`.
+    /// A user wrote the note in `text`.
     Note,
-    /// `raptor events send`: `subject` is the event's name and `text` its payload.
+    /// A user ran `raptor events send`. `subject` is the event's name, and `text` is its payload.
     User,
-    /// The machine `subject` was created, taken over, evicted or destroyed.
+    /// The machine `subject` was created, added, evicted or destroyed.
     Machine,
     /// The app `subject` was deployed, restarted, scaled, stopped, started or removed.
     Deploy,
@@ -28,42 +30,46 @@ pub enum EventKind {
     Rollback,
     /// The secret `subject` was changed, removed or read.
     Secret,
-    /// A program was run on `subject`.
+    /// A command was run on `subject`.
     Exec,
-    /// Somebody logged in to `subject`.
+    /// A user logged in to `subject` over SSH.
     Ssh,
-    /// The address `subject` was banned or let in again.
+    /// The IP address `subject` was banned or unbanned.
     Ban,
     /// An upgrade to the version `subject` was started or cancelled.
     Upgrade,
-    /// The volume `subject` was restored, recovered or forked, or lost a snapshot.
+    /// The volume `subject` was restored, recovered or forked, or one of its snapshots was removed.
     Volume,
-    /// Somebody changed the configuration.
+    /// A user changed the configuration.
     Config,
     /// A problem of `subject` began or ended.
     Problem,
-    /// The notification target `subject` has accepted a message. A list of all kinds leaves these events out.
+    /// A message was delivered to the notification target `subject`. Unfiltered listings omit these events.
     Notification,
-    /// A kind of a newer version of raptor.
+    /// A kind of event that only a newer version of raptor knows.
     #[serde(other)]
     Unknown,
 }
 
-/// An event as its writer gives it to a member.
+/// The content of an event, before a member adds the time and signs it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewEvent {
-    /// Random, and chosen by the writer: an event that is sent again through another member counts once.
+    /// A random id that the sender chooses, so that an event which is resent through another member is recorded
+    /// once.
     pub id: String,
+    /// The category of the event.
     pub kind: EventKind,
-    /// Who did it, as `USER@COMPUTER`; none if the agent did it by itself. It is a claim: only the member is
-    /// proven.
+    /// The user who acted, as `USER@HOST`, or `None` if the agent acted by itself. This name is not verified: only
+    /// the member that signs the event is authenticated.
     pub operator: Option<String>,
-    /// See [`EventKind`]. Empty for a note.
+    /// The name of the affected machine, app or other object; see [`EventKind`]. Empty for a note.
     pub subject: String,
-    /// A note or a payload. For the other kinds it says what was done, without who did it: "evicted web-3".
+    /// The text of a note, the payload of a user event, or else a description of the action, such as "evicted
+    /// web-3".
     pub text: String,
-    /// Why it failed, or on how many members; none if it succeeded.
+    /// Why the action failed, or on how many members it failed. `None` if the action succeeded.
     pub error: Option<String>,
+    /// Machine-readable details, which only some kinds of events have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<EventDetail>,
 }
@@ -75,13 +81,15 @@ impl NewEvent {
     }
 }
 
-/// What programs need to know about an event, whose `text` is only for people.
+/// The machine-readable details of an event. The event's `text` is meant only for users.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum EventDetail {
+    /// A problem has begun.
     ProblemBegan(ProblemStart),
+    /// A problem has been resolved.
     ProblemEnded {
-        /// The id of the event that recorded the beginning.
+        /// The id of the event that recorded the start of the problem.
         began: String,
         /// When the problem was first found to be gone.
         at: Timestamp,
@@ -93,20 +101,22 @@ pub enum EventDetail {
     MachineCreated,
     /// The members have destroyed a machine by themselves.
     MachineDestroyed,
+    /// A notification has been delivered to a target.
     Delivered {
         /// The id of the secret's value that holds the target's URL. It changes with the URL.
         url_version: String,
         /// The ids of the events that the message has reported.
         events: Vec<String>,
     },
-    /// A detail of a newer version.
+    /// A detail that only a newer version of raptor knows.
     #[serde(other)]
     Unknown,
 }
 
-/// The beginning of a problem.
+/// The details of the event that records the start of a problem.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProblemStart {
+    /// The reason and the subject that identify the problem.
     #[serde(flatten)]
     pub key: ProblemKey,
     /// The reason of the root cause. It is the problem's own reason if no other problem has caused it.
@@ -117,18 +127,20 @@ pub struct ProblemStart {
     /// Some of the members that the problem was about.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub members: BTreeSet<String>,
-    /// The member that saw the problem, if it missed so many members that it may have been cut off itself.
+    /// The member that observed the problem, if it could reach so few members that it may have been isolated
+    /// itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub isolated_observer: Option<Name>,
 }
 
-/// An event of the journal. Programs rely on the keys (`raptor events -o json`).
+/// An event as the journal stores it. The JSON keys are a stable interface (`raptor events -o json`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// By the clock of `member`.
+    /// When the event was recorded, by the clock of [`Self::member`].
     pub time: Timestamp,
-    /// The member that signed it.
+    /// The member that signed the event.
     pub member: Name,
+    /// The fields that the event's sender has provided.
     #[serde(flatten)]
     pub content: NewEvent,
 }

@@ -1,5 +1,5 @@
-//! Who reaches a published port: what the file limits, what the owner has agreed to, and what the gateway
-//! checks.
+//! Access control for published ports: the limits in the Compose file, the user's consent to open a port to the
+//! internet, and the checks that the gateway makes.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,60 +11,65 @@ use crate::machine::{MachineAccess, MachineRecords};
 use crate::member::{Member, MemberAttributes};
 use crate::service::{PublishedPort, ServiceSpec};
 
-/// Each includes those before it.
+/// The set of clients that may connect to a port. Each scope includes the scopes before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scope {
-    /// Programs on the member.
+    /// Processes on the member's own host.
     Loopback,
-    /// Whoever dials the member's mesh address.
+    /// Clients that connect to the member's mesh address.
     Mesh,
-    /// Clients with a private address that dial a private address.
+    /// Clients with a private address that connect to a private address.
     Private,
+    /// All clients, including those on the internet.
     #[default]
     Public,
 }
 
-/// What the file says about a port besides its address.
+/// The restrictions that the Compose file puts on a published port, apart from its address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PortLimits {
-    /// Names of the members that open it; empty: all.
+    /// The names of the members that open the port. Empty means all members.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub members: BTreeSet<String>,
-    /// None: it depends on the member, and on [`PortConsent`].
+    /// The clients that may connect. With `None`, the scope depends on the member and on [`PortConsent`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scope: Option<Scope>,
-    /// `mode: host`: only members with a task open it, and it leads to their own tasks.
+    /// Whether the port has `mode: host`: only members with a task open the port, and each routes to its own tasks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_host_mode: bool,
 }
 
-/// The ports of one service that one member may open to the internet.
+/// A user's permission for one member to open ports of one service to the internet.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PortConsent {
+    /// The permitted ports, such as `5432/tcp`.
     pub ports: BTreeSet<String>,
-    /// Whether a public address of the member was known then.
+    /// Whether the member had a known public address when the user gave the permission.
     pub was_public: bool,
 }
 
-/// The addresses of a member, as far as they matter for its ports.
+/// The addresses and attributes of a member that decide how it publishes ports.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberNetwork {
+    /// The name of the member.
     pub name: String,
-    /// Whether it shares a person's computer.
+    /// Whether the member has the compute type `local`, and so runs directly on a user's host.
     pub is_local: bool,
-    /// Its own, and those of a NAT in front of it.
+    /// The member's IP addresses, including those of a NAT in front of it.
     pub addresses: BTreeSet<IpAddr>,
+    /// The member's IP addresses in the mesh.
     pub mesh: BTreeSet<IpAddr>,
-    /// Set if it is a worker.
+    /// The member's placement attributes if it is a worker, or `None` if it is a full member.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub worker: Option<MemberAttributes>,
 }
 
 impl MemberNetwork {
+    /// Collects the addresses of `member` from its endpoints and from the SSH destination of its machine.
     pub fn of(member: &Member, machines: &MachineRecords) -> Self {
         // Members of one cloud network never see each other's public address, but SSH uses it.
         let records = machines.values().filter(|record| record.node == Some(member.id));
@@ -82,11 +87,13 @@ impl MemberNetwork {
         }
     }
 
-    /// False for a worker to which the file does not give this port.
+    /// Returns whether the member may open `port`. A worker may do so only if the Compose file assigns the port to
+    /// it.
     pub fn may_publish(&self, service: &ServiceSpec, port: &PublishedPort) -> bool {
         self.worker.as_ref().is_none_or(|worker| service.is_published_by(port, worker))
     }
 
+    /// Returns whether the member can listen on `address`: its own, a loopback or a wildcard address.
     pub fn has(&self, address: IpAddr) -> bool {
         address.is_unspecified()
             || address.is_loopback()
@@ -94,31 +101,37 @@ impl MemberNetwork {
             || self.mesh.contains(&address)
     }
 
+    /// Returns the member's addresses that are routable on the internet.
     pub fn public_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.addresses.difference(&self.mesh).copied().filter(|address| is_public(*address))
     }
 }
 
-/// Whom a route of the gateway answers.
+/// The rule that decides which clients a route of the gateway accepts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Access {
+    /// The widest set of clients that is accepted.
     pub scope: Scope,
     /// The member's mesh addresses.
     pub mesh: BTreeSet<IpAddr>,
-    /// `[::]:80:80`. A socket with routes of HTTP takes IPv4, too.
+    /// Whether IPv4 clients are rejected, as for `[::]:80:80`. The route must check this itself, because a socket
+    /// with HTTP routes accepts IPv4 too.
     pub is_ipv6_only: bool,
 }
 
 impl Access {
+    /// Returns whether every client is accepted.
     pub fn is_unlimited(&self) -> bool {
         self.scope == Scope::Public && !self.is_ipv6_only
     }
 
-    /// `dialed` is the address of this machine at which the client has arrived. Behind a NAT it is private,
-    /// and only the client's address shows the internet.
+    /// Returns whether `client` may use the route when it connects to the local address `dialed`.
+    ///
+    /// Behind a NAT, `dialed` is private, and only the client's address shows that it comes from the internet.
     pub fn admits(&self, client: IpAddr, dialed: IpAddr) -> bool {
-        let (client, dialed) = (client.to_canonical(), dialed.to_canonical());
+        let client = client.to_canonical();
+        let dialed = dialed.to_canonical();
         let needed = if client.is_loopback() && dialed.is_loopback() {
             Scope::Loopback
         } else if self.mesh.contains(&dialed) {
@@ -131,8 +144,10 @@ impl Access {
         needed <= self.scope && (client.is_ipv6() || !self.is_ipv6_only)
     }
 
-    /// A load balancer has a private address, and must not lead the internet to a private host name. A proxy
-    /// on this machine was put before the route on purpose.
+    /// Returns whether a request that `proxy` forwards for `client` may use the route.
+    ///
+    /// A load balancer has a private address, but must not give the internet access to a private route. A proxy on
+    /// loopback is exempt, because it was put in front of the route on purpose.
     pub fn admits_forwarded(&self, proxy: IpAddr, client: IpAddr) -> bool {
         self.scope != Scope::Private
             || proxy.to_canonical().is_loopback()
@@ -140,6 +155,7 @@ impl Access {
     }
 }
 
+/// Returns whether `address` is routable on the internet: not private, loopback, link-local or carrier-grade NAT.
 pub fn is_public(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
@@ -155,22 +171,24 @@ pub fn is_public(address: IpAddr) -> bool {
     }
 }
 
-/// Ports of a service that some members open in the same way.
+/// A group of a service's ports that several members open with the same address and scope.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenPorts {
-    /// Such as `5432/tcp` or `https://admin.home.arpa`.
+    /// The ports or URLs, such as `5432/tcp` or `https://admin.home.arpa`.
     pub ports: Vec<String>,
+    /// The names of the members that open the ports.
     pub members: Vec<String>,
-    /// The one that the file names; none: all of the scope.
+    /// The listen address from the Compose file. `None` means all addresses of the scope.
     pub address: Option<IpAddr>,
+    /// The clients that may connect to the ports.
     pub scope: Scope,
-    /// The known public addresses at which they are open, or would be with consent.
+    /// The known public addresses at which the ports are open, or would be open with the user's consent.
     pub public_addresses: BTreeSet<IpAddr>,
-    /// True if the scope is not public only because nobody has agreed.
+    /// Whether the scope would be public if a user gave consent.
     pub awaits_consent: bool,
 }
 
-/// More items of a list are only counted.
+/// The maximum number of items that a message lists. Further items are only counted.
 const LISTED_MAX: usize = 6;
 
 fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
@@ -183,7 +201,7 @@ fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
 }
 
 impl OpenPorts {
-    /// `5432/tcp on a, b (203.0.113.5)`.
+    /// Describes the ports, the members and their public addresses, as in `5432/tcp on a, b (203.0.113.5)`.
     pub fn place(&self) -> String {
         let place = format!("{} on {}", list(&self.ports), list(&self.members));
         if self.public_addresses.is_empty() {
@@ -202,9 +220,9 @@ impl fmt::Display for OpenPorts {
             Scope::Public => "open to all",
         };
         write!(formatter, "{}: {scope}", self.place())?;
-        match self.address.filter(|_| self.scope != Scope::Loopback) {
-            Some(address) => write!(formatter, ", at {address}"),
-            None => Ok(()),
+        match self.address {
+            Some(address) if self.scope != Scope::Loopback => write!(formatter, ", at {address}"),
+            _ => Ok(()),
         }
     }
 }

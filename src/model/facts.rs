@@ -1,5 +1,5 @@
-//! Facts that a machine reports about itself, among them its kind of NAT and its link mode. It signs them;
-//! others only store them.
+//! The facts that a member reports about itself, such as its version, endpoints and NAT type. The member signs its
+//! facts, and other members only store and forward them.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,51 +12,63 @@ use crate::label::Labels;
 use crate::name::Name;
 use crate::time::Timestamp;
 
-/// One machine's facts. `rest` keeps fields of newer versions.
+/// The information that a member publishes about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts {
+    /// The member that these facts describe.
     pub node: NodeId,
-    /// Grows with every change, also across restarts: the time of the change in milliseconds since 1970, or
-    /// one more than the last version.
+    /// A number that grows with every change, even across restarts: the time of the change in milliseconds since
+    /// 1970, or one more than the previous version.
     pub version: u64,
+    /// The name of the member.
     pub name: Name,
+    /// The version of raptor that the member runs.
     pub build: String,
-    /// Version of its network protocol.
+    /// The version of the member's network protocol.
     pub protocol: u32,
-    /// The machine's compute type: `local`, `docker`, ...; `adopted` when it was taken over.
+    /// The machine's compute type, such as `local` or `docker`. It is `adopted` if raptor did not create the
+    /// machine.
     pub compute_type: String,
+    /// The server type (list of modules) that the machine is provisioned with.
     pub server_type: String,
+    /// The labels by which selectors and placement constraints choose the member.
     #[serde(default)]
     pub labels: Labels,
-    /// UDP addresses at which others may reach it, best first.
+    /// The UDP addresses at which other members may reach this member, best first.
     #[serde(default)]
     pub endpoints: Vec<SocketAddr>,
+    /// The kind of NAT in front of the member.
     #[serde(default)]
     pub nat: NatKind,
-    #[serde(default, deserialize_with = "LinkMode::lenient")]
+    /// The directions in which the member makes or accepts mesh connections.
+    #[serde(default, deserialize_with = "LinkMode::deserialize_leniently")]
     pub link_mode: LinkMode,
     /// The only member that a `leaf` machine connects to.
     #[serde(default)]
     pub parent: Option<NodeId>,
+    /// The port of the machine's SSH server, if it is known.
     #[serde(default)]
     pub ssh_port: Option<u16>,
-    /// Login that `raptor ssh` should use.
+    /// The user name with which `raptor ssh` should log in.
     #[serde(default)]
     pub ssh_user: Option<String>,
-    /// Operating system, for people: `Debian GNU/Linux 13 (trixie)`.
+    /// The display name of the operating system, such as `Debian GNU/Linux 13 (trixie)`.
     #[serde(default)]
     pub os: String,
-    /// Processor architecture: `x86_64`.
+    /// The CPU architecture, such as `x86_64`.
     #[serde(default)]
     pub arch: String,
+    /// When the member joined the cluster.
     pub joined_at: Timestamp,
+    /// When the member's agent last started.
     pub started_at: Timestamp,
+    /// The fields that this version of raptor does not know, preserved for newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
 
-/// Facts as members send them: the owner's own bytes and signature. So members that forward them cannot forge
-/// or drop anything.
+/// [`Facts`] as they are sent between members: the original JSON bytes with their author's signature. A member that
+/// forwards them cannot forge or drop any field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedFacts {
     node: NodeId,
@@ -65,19 +77,34 @@ pub struct SignedFacts {
     signature: Vec<u8>,
 }
 
+/// The maximum size of a member's [`Facts`] as JSON, in bytes.
 pub const FACTS_SIZE_MAX: usize = 16 * 1024;
 
+/// Why [`Facts`] could not be signed or verified.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FactsError {
+    /// The JSON has this many bytes, which exceeds [`FACTS_SIZE_MAX`].
     #[error("facts of {0} bytes; at most 16 KiB are accepted")]
     TooLarge(usize),
+    /// The signature is not from the member that the facts name.
     #[error("the facts of {0:?} are not signed by it")]
     Forged(NodeId),
+    /// The JSON is invalid, or contradicts the unsigned header.
     #[error("the facts of {node:?} cannot be read: {why}")]
-    Malformed { node: NodeId, why: String },
+    Malformed {
+        /// The member that the facts name.
+        node: NodeId,
+        /// A description of the defect.
+        why: String,
+    },
 }
 
 impl SignedFacts {
+    /// Serialises `facts` and signs them with `key`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the JSON cannot be produced or exceeds [`FACTS_SIZE_MAX`].
     pub fn sign(facts: &Facts, key: &SecretKey) -> Result<Self, FactsError> {
         let json = serde_json::to_vec(facts)
             .map_err(|error| FactsError::Malformed { node: facts.node, why: error.to_string() })?;
@@ -88,17 +115,21 @@ impl SignedFacts {
         Ok(Self { node: facts.node, version: facts.version, json, signature })
     }
 
-    /// The machine named in the header; not verified.
+    /// Returns the member that the header names, without verifying the signature.
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// The version in the header; not verified.
+    /// Returns the [`Facts::version`] from the header, without verifying the signature.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// Checks size and signature, then decodes the facts.
+    /// Verifies the signature and decodes the facts.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the facts are too large, wrongly signed or malformed, or if they contradict the header.
     pub fn open(&self) -> Result<Facts, FactsError> {
         if self.json.len() > FACTS_SIZE_MAX {
             return Err(FactsError::TooLarge(self.json.len()));
@@ -119,8 +150,8 @@ impl SignedFacts {
     }
 }
 
-/// How a router translates a machine's addresses, as far as it matters for who can dial it. In the words of
-/// RFC 4787, *endpoint-independent mapping* is [`Easy`](Self::Easy), and every endpoint-dependent one is
+/// How a router translates a machine's addresses, which decides who can connect to the machine. In the terms of
+/// RFC 4787, *endpoint-independent mapping* is [`Easy`](Self::Easy), and every endpoint-dependent mapping is
 /// [`Symmetric`](Self::Symmetric).
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
@@ -132,16 +163,16 @@ pub enum NatKind {
     /// One public address for all peers: a peer that knows it can connect, once this machine has sent to the
     /// peer.
     Easy,
-    /// A different public port for every peer, so nobody can know the next one.
+    /// The router uses a different public port for every peer, so the next port cannot be predicted.
     Symmetric,
-    /// Too few peers have reported an address, or a newer version uses another word.
+    /// Too few peers have reported an address, or a newer version has reported an unknown kind.
     #[default]
     #[serde(other)]
     Unknown,
 }
 
 impl NatKind {
-    /// Its byte in the network protocol.
+    /// Returns the byte that encodes this kind in the network protocol.
     pub fn to_byte(self) -> u8 {
         match self {
             Self::Unknown => 0,
@@ -151,7 +182,7 @@ impl NatKind {
         }
     }
 
-    /// Reads that byte; values of newer versions become unknown.
+    /// Decodes the result of [`Self::to_byte`]. A value from a newer version becomes [`Self::Unknown`].
     pub fn from_byte(byte: u8) -> Self {
         match byte {
             1 => Self::None,
@@ -173,7 +204,7 @@ impl fmt::Display for NatKind {
     }
 }
 
-/// Which links a member has. Packets for others use them like any other link.
+/// How a member connects to the mesh. In every mode, its links also carry packets for other members.
 #[derive(
     Debug,
     Clone,
@@ -190,19 +221,21 @@ impl fmt::Display for NatKind {
 )]
 #[serde(rename_all = "snake_case")]
 pub enum LinkMode {
-    /// It dials others, and others dial it.
+    /// The member makes outgoing connections and accepts incoming connections.
     #[default]
     Full,
-    /// It dials others, and nobody dials it.
+    /// The member makes only outgoing connections.
     Outbound,
-    /// It has one link, which it dials: to its parent.
+    /// The member makes one outgoing connection, to its parent.
     Leaf,
 }
 
 impl LinkMode {
-    /// Reads the word in a member's facts. An unknown word of a newer version counts as `full`: such a member
-    /// refuses unwanted links itself.
-    pub(crate) fn lenient<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+    /// Deserialises a link mode, and treats an unknown mode from a newer version as `full`. That is safe, because
+    /// such a member rejects unwanted links itself.
+    pub(crate) fn deserialize_leniently<'de, D: serde::Deserializer<'de>>(
+        from: D,
+    ) -> Result<Self, D::Error> {
         let word = serde_json::Value::deserialize(from)?;
         Ok(serde_json::from_value(word).unwrap_or_default())
     }

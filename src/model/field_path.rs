@@ -1,5 +1,5 @@
-//! Paths in a JSON tree (`mesh.rings`, `modules."a.b"` or `/mesh/rings`), and changes at them, as `config
-//! set` and `config unset` make them.
+//! Paths in a JSON tree, such as `mesh.rings`, `modules."a.b"` or `/mesh/rings`, and the changes that `config set`
+//! and `config unset` make at a path.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,34 +9,42 @@ use serde_json::{Map, Value};
 
 use crate::json::Json;
 
-/// Most keys in one path: deeper trees are refused, so that no reader runs out of stack.
+/// The maximum number of keys in a path. Deeper trees are rejected, so that no parser overflows its stack.
 pub const DEPTH_MAX: usize = 64;
 
-/// Longest key in bytes.
+/// The maximum length of one key, in bytes.
 pub const KEY_LENGTH_MAX: usize = 1024;
 
 /// The keys from the root down to a value. The empty path is the root itself.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct FieldPath(Vec<String>);
 
+/// Why a [`FieldPath`] is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FieldPathError {
-    /// Two dots in a row, or a dot at either end.
+    /// The path has two dots in a row, or a dot at either end.
     #[error("{0:?} has an empty key; if that is intended, write \"\"")]
     EmptyKey(String),
-    /// A `"` that is not closed, or text next to a quoted key.
+    /// The path has an unclosed `"`, or text next to a quoted key.
     #[error("{0:?}: a quoted key ends with a quote, and then a dot or nothing follows")]
     Quote(String),
-    /// A `~` that is neither `~0` nor `~1` (RFC 6901, section 3).
+    /// The path has a `~` that is neither `~0` nor `~1` (RFC 6901, section 3).
     #[error("{0:?} has a '~' that is neither ~0 nor ~1")]
     Tilde(String),
+    /// The path has this many keys, which exceeds [`DEPTH_MAX`].
     #[error("the path has {0} keys; the limit is 64")]
     TooDeep(usize),
+    /// A key has this many bytes, which exceeds [`KEY_LENGTH_MAX`].
     #[error("the key has {0} bytes; the limit is 1024")]
     KeyTooLong(usize),
 }
 
 impl FieldPath {
+    /// Creates a path from its keys, outermost first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there are more than [`DEPTH_MAX`] keys, or if a key is longer than [`KEY_LENGTH_MAX`].
     pub fn from_keys<K: Into<String>>(
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Self, FieldPathError> {
@@ -50,40 +58,44 @@ impl FieldPath {
         }
     }
 
+    /// Returns the empty path, which refers to the whole tree.
     pub fn root() -> Self {
         Self::default()
     }
 
+    /// Returns the keys of the path, outermost first.
     pub fn keys(&self) -> &[String] {
         &self.0
     }
 
+    /// Returns whether the path is empty, and so refers to the whole tree.
     pub fn is_root(&self) -> bool {
         self.0.is_empty()
     }
 
+    /// Returns this path with `key` appended. The limits on depth and key length are not checked.
     pub fn join(&self, key: impl Into<String>) -> Self {
         let mut keys = self.0.clone();
         keys.push(key.into());
         Self(keys)
     }
 
-    /// This path without its last key; the root stays the root.
+    /// Returns this path without its last key. The parent of the root is the root.
     pub fn parent(&self) -> Self {
         Self(self.0.split_last().map_or_else(Vec::new, |(_, parents)| parents.to_vec()))
     }
 
-    /// This path below `parent`: `config` + `mesh.rings` = `config.mesh.rings`.
+    /// Returns this path prefixed with `parent`. For example, `mesh.rings` under `config` is `config.mesh.rings`.
     pub fn under(&self, parent: &Self) -> Self {
         Self(parent.0.iter().chain(&self.0).cloned().collect())
     }
 
-    /// This path relative to `parent`; none when it is not below it.
+    /// Returns this path without the prefix `parent`, or `None` if it does not start with `parent`.
     pub fn relative_to(&self, parent: &Self) -> Option<Self> {
         self.0.strip_prefix(parent.0.as_slice()).map(|rest| Self(rest.to_vec()))
     }
 
-    /// The value at this path of `tree`. A number can also be an index into a list.
+    /// Returns the value at this path in `tree`, if there is one. A numeric key can index into an array.
     pub fn find<'v>(&self, tree: &'v Value) -> Option<&'v Value> {
         self.0.iter().try_fold(tree, |value, key| match value {
             Value::Object(map) => map.get(key),
@@ -108,7 +120,7 @@ impl FromStr for FieldPath {
     }
 }
 
-/// JSON pointer (RFC 6901) without its first `/`.
+/// Splits a JSON pointer (RFC 6901) into keys. `pointer` is `text` without its leading `/`.
 fn parse_pointer(text: &str, pointer: &str) -> Result<Vec<String>, FieldPathError> {
     let unescape = |part: &str| {
         let mut key = String::with_capacity(part.len());
@@ -128,7 +140,7 @@ fn parse_pointer(text: &str, pointer: &str) -> Result<Vec<String>, FieldPathErro
     pointer.split('/').map(unescape).collect()
 }
 
-/// Keys joined by dots; a key in JSON quotes may contain anything.
+/// Splits a dotted path into keys. A key that is quoted as a JSON string may contain any character.
 fn parse_dotted(text: &str) -> Result<Vec<String>, FieldPathError> {
     let mut keys = Vec::new();
     let mut rest = text;
@@ -155,10 +167,12 @@ fn parse_dotted(text: &str) -> Result<Vec<String>, FieldPathError> {
     }
 }
 
+/// Truncates user input for an error message.
 fn shorten(text: &str) -> String {
     text.chars().take(200).collect()
 }
 
+/// Returns whether `key` can appear in a dotted path without quotes.
 fn is_plain(key: &str) -> bool {
     !key.is_empty()
         && key.chars().all(|character| character.is_alphanumeric() || "_-@:$".contains(character))
@@ -185,11 +199,24 @@ impl fmt::Display for FieldPath {
 #[serde(into = "WireChange", try_from = "WireChange")]
 pub enum FieldChange {
     /// Sets the value at `path` and replaces any old one.
-    Set { path: FieldPath, value: Value },
-    /// Like `Set`, with a value whose numbers [`Value`] would round.
-    SetExact { path: FieldPath, value: Json },
+    Set {
+        /// The path to write. Missing parent objects are created.
+        path: FieldPath,
+        /// The new value.
+        value: Value,
+    },
+    /// Sets a value like [`Self::Set`], but keeps the exact digits of numbers that [`Value`] would round.
+    SetExact {
+        /// The path to write. Missing parent objects are created.
+        path: FieldPath,
+        /// The new value, as JSON text.
+        value: Json,
+    },
     /// Removes the value at `path`. A missing value is not an error.
-    Unset { path: FieldPath },
+    Unset {
+        /// The path of the value to remove.
+        path: FieldPath,
+    },
 }
 
 /// A [`FieldChange`] in the format of the API. A path is `a.b.c` or `/a/b/c`.
@@ -215,7 +242,7 @@ impl From<FieldChange> for WireChange {
 }
 
 impl TryFrom<WireChange> for FieldChange {
-    /// Serde keeps only the message of an error.
+    /// A plain message is enough, because serde keeps only the text of an error.
     type Error = String;
 
     fn try_from(change: WireChange) -> Result<Self, Self::Error> {
@@ -232,18 +259,30 @@ impl TryFrom<WireChange> for FieldChange {
     }
 }
 
+/// Why a [`FieldChange`] cannot be applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FieldChangeError {
+    /// The path is empty. The whole tree cannot be replaced or removed.
     #[error("cannot change the root: give the path of a key")]
     Root,
     /// A value above the path is not an object.
     #[error("{path} is {found}, not an object, so it cannot contain keys")]
-    NotAnObject { path: FieldPath, found: &'static str },
+    NotAnObject {
+        /// The path of the parent value that is not an object.
+        path: FieldPath,
+        /// The JSON type of that value, such as "a number".
+        found: &'static str,
+    },
+    /// The new value would make the tree deeper than [`DEPTH_MAX`].
     #[error("{path} would be nested deeper than 64 levels")]
-    TooDeep { path: FieldPath },
+    TooDeep {
+        /// The path of the rejected change.
+        path: FieldPath,
+    },
 }
 
 impl FieldChange {
+    /// Returns the path whose value is set or removed.
     pub fn path(&self) -> &FieldPath {
         match self {
             Self::Set { path, .. } | Self::SetExact { path, .. } | Self::Unset { path } => path,
@@ -259,7 +298,7 @@ impl FieldChange {
         }
     }
 
-    /// The new value; none for a removal.
+    /// Returns the new value, or `None` if the change is a removal.
     pub fn json(&self) -> Option<Json> {
         match self {
             Self::Set { value, .. } => Some(Json::from(value)),
@@ -268,22 +307,30 @@ impl FieldChange {
         }
     }
 
-    /// Checks everything that does not depend on a tree.
+    /// Validates the change by itself, without a tree to apply it to.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the path is the root, or if the value would be nested deeper than [`DEPTH_MAX`].
     pub fn check(&self) -> Result<(), FieldChangeError> {
         if self.path().is_root() {
             return Err(FieldChangeError::Root);
         }
         match self {
-            Self::Set { path, value } => check_value(path, value, path.keys().len()),
+            Self::Set { path, value } => check_depth(path, value, path.keys().len()),
             Self::SetExact { path, value } => {
-                check_value(path, &value.to_value(), path.keys().len())
+                check_depth(path, &value.to_value(), path.keys().len())
             }
             Self::Unset { .. } => Ok(()),
         }
     }
 
-    /// Applies the change to `tree`, which becomes an object if it is not one. An object goes with its last
-    /// key, as in the document. An error leaves `tree` unchanged.
+    /// Applies the change to `tree`. Setting a value turns `tree` into an object if necessary. As in the document,
+    /// removing the last key of an object removes the object too.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`Self::check`] fails, or if a parent of the path is not an object. `tree` is then unchanged.
     pub fn apply(&self, tree: &mut Value) -> Result<(), FieldChangeError> {
         self.check()?;
         let Some((last, parents)) = self.path().keys().split_last() else {
@@ -294,16 +341,17 @@ impl FieldChange {
             return Ok(());
         };
         check_parents(self.path(), tree, parents)?;
-        let mut map = object(tree);
+
+        let mut map = ensure_object(tree);
         for key in parents {
-            map = object(map.entry(key.clone()).or_insert(Value::Null));
+            map = ensure_object(map.entry(key.clone()).or_insert(Value::Null));
         }
         map.insert(last.clone(), json.to_value());
         Ok(())
     }
 }
 
-/// Removes a key, and the objects above that have no other.
+/// Removes the key `last` below `parents`, and every parent object that becomes empty as a result.
 fn remove(tree: &mut Value, parents: &[String], last: &String) {
     let Value::Object(map) = tree else { return };
     let Some((first, rest)) = parents.split_first() else {
@@ -318,7 +366,8 @@ fn remove(tree: &mut Value, parents: &[String], last: &String) {
     }
 }
 
-fn object(value: &mut Value) -> &mut Map<String, Value> {
+/// Returns `value` as an object, after replacing any other type with an empty object.
+fn ensure_object(value: &mut Value) -> &mut Map<String, Value> {
     if !value.is_object() {
         *value = Value::Object(Map::new());
     }
@@ -328,15 +377,16 @@ fn object(value: &mut Value) -> &mut Map<String, Value> {
     }
 }
 
+/// Checks that every existing value along `parents` is an object or null.
 fn check_parents(
     path: &FieldPath,
     tree: &Value,
     parents: &[String],
 ) -> Result<(), FieldChangeError> {
-    let mut here = Some(tree);
+    let mut current = Some(tree);
     for (depth, key) in parents.iter().enumerate() {
-        here = here.and_then(|value| value.get(key.as_str()));
-        match here {
+        current = current.and_then(|value| value.get(key.as_str()));
+        match current {
             None | Some(Value::Null) => return Ok(()),
             Some(Value::Object(_)) => {}
             Some(other) => {
@@ -349,20 +399,21 @@ fn check_parents(
     Ok(())
 }
 
-fn check_value(path: &FieldPath, value: &Value, depth: usize) -> Result<(), FieldChangeError> {
+/// Checks that `value`, placed at `depth`, is not nested deeper than [`DEPTH_MAX`].
+fn check_depth(path: &FieldPath, value: &Value, depth: usize) -> Result<(), FieldChangeError> {
     if depth > DEPTH_MAX {
         return Err(FieldChangeError::TooDeep { path: path.clone() });
     }
     match value {
-        Value::Array(items) => items.iter().try_for_each(|item| check_value(path, item, depth + 1)),
+        Value::Array(items) => items.iter().try_for_each(|item| check_depth(path, item, depth + 1)),
         Value::Object(map) => {
-            map.values().try_for_each(|child| check_value(path, child, depth + 1))
+            map.values().try_for_each(|child| check_depth(path, child, depth + 1))
         }
         _ => Ok(()),
     }
 }
 
-/// The type of a value, for messages.
+/// Describes the JSON type of `value` for an error message, such as "a number".
 pub fn kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",

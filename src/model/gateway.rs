@@ -1,7 +1,8 @@
-//! The gateway: what it publishes, and the messages of its control socket.
+//! The routing table of the gateway, and the messages of its control socket.
 //!
-//! Each member of a computer hands in its own part, and the gateway merges them. So members that share a
-//! computer share a published port as well.
+//! The gateway is the reverse proxy that opens the published ports of a host. Each member on the host submits its
+//! own part of the table, and the gateway merges the parts. Members that share a host can therefore share a
+//! published port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,61 +20,68 @@ use crate::identity::NodeId;
 use crate::route_options::{AddressRange, RouteOptions};
 use crate::service::is_default;
 
-/// Version of the control messages and of the table on disk.
+/// The format version of the control messages and of the routing table on disk.
 pub const GATEWAY_VERSION: u32 = 1;
 
-/// Longest control message in bytes.
+/// The maximum size of a control message, in bytes.
 pub const GATEWAY_MESSAGE_MAX: usize = 4 * 1024 * 1024;
 
-/// Limit of listeners in a part, of routes in a listener and of backends in a route.
+/// The maximum number of listeners in a part, of routes in a listener, and of backends in a route.
 pub const GATEWAY_ENTRIES_MAX: usize = 4096;
 
-/// How long open requests and connections may go on after their task was replaced or their port was closed.
+/// How long open requests and connections may continue after their task was replaced or their port was closed.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What one member publishes on its computer.
+/// The part of the gateway's routing table that one member contributes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct GatewayPart {
     /// The member's cluster. Only members of one cluster share a service's backends or an `any` port.
     pub cluster: String,
-    /// An empty list takes back everything.
+    /// The ports that the member publishes. An empty list withdraws all of them.
     #[serde(default)]
     pub listeners: Vec<Listener>,
-    /// Members that have died. Everything that is open to them ends.
+    /// The members that have died. The gateway closes all requests and connections to them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub dead: BTreeSet<NodeId>,
-    /// Clients of its listeners that may say whom they forward for, besides those on loopback.
+    /// The proxies that are trusted to report the original client address. Proxies on loopback are always trusted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub trusted_proxies: Vec<AddressRange>,
     /// The ports on which connections of `trusted_proxies` begin with a header of the PROXY protocol.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub proxy_protocol_ports: Vec<u16>,
+    /// The member's mesh addresses, and the gateway's permission to change the network.
     #[serde(default)]
     pub machine: GatewayMachine,
+    /// The DNS names to serve to each running container of the member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub containers: Vec<ContainerNames>,
+    /// The services that each worker may reach through this gateway.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub workers: BTreeMap<NodeId, WorkerAccess>,
 }
 
-/// What the gateway of a worker may ask this one for.
+/// The services and ports that a worker's gateway may reach through this gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkerAccess {
-    /// Its mesh addresses, from which nobody else can send.
+    /// The worker's mesh addresses, which no other machine can use as a source address.
     pub addresses: BTreeSet<IpAddr>,
-    /// `APP/SERVICE` of all that share a network with its tasks. It reaches every port of these.
+    /// The services, as `APP/SERVICE`, that share a network with the worker's tasks. The worker may reach all their
+    /// ports.
     pub services: BTreeSet<String>,
-    /// The [`service_port`] behind each port that it publishes.
+    /// The [`service_port`] behind each port that the worker publishes.
     pub ports: BTreeSet<String>,
 }
 
 impl WorkerAccess {
-    /// `port` is a [`service_port`], perhaps with `/` and more after it.
+    /// Returns whether `port` belongs to a service that shares a network with the worker's tasks. `port` is a
+    /// [`service_port`], optionally followed by `/` and a suffix.
     pub fn is_neighbour(&self, port: &str) -> bool {
         port.split_once(':').is_some_and(|(service, _)| self.services.contains(service))
     }
 
+    /// Returns whether the worker may connect to `port`, because it shares a network with the service or publishes
+    /// the port.
     pub fn reaches(&self, port: &str) -> bool {
         self.is_neighbour(port)
             || self.ports.contains(port)
@@ -81,106 +89,123 @@ impl WorkerAccess {
     }
 }
 
-/// The services that a running container finds when it asks Docker's name server.
+/// The service names that one running container can resolve through Docker's DNS server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerNames {
-    /// The file of its network namespace.
+    /// The path of the container's network namespace file.
     pub namespace: PathBuf,
+    /// The address to which each service name resolves.
     pub addresses: BTreeMap<String, Ipv4Addr>,
 }
 
-/// What the gateway must know about its member's network.
+/// The network settings of a member that the gateway needs.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GatewayMachine {
-    /// The member's addresses on the mesh's interface. Without any, it reaches others through streams.
+    /// The member's addresses on the mesh interface. If there are none, the gateway reaches other members through
+    /// streams.
     pub mesh_addresses: Vec<IpAddr>,
-    /// Where the IPv4 addresses of all members are.
+    /// The address ranges that contain the IPv4 mesh addresses of all members.
     pub mesh_ranges: Vec<RangeInclusive<IpAddr>>,
-    /// Whether the gateway may add routes and firewall rules, to show tasks their clients' addresses.
+    /// Whether the gateway may add routes and firewall rules, so that tasks see the real addresses of their
+    /// clients.
     pub may_change_network: bool,
 }
 
-/// In place of a port: the one that the client has asked for.
+/// A wildcard for a backend's port: the gateway uses the same port that the client connected to.
 pub const EVERY_PORT: u16 = 0;
 
+/// An address and port on which the gateway accepts traffic, with the routes for that traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
-    /// Unique in its part, such as `shop/web:80`. Answers name it.
+    /// A name that is unique within the [`GatewayPart`], such as `shop/web:80`. Responses refer to the listener by
+    /// this name.
     pub name: String,
-    /// `::` stands for all addresses, also those of IPv4; `0.0.0.0` for all of IPv4.
+    /// The IP address to listen on. `::` means all IPv6 and IPv4 addresses, and `0.0.0.0` means all IPv4 addresses.
     pub address: IpAddr,
-    /// None: any free port. The answer says which. The listener keeps it as long as it has this name. In a
-    /// network of containers, None stands for every port.
+    /// The port to listen on. With `None`, the gateway picks a free port, reports it, and keeps it for as long as
+    /// the listener has this name. In a container network, `None` means every port.
     #[serde(default)]
     pub port: Option<u16>,
+    /// The protocol that clients use.
     pub protocol: Protocol,
-    /// For `tcp` and `udp`: exactly one, for every host and path.
+    /// The routes for incoming traffic. A TCP or UDP listener has exactly one route.
     pub routes: Vec<Route>,
-    /// Whether it is for other members' gateways, which ask for it by its name. It has no socket, and nothing
-    /// waits for a task there: the caller knows other members.
+    /// Whether the listener serves only the gateways of other members, which ask for it by name. An internal
+    /// listener has no socket. It does not wait for a task to become ready, because the caller can try other
+    /// members.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_internal: bool,
-    /// The containers' network in which it listens, instead of the machine's networks.
+    /// The container network to listen in. `None` means the host's own networks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<ContainerNetwork>,
 }
 
+/// The protocol that a [`Listener`] serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Protocol {
-    /// Passes on connections as they are.
+    /// TCP connections, which are forwarded unchanged.
     Tcp,
-    /// Passes on datagrams; those from one source go to one backend.
+    /// UDP datagrams. All datagrams from one source go to the same backend.
     Udp,
     /// HTTP/1.1, HTTP/2, and protocols that begin as HTTP/1.1, such as `websocket`.
     Http,
-    /// The same over TLS, with the certificates of [`GatewayTls`].
+    /// HTTP over TLS, with the certificates of [`GatewayTls`].
     Https,
 }
 
 impl Protocol {
+    /// Returns whether requests can be routed by host name and path, which is true for HTTP and HTTPS.
     pub fn has_routes(self) -> bool {
         matches!(self, Self::Http | Self::Https)
     }
 }
 
+/// A rule that sends the traffic for one host name and path prefix to a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
-    /// A host name, or `*.example.com` for all names directly below it. None: every host without a route.
+    /// The host name to match. `*.example.com` matches all names directly below `example.com`, and `None` matches
+    /// every host that has no other route.
     #[serde(default)]
     pub host: Option<String>,
-    /// The beginning of the path: `/api` covers `/api` and `/api/x`, not `/apis`. The longest wins.
+    /// The path prefix to match: `/api` matches `/api` and `/api/x`, but not `/apis`. The longest prefix wins.
     #[serde(default = "root_path")]
     pub path: String,
-    /// The service, such as `shop/web`.
+    /// The service that receives the traffic, such as `shop/web`.
     pub service: String,
-    /// Its tasks. While none is ready, requests wait for some seconds.
+    /// The tasks or members to forward to. While no backend is ready, requests wait for a few seconds.
     #[serde(default)]
     pub backends: Vec<Backend>,
-    /// Requests with its key go to its replicas, and to `backends` only if none of those takes them.
+    /// The settings for hash-based load balancing. A request with the hash key goes to one of these replicas, and
+    /// falls back to `backends` only if no replica accepts it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hashing: Option<Hashing>,
+    /// The redirects, authentication and path rewriting to apply to HTTP requests.
     #[serde(default, skip_serializing_if = "is_default")]
     pub options: RouteOptions,
+    /// The clients that may use the route.
     #[serde(default, skip_serializing_if = "Access::is_unlimited")]
     pub access: Access,
 }
 
-/// `balance: hash`.
+/// The settings of `balance: hash`, which sends requests with the same key to the same replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hashing {
+    /// The part of a request that is hashed.
     pub key: HashKey,
+    /// The replicas among which the keys are distributed.
     pub replicas: Vec<Replica>,
 }
 
-/// What owns keys: a task, and those that take its place later.
+/// A target of hash-based load balancing: a task, and the tasks that later replace it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
-    /// It alone decides which keys these are, and is the same on all members.
+    /// The name that alone decides which keys the replica gets. It is the same on all members.
     pub name: String,
+    /// The member that runs the replica.
     pub node: NodeId,
-    /// It leads to no other replica.
+    /// The backend that leads to this replica and to no other.
     pub backend: Backend,
 }
 
@@ -188,23 +213,29 @@ fn root_path() -> String {
     "/".to_owned()
 }
 
-/// A task that answers, or all ready tasks of another member.
+/// A destination for traffic: one local task, or all ready tasks of another member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Backend {
-    /// The task's id, or the member's.
+    /// The id of the task, or the id of the member if the backend is another member.
     pub task: String,
+    /// The address to which the gateway connects.
     pub address: BackendAddress,
+    /// Whether the backend accepts new traffic or is draining.
     #[serde(default)]
     pub state: BackendState,
 }
 
+/// The address of a [`Backend`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum BackendAddress {
-    /// A task of this computer. Its port may be [`EVERY_PORT`].
+    /// A task on this host. The port may be [`EVERY_PORT`].
     Task(SocketAddr),
-    /// The same if each connection must begin with a header of the PROXY protocol.
-    Proxied { proxied: SocketAddr },
+    /// A task on this host that expects each connection to begin with a PROXY protocol header.
+    Proxied {
+        /// The address of the task.
+        proxied: SocketAddr,
+    },
     /// The gateway of another member, which knows its ready tasks.
     Member(MemberPort),
 }
@@ -212,10 +243,11 @@ pub enum BackendAddress {
 /// A service port of another member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MemberPort {
+    /// The member that runs the service's tasks.
     pub node: NodeId,
-    /// See [`service_port`].
+    /// The name of the port, as [`service_port`] formats it.
     pub port: String,
-    /// The API's socket of an agent on this computer, which opens a stream to the member.
+    /// The API socket of an agent on this host, through which the gateway opens a stream to the member.
     pub agent: PathBuf,
 }
 
@@ -236,209 +268,259 @@ impl fmt::Display for BackendAddress {
     }
 }
 
-/// The name of a service's port, such as `shop/web:8000/http`. It is the same on all members.
+/// Returns the name of a service's port, such as `shop/web:8000/http`. The name is the same on all members.
 pub fn service_port(app: &str, service: &str, port: u16, protocol: Protocol) -> String {
     let protocol = match protocol {
         Protocol::Tcp => "tcp",
         Protocol::Udp => "udp",
-        // Encryption ends at the gateway that visitors reach.
+        // TLS terminates at the gateway that the client connects to.
         Protocol::Http | Protocol::Https => "http",
     };
     format!("{app}/{service}:{port}/{protocol}")
 }
 
+/// Whether a [`Backend`] receives new traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackendState {
+    /// The backend receives new requests and connections.
     #[default]
     Ready,
-    /// It finishes the open ones and gets no others. A backend that is taken out of the table drains as well.
+    /// The backend finishes its open requests and connections, but gets no new ones. A backend that is removed from
+    /// the table drains too.
     Draining,
 }
 
+/// The versioned envelope around every message on the gateway's control socket.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct GatewayMessage<T> {
-    /// [`GATEWAY_VERSION`] of the sender.
+    /// The sender's [`GATEWAY_VERSION`].
     pub version: u32,
     /// A [`GatewayRequest`] or [`GatewayAnswer`].
     pub message: T,
 }
 
 impl<T> GatewayMessage<T> {
+    /// Wraps `message` with the current [`GATEWAY_VERSION`].
     pub fn new(message: T) -> Self {
         Self { version: GATEWAY_VERSION, message }
     }
 }
 
-/// What the gateway is asked on its control socket: a line of JSON, answered by another.
+/// A request on the gateway's control socket. Each request and each response is one line of JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GatewayRequest {
-    /// Replaces the part of this owner. The answer `held` comes when the change holds: from then on no
-    /// backend that drains gets a new request.
+    /// Replaces one member's part of the routing table. The gateway responds with [`GatewayAnswer::Held`] once the
+    /// change is in effect. From then on, no draining backend gets a new request.
     Put {
-        /// The member's id.
+        /// The id of the member that submits the part.
         owner: String,
+        /// The member's new listeners and settings.
         part: GatewayPart,
     },
-    /// Replaces what this owner knows about TLS. The answer `held` says what became of the ports 80 and 443.
+    /// Replaces one member's TLS settings. The response [`GatewayAnswer::Held`] reports the state of ports 80 and
+    /// 443.
     PutTls {
-        /// The member's id.
+        /// The id of the member that submits the settings.
         owner: String,
+        /// The member's certificates and HTTPS hosts.
         tls: GatewayTls,
     },
+    /// Asks for the gateway's version and traffic counters.
     Status,
-    /// No answer follows: from here on, the gateway of another member talks on this connection.
+    /// Turns this connection into a tunnel from the gateway of another member. There is no response.
     Peer {
-        /// The id of the member whose tasks it wants.
+        /// The id of the local member whose tasks the other gateway wants to reach.
         owner: String,
-        /// Set if that member is a worker.
+        /// The id of the calling member if it is a worker, whose access is restricted.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         worker: Option<NodeId>,
     },
-    /// Asks for the list of listening sockets. Only a newer gateway does so, and the next two as well.
+    /// Starts a handover: a newer gateway asks for the list of listening sockets.
     TakeOver,
-    /// Asks for the sockets themselves, one with each byte. No line follows.
+    /// Continues a handover: asks for the file descriptors of the sockets, each sent with one byte. No JSON
+    /// response follows.
     Sockets,
-    /// The newer gateway accepts connections: the older one stops that, and finishes its own.
+    /// Finishes a handover: the newer gateway accepts connections now, so the older gateway stops accepting and
+    /// drains.
     Leave,
 }
 
+/// The gateway's response to a [`GatewayRequest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GatewayAnswer {
-    /// The part holds, but for the listeners that have an error. Those are tried again every few seconds.
+    /// The change is in effect, except for the listeners with an error. The gateway retries those every few
+    /// seconds.
     Held {
-        /// One for each listener of the part.
+        /// The state of each listener of the submitted part.
         listeners: Vec<ListenerReport>,
     },
+    /// The response to [`GatewayRequest::Status`].
     Status(GatewayStatus),
-    /// The sockets that `sockets` will bring, in this order.
+    /// The response to [`GatewayRequest::TakeOver`].
     HandOver {
+        /// The sockets that [`GatewayRequest::Sockets`] will transfer, in this order.
         sockets: Vec<HandedSocket>,
-        /// What each owner knows about TLS. It is on no disk.
+        /// The TLS settings of each member, with the member's id. They must be sent because they are never written
+        /// to disk.
         #[serde(default)]
         tls: Vec<(String, GatewayTls)>,
     },
-    /// A newer gateway answers on the control socket: connect again.
+    /// A newer gateway has taken over the control socket. The client must reconnect.
     Moved,
-    /// Nothing changed.
+    /// The gateway has rejected the request, and has changed nothing.
     Refused {
-        /// For a person.
+        /// The reason, as a message for users.
         why: String,
     },
 }
 
+/// The result of opening one [`Listener`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListenerReport {
-    /// The listener's name in its owner's part.
+    /// The [`Listener::name`] that this report is about.
     pub name: String,
-    /// Where it listens, with the port that was chosen. None if it does not.
+    /// The bound address, including the port that the gateway picked. `None` if the listener is not open.
     pub address: Option<SocketAddr>,
-    /// Why it does not listen, or why it ignores one of its routes.
+    /// Why the listener is not open, or why the gateway ignores one of its routes.
     pub error: Option<ListenerError>,
 }
 
+/// Why the gateway cannot open a listener or use one of its routes.
 #[derive(
     Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum ListenerError {
-    /// Another program listens there.
+    /// Another process is listening on the port.
     #[error("port {port} is taken{}", by.as_deref().map(|by| format!(" by {by}")).unwrap_or_default())]
     Taken {
+        /// The port that is in use.
         port: u16,
-        /// The program, if it could be found out.
+        /// The process that uses the port, if it could be identified.
         by: Option<String>,
     },
     /// Another service has the same address, host and path.
     #[error("{address} already leads to {service} of cluster {cluster}")]
-    Conflict { address: String, service: String, cluster: String },
+    Conflict {
+        /// The contested address.
+        address: String,
+        /// The service that already has the route.
+        service: String,
+        /// The cluster of that service.
+        cluster: String,
+    },
     /// The gateway is not root, and the port is below 1024.
     #[error("cannot listen on {address}: permission denied")]
-    Denied { address: String },
+    Denied {
+        /// The address that could not be bound.
+        address: String,
+    },
+    /// Binding the socket has failed for another reason.
     #[error("cannot listen on {address}: {why}")]
-    Failed { address: String, why: String },
+    Failed {
+        /// The address that could not be bound.
+        address: String,
+        /// The error message.
+        why: String,
+    },
 }
 
+/// The version and the traffic counters of a running gateway.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct GatewayStatus {
+    /// The version of raptor that the gateway runs.
     pub build: String,
-    /// Tells builds of one version apart.
+    /// An id that distinguishes different builds of the same version.
     #[serde(default)]
     pub build_id: String,
+    /// The process id of the gateway.
     pub pid: u32,
-    /// It has not been able to give root up.
+    /// Whether the gateway still runs as root, because it could not drop its privileges.
     #[serde(default)]
     pub is_root: bool,
-    /// Every backend that is in the table or still has something open.
+    /// The counters of every backend that is in the table or still has open traffic.
     pub backends: Vec<BackendCounts>,
-    /// Every route of the table.
+    /// The counters of every route in the table.
     pub routes: Vec<RouteTotals>,
 }
 
 impl GatewayStatus {
-    /// What is open to a task: 0 means that it can be stopped.
+    /// Returns the number of open requests and connections to `task`. At 0, the task can be stopped safely.
     pub fn open(&self, task: &str) -> u64 {
         let of_task = self.backends.iter().filter(|backend| backend.task == task);
         of_task.map(|backend| backend.requests + backend.connections).sum()
     }
 }
 
+/// The traffic that is currently open to one backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendCounts {
-    /// The task's id, or the member's.
+    /// The id of the task, or the id of the member if the backend is another member.
     pub task: String,
+    /// The address to which the gateway connects.
     pub address: BackendAddress,
-    /// HTTP requests whose answer is not complete.
+    /// The number of HTTP requests whose response is not complete.
     pub requests: u64,
-    /// TCP connections, also those that began as HTTP, and UDP sources.
+    /// The number of open TCP connections, including upgraded HTTP connections, plus the number of UDP sources.
     pub connections: u64,
 }
 
+/// The cumulative traffic counters of one route.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RouteTotals {
+    /// The cluster that the service belongs to.
     pub cluster: String,
+    /// The service that receives the traffic, such as `shop/web`.
     pub service: String,
-    /// Where the gateway listens.
+    /// The address on which the gateway listens for this route.
     pub listener: SocketAddr,
+    /// The host name that the route matches, or `None` for the default route.
     pub host: Option<String>,
-    /// The beginning of the path.
+    /// The path prefix that the route matches.
     pub path: String,
-    /// HTTP requests, TCP connections or UDP sources.
+    /// The total number of HTTP requests, TCP connections or UDP sources.
     pub requests: u64,
-    /// Those that the gateway could not pass on, and answers with status 500 to 599.
+    /// The number of requests that could not be forwarded, or that got a response with a 5xx status.
     pub errors: u64,
-    /// Sum of the times until the answer began, in seconds.
+    /// The sum of the latencies until each response began, in seconds.
     pub seconds: f64,
 }
 
+/// A listening socket that a gateway passes to its successor in a handover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandedSocket {
+    /// The address to which the socket is bound.
     pub address: SocketAddr,
+    /// True for a UDP socket, and false for a TCP socket.
     pub is_udp: bool,
 }
 
+/// The standard port of HTTP.
 pub const HTTP_PORT: u16 = 80;
+/// The standard port of HTTPS.
 pub const HTTPS_PORT: u16 = 443;
 
-/// Where ACME looks for the answer to its challenge (RFC 8555, 8.3).
+/// The path prefix under which an ACME server fetches the response to an HTTP challenge (RFC 8555, section 8.3).
 pub const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 
-/// What one member knows about TLS. The gateway keeps the keys in memory only.
+/// The TLS settings that one member gives to the gateway. The gateway keeps the private keys only in memory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GatewayTls {
-    /// The port of each host that is published as `https`, as its visitors see it. Their requests to
-    /// `http` are redirected there.
+    /// The public HTTPS port of each host name that is published with `https`. Plain HTTP requests for the host are
+    /// redirected to that port.
     pub hosts: BTreeMap<String, u16>,
+    /// The certificates to serve, by host name.
     pub certificates: BTreeMap<String, TlsCertificate>,
-    /// The thumbprint of the ACME account's key. With it, every gateway can answer every challenge for this
-    /// account.
+    /// The thumbprint of the ACME account's key. With the thumbprint, every gateway can respond to every challenge
+    /// for this account.
     pub acme_thumbprint: Option<String>,
-    /// Where the gateway listens for what visitors send to port 80.
+    /// The local port that receives the traffic which clients send to port 80.
     pub http_port: u16,
-    /// The same for port 443.
+    /// The local port that receives the traffic which clients send to port 443.
     pub https_port: u16,
 }
 
@@ -454,23 +536,27 @@ impl Default for GatewayTls {
     }
 }
 
+/// A certificate chain with its private key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TlsCertificate {
-    /// The certificate and those between it and its root, as PEM.
+    /// The certificate followed by its intermediate certificates, in PEM format.
     pub chain: String,
+    /// The private key of the first certificate in the chain.
     pub key: PrivateKeyPem,
 }
 
-/// A private key as PEM. Its text is in no log.
+/// A private key in PEM format. It is hidden in `Debug` output, and wiped from memory when dropped.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PrivateKeyPem(String);
 
 impl PrivateKeyPem {
+    /// Wraps the PEM text of a private key, without validating it.
     pub fn new(pem: String) -> Self {
         Self(pem)
     }
 
+    /// Returns the secret PEM text, which must not be logged.
     pub fn reveal(&self) -> &str {
         &self.0
     }
@@ -488,22 +574,24 @@ impl Drop for PrivateKeyPem {
     }
 }
 
-/// Networks with longer prefixes have too few addresses to share.
+/// The longest prefix that leaves enough addresses to split a network between containers and the gateway.
 const PREFIX_LENGTH_MAX: u32 = 27;
 
-/// A network of containers on this machine. The upper half of its addresses belongs to the gateway.
+/// A container network on this host. Containers use the lower half of its addresses, and the gateway the upper
+/// half.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ContainerNetwork {
-    /// The machine's bridge, such as `br-0123456789ab`.
+    /// The name of the network's bridge interface, such as `br-0123456789ab`.
     pub bridge: String,
     /// The first address of the network.
     pub subnet: Ipv4Addr,
-    /// How many bits of an address all have in common.
+    /// The CIDR prefix length, such as 16 for `172.18.0.0/16`.
     pub prefix_length: u32,
 }
 
 impl ContainerNetwork {
-    /// The network with this subnet, such as `172.18.0.0/16`. None if it cannot be shared.
+    /// Parses a subnet such as `172.18.0.0/16`. Returns `None` if the network is malformed or not
+    /// [valid](Self::is_valid).
     pub fn new(bridge: &str, subnet: &str) -> Option<Self> {
         let (subnet, prefix_length) = subnet.split_once('/')?;
         let network = Self {
@@ -514,6 +602,8 @@ impl ContainerNetwork {
         network.is_valid().then_some(network)
     }
 
+    /// Returns whether the bridge has a safe interface name, and the subnet is aligned and has a prefix from /8 to
+    /// /27.
     pub fn is_valid(&self) -> bool {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         (1..=15).contains(&self.bridge.len())
@@ -522,29 +612,33 @@ impl ContainerNetwork {
             && u32::from(self.subnet).trailing_zeros() >= 32 - self.prefix_length
     }
 
-    /// The lower half, for containers: `172.18.0.0/17`.
+    /// Returns the lower half of the network, which containers use, such as `172.18.0.0/17`.
     pub fn containers(&self) -> String {
         format!("{}/{}", self.subnet, self.prefix_length + 1)
     }
 
-    /// The upper half, for the gateway: `172.18.128.0/17`.
+    /// Returns the upper half of the network, which the gateway uses, such as `172.18.128.0/17`.
     pub fn gateway(&self) -> String {
         format!("{}/{}", Ipv4Addr::from(self.middle()), self.prefix_length + 1)
     }
 
-    /// The address with this number from 1, if the upper half has so many.
+    /// Returns the gateway's address with this `number`, counting from 1, or `None` if the upper half is too small.
     pub fn address(&self, number: u32) -> Option<Ipv4Addr> {
-        // The last is for broadcasts.
-        let is_there = (1..self.half() - 1).contains(&number);
-        is_there.then(|| Ipv4Addr::from(self.middle() + number))
+        // The last address of the network is the broadcast address.
+        if !(1..self.half_size() - 1).contains(&number) {
+            return None;
+        }
+        Some(Ipv4Addr::from(self.middle() + number))
     }
 
-    fn half(&self) -> u32 {
+    /// Returns the number of addresses in each half of the network.
+    fn half_size(&self) -> u32 {
         1 << (31 - self.prefix_length)
     }
 
+    /// Returns the first address of the upper half.
     fn middle(&self) -> u32 {
-        u32::from(self.subnet) | self.half()
+        u32::from(self.subnet) | self.half_size()
     }
 }
 

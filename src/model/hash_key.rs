@@ -1,25 +1,28 @@
-//! `x-raptor: {balance: hash, hash_key: ...}`: the part of a request that chooses its task.
+//! The setting `x-raptor: {balance: hash, hash_key: ...}`, which routes similar requests to the same task.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+/// The part of an HTTP request that is hashed to choose a task.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum HashKey {
-    /// Without the query.
+    /// The path of the request, without the query.
     #[default]
     Path,
-    /// The path with the query.
+    /// The path of the request, including the query.
     Uri,
-    /// The address that the connection comes from.
+    /// The IP address of the client.
     Client,
-    /// Its name is in lower case.
+    /// The value of the header with this name, which is in lower case.
     Header(String),
+    /// The value of the cookie with this name.
     Cookie(String),
 }
 
+/// The error for a string that is not a valid [`HashKey`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a hash key")]
 pub struct HashKeyError(String);
@@ -41,7 +44,7 @@ impl FromStr for HashKey {
     }
 }
 
-/// What a header or a cookie may be called (RFC 9110, 5.6.2).
+/// Returns whether `name` is a valid name for a header or a cookie (RFC 9110, section 5.6.2).
 fn is_token(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
     !name.is_empty() && name.bytes().all(is_allowed)

@@ -26,17 +26,18 @@ pub enum HookEvent {
     Deployed,
     /// A new revision did not become ready. Runs on the member of the app.
     DeployFailed,
-    /// A task has ended many times without becoming ready. Runs on its member.
+    /// A task has exited many times without becoming ready. Runs on the task's member.
     TaskFailing,
-    /// The copy of a volume is older than two intervals. Runs on the member that plans the apps.
+    /// The latest snapshot of a volume is older than two intervals. Runs on the coordinator.
     CopyLate,
-    /// Somebody ran `raptor events send`. Runs once on each machine that was a member then.
+    /// A user ran `raptor events send`. Runs once on each machine that was a member then.
     UserEvent,
     /// The ring's token has arrived. Runs on that member.
     Tick,
 }
 
 impl HookEvent {
+    /// Every event that can run hooks.
     pub const ALL: [Self; 11] = [
         Self::AfterStartInstance,
         Self::AfterSlave,
@@ -68,7 +69,7 @@ impl HookEvent {
         }
     }
 
-    /// Its name in the configuration.
+    /// Returns the name of the event in the configuration, such as `after_mesh`.
     pub fn name(self) -> &'static str {
         match self {
             Self::AfterStartInstance => "after_start_instance",
@@ -86,17 +87,18 @@ impl HookEvent {
     }
 }
 
-/// A command that runs after an event. `sh -c` runs both texts, with the event as JSON on standard input.
+/// A command that runs after an event. The predicate and the command run with `sh -c`, and get the event as JSON on
+/// standard input.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Hook {
-    /// The event that triggers it.
+    /// The event that triggers the hook.
     pub event: HookEvent,
-    /// Condition: the hook runs only if this command exits with status 0. Empty: it always runs.
+    /// A command that must exit with status 0 for the hook to run. If empty, the hook always runs.
     pub predicate: String,
     /// The command to run.
     pub command: String,
-    /// Time limit of each of the two commands, in milliseconds.
+    /// The timeout for the predicate and for the command, in milliseconds.
     pub timeout_ms: u64,
 }
 
@@ -112,11 +114,13 @@ impl Default for Hook {
 }
 
 impl Hook {
+    /// Returns the timeout that applies to the predicate and to the command separately.
     pub fn timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms)
     }
 }
 
+/// The configured hooks, by name.
 pub type Hooks = BTreeMap<String, Hook>;
 
 #[cfg(test)]

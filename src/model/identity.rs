@@ -1,7 +1,7 @@
-//! A machine's identity: one Ed25519 key, and what follows from it.
+//! The identity of a machine: one Ed25519 key, and the id and address that are derived from it.
 //!
-//! The same key signs what a machine writes, authenticates it to its peers (as the corresponding X25519 key),
-//! and determines its mesh address.
+//! The same key signs what a machine writes, authenticates the machine to its peers (as the corresponding X25519
+//! key), and determines its mesh address.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,16 +18,16 @@ use zeroize::Zeroizing;
 
 use crate::cluster::ClusterId;
 
-/// First byte of every mesh address, as in cjdns: the private `fc00::/8`.
+/// The first byte of every mesh address. As in cjdns, the addresses are in the private range `fc00::/8`.
 const ADDRESS_PREFIX: u8 = 0xfc;
 
-/// A machine's secret Ed25519 key. Wiped from memory when dropped; never printed.
+/// A machine's secret Ed25519 key. It is wiped from memory when dropped, and hidden in `Debug` output.
 #[derive(Clone)]
 pub struct SecretKey(SigningKey);
 
 impl SecretKey {
-    /// Generates keys from `random` until one has an address that starts with `fc` (256 tries on average), so
-    /// that the address alone proves the key.
+    /// Generates keys from `random` until a key's address starts with `fc`, which takes 256 tries on average. The
+    /// address is a hash of the public key, so the address alone authenticates the key.
     pub fn generate(mut random: impl FnMut(&mut [u8; 32])) -> Self {
         let mut seed = Zeroizing::new([0u8; 32]);
         loop {
@@ -39,27 +39,34 @@ impl SecretKey {
         }
     }
 
-    /// Reads a key as [`SecretKey::to_seed`] wrote it.
+    /// Restores a key from the seed that [`SecretKey::to_seed`] has returned.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the public key is not a valid [`NodeId`], which means that [`Self::generate`] did not make this
+    /// seed.
     pub fn from_seed(seed: &[u8; 32]) -> Result<Self, IdentityError> {
         let key = SigningKey::from_bytes(seed);
         NodeId::from_bytes(&key.verifying_key().to_bytes())?;
         Ok(Self(key))
     }
 
+    /// Returns the secret seed from which the key can be restored.
     pub fn to_seed(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.0.to_bytes())
     }
 
+    /// Returns the public key, which is the machine's id.
     pub fn node_id(&self) -> NodeId {
         NodeId(self.0.verifying_key().to_bytes())
     }
 
-    /// Signs `message` in `domain`: a signature made for one purpose is not valid for another.
+    /// Signs `message` for the purpose `domain`. The signature is not valid in any other domain.
     pub fn sign(&self, domain: SigningDomain, message: &[u8]) -> Signature {
-        Signature(self.0.sign(&domain.frame(message)).to_bytes())
+        Signature(self.0.sign(&domain.prefixed(message)).to_bytes())
     }
 
-    /// The X25519 secret that corresponds to this key (RFC 7748 scalar, clamped on use).
+    /// Returns the X25519 secret that corresponds to this key: a scalar as in RFC 7748, which is clamped on use.
     pub fn to_x25519(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.0.to_scalar_bytes())
     }
@@ -71,52 +78,58 @@ impl fmt::Debug for SecretKey {
     }
 }
 
-/// A machine's public Ed25519 key: its id everywhere. Written as 52 lower-case base32 characters.
+/// The id of a member, which is its public Ed25519 key. It is written as 52 lower-case base32 characters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId([u8; 32]);
 
 impl NodeId {
-    /// Checks and wraps a public key. It must be a canonical point of the curve, not of small order, with an
-    /// address in `fc00::/8`.
+    /// Validates a public key and wraps it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bytes are not a point of the curve, if the point has small order, or if the key's address is
+    /// outside `fc00::/8`.
     pub fn from_bytes(bytes: &[u8; 32]) -> Result<Self, IdentityError> {
         checked_address(bytes)?;
         Ok(Self(*bytes))
     }
 
+    /// Returns the raw Ed25519 public key.
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// The address that follows from this key: the first 16 bytes of SHA-512(SHA-512(key)), as in cjdns.
+    /// Returns the member's mesh address: the first 16 bytes of SHA-512(SHA-512(key)), as in cjdns.
     pub fn address(&self) -> Ipv6Addr {
         checked_address(&self.0).unwrap_or_else(|_| derive_address(&self.0))
     }
 
-    /// The first eight characters: enough to distinguish machines in a log line.
+    /// Returns the first eight characters of the id, which are enough to distinguish members in a log line.
     pub fn short(&self) -> String {
         self.to_string().chars().take(8).collect()
     }
 
-    /// The X25519 public key that corresponds to this key (the birational map of RFC 7748).
+    /// Returns the X25519 public key that corresponds to this key, by the birational map of RFC 7748.
     pub fn to_x25519(&self) -> [u8; 32] {
         // `from_bytes` accepted the point, so decompression works. The default only avoids a panic; it
         // matches no real key.
         CompressedEdwardsY(self.0).decompress().unwrap_or_default().to_montgomery().to_bytes()
     }
 
+    /// Returns whether this member has made `signature` over `message` in `domain`.
     pub fn verify(&self, domain: SigningDomain, message: &[u8], signature: &Signature) -> bool {
         let Ok(key) = VerifyingKey::from_bytes(&self.0) else {
             return false;
         };
         let signature = ed25519_dalek::Signature::from_bytes(&signature.0);
-        key.verify_strict(&domain.frame(message), &signature).is_ok()
+        key.verify_strict(&domain.prefixed(message), &signature).is_ok()
     }
 }
 
 /// Checks a public key, and returns its address. The result is cached: the check decompresses a curve point, the
 /// document repeats each member's id many times, and every packet needs an address.
 fn checked_address(key: &[u8; 32]) -> Result<Ipv6Addr, IdentityError> {
-    /// The limit keeps a peer that sends many valid keys from using up the memory.
+    /// The maximum number of cached keys. It keeps a peer that sends many valid keys from exhausting the memory.
     const CACHE_SIZE_MAX: usize = 4096;
 
     thread_local! {
@@ -191,27 +204,30 @@ impl<'de> Deserialize<'de> for NodeId {
     }
 }
 
+/// An Ed25519 signature.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Signature([u8; 64]);
 
 impl Signature {
+    /// The size of a signature, in bytes.
     pub const LENGTH: usize = 64;
 
-    /// Wraps the 64 bytes of a signature; nothing is checked before [`NodeId::verify`].
+    /// Wraps the bytes of a signature. Only [`NodeId::verify`] checks them.
     pub fn from_bytes(bytes: [u8; 64]) -> Self {
         Self(bytes)
     }
 
+    /// Returns the raw bytes, for binary messages.
     pub fn to_bytes(self) -> [u8; 64] {
         self.0
     }
 
-    /// The signature as 103 base32 characters.
+    /// Encodes the signature as 103 base32 characters.
     pub fn to_text(self) -> String {
         BASE32_NOPAD.encode(&self.0)
     }
 
-    /// Reads what [`Signature::to_text`] wrote; nothing is checked before [`NodeId::verify`].
+    /// Decodes the result of [`Signature::to_text`], without verifying it. Returns `None` if `text` is malformed.
     pub fn from_text(text: &str) -> Option<Self> {
         BASE32_NOPAD.decode(text.as_bytes()).ok()?.try_into().ok().map(Self)
     }
@@ -223,29 +239,35 @@ impl fmt::Debug for Signature {
     }
 }
 
-/// What a signature is for. Each purpose has a prefix of its own.
+/// The purpose of a signature. Each purpose prefixes the message differently, so a signature cannot be reused for
+/// another purpose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SigningDomain {
+    /// Changes to the document.
     Document,
+    /// The admission of a member to the cluster.
     Admission,
+    /// The [`crate::Facts`] that a member reports about itself.
     Facts,
-    /// A machine's list of its links.
+    /// A member's list of its mesh links.
     LinkState,
-    /// A message with which two machines agree to dial each other at the same time.
+    /// A message with which two members agree to connect to each other at the same time, to traverse NAT.
     Rendezvous,
+    /// A join ticket, or the join request that uses it.
     Ticket,
-    /// The proof of a machine that is taken over that it has the key it names.
+    /// The response to a [`Challenge`], with which a newly added machine proves that it has its secret key.
     Possession,
     /// An event of the journal.
     Journal,
-    /// The token that goes round the ring.
+    /// The token that members pass around the ring.
     RingToken,
     /// The notice that tells a member of its eviction.
     Eviction,
 }
 
 impl SigningDomain {
-    fn frame(self, message: &[u8]) -> Vec<u8> {
+    /// Returns the bytes that are actually signed: this domain's prefix, followed by `message`.
+    fn prefixed(self, message: &[u8]) -> Vec<u8> {
         let prefix: &[u8] = match self {
             Self::Document => b"raptor/1 document\0",
             Self::Admission => b"raptor/1 admission\0",
@@ -262,10 +284,13 @@ impl SigningDomain {
     }
 }
 
+/// Why bytes or a string are not a valid [`NodeId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
+    /// The input is not the encoding of a strong Ed25519 public key.
     #[error("not a public key")]
     NotAKey,
+    /// The address that is derived from the key is not a mesh address.
     #[error("the key's address is outside fc00::/8")]
     NotInMesh,
 }
@@ -277,9 +302,10 @@ fn derive_address(public_key: &[u8; 32]) -> Ipv6Addr {
     Ipv6Addr::from(octets)
 }
 
-/// Proof of possession: a machine signs this to prove that it has the secret key of its id. Each machine gets
-/// a new one, so an old answer is useless, and it contains the cluster, so an answer is not valid for another
-/// one.
+/// A challenge that a machine signs to prove that it has the secret key of its id.
+///
+/// Each machine gets a new nonce, so an old response cannot be replayed. The challenge includes the cluster's id,
+/// so a response is not valid for another cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Challenge {
     cluster: ClusterId,
@@ -287,15 +313,17 @@ pub struct Challenge {
 }
 
 impl Challenge {
+    /// Creates a challenge for `cluster`, with `random` as its nonce.
     pub fn new(cluster: ClusterId, random: &[u8; 32]) -> Self {
         Self { cluster, nonce: data_encoding::BASE32_NOPAD.encode(random) }
     }
 
+    /// Signs the challenge with `key`, and returns the proof as text.
     pub fn answer(&self, key: &SecretKey) -> String {
         key.sign(SigningDomain::Possession, &self.message()).to_text()
     }
 
-    /// Whether the key `node` signed this challenge as `proof`.
+    /// Returns whether `proof` is the signature of `node` over this challenge.
     pub fn is_met(&self, node: NodeId, proof: &str) -> bool {
         Signature::from_text(proof)
             .is_some_and(|proof| node.verify(SigningDomain::Possession, &self.message(), &proof))
@@ -317,17 +345,17 @@ pub mod testing {
 
     static KEYS: Mutex<BTreeMap<u64, SecretKey>> = Mutex::new(BTreeMap::new());
 
-    /// The test key with this number. Generating a key takes milliseconds, so all tests share them.
+    /// Returns the test key with this number. Keys are cached, because generating a key takes milliseconds.
     pub fn key(number: u64) -> SecretKey {
         let mut keys = KEYS.lock().unwrap();
-        let made = keys.entry(number).or_insert_with(|| {
+        let key = keys.entry(number).or_insert_with(|| {
             let mut counter = number << 32;
             SecretKey::generate(|seed| {
                 counter += 1;
                 seed[..8].copy_from_slice(&counter.to_le_bytes());
             })
         });
-        made.clone()
+        key.clone()
     }
 }
 
@@ -386,13 +414,18 @@ mod tests {
     fn proof_of_possession_is_valid_for_one_key_and_one_challenge() {
         let cluster = |nonce| ClusterId::derive(nonce, &"a".parse().unwrap());
         let challenge = Challenge::new(cluster(1), &[1; 32]);
-        let (holder, other) = (key(1), key(2));
+        let holder = key(1);
+        let other = key(2);
         let proof = challenge.answer(&holder);
         assert!(challenge.is_met(holder.node_id(), &proof));
         assert!(!challenge.is_met(other.node_id(), &proof), "another key's proof");
-        for strange in [Challenge::new(cluster(2), &[1; 32]), Challenge::new(cluster(1), &[2; 32])]
+        for unrelated in
+            [Challenge::new(cluster(2), &[1; 32]), Challenge::new(cluster(1), &[2; 32])]
         {
-            assert!(!strange.is_met(holder.node_id(), &proof), "an old answer was accepted again");
+            assert!(
+                !unrelated.is_met(holder.node_id(), &proof),
+                "an old answer was accepted again"
+            );
         }
         for nonsense in ["", "A", "====", &"A".repeat(103)] {
             assert!(!challenge.is_met(holder.node_id(), nonsense));

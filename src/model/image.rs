@@ -4,28 +4,32 @@ use serde::{Deserialize, Serialize};
 
 const DOCKER_HUB: &str = "docker.io";
 
-/// What begins the name of the secret with the login of a registry.
+/// The prefix of the name of a secret that holds the login for a registry.
 const LOGIN_PREFIX: &str = "registry-";
 
+/// The number of digits of a digest that are shown to users.
 const SHORT_DIGITS: usize = 12;
 
+/// A parsed reference to a container image, such as `ghcr.io/acme/web:1.2`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ImageReference<'a> {
-    /// The registry and the name in it.
+    /// The image's name, including the registry if the reference names one.
     pub repository: &'a str,
+    /// The tag, such as `1.2`, or `None` if the reference has none.
     pub tag: Option<&'a str>,
-    /// The digits of the digest: the registry's, or the image's id if no registry has it.
+    /// The hexadecimal digits of the registry's digest, or of the image's id if no registry has the image.
     pub digest: Option<&'a str>,
 }
 
 impl<'a> ImageReference<'a> {
+    /// Splits `text` into repository, tag and digest, without validating the parts.
     pub fn parse(text: &'a str) -> Self {
         let (name, digest) = match text.split_once("@sha256:") {
             Some((name, digest)) => (name, Some(digest)),
             None => (text, None),
         };
         match name.rsplit_once(':') {
-            // Before a slash, it is the registry's port.
+            // A colon that is followed by a slash introduces the registry's port, not a tag.
             Some((repository, tag)) if !tag.contains('/') => {
                 Self { repository, tag: Some(tag), digest }
             }
@@ -33,7 +37,7 @@ impl<'a> ImageReference<'a> {
         }
     }
 
-    /// The registry, as Docker finds it.
+    /// Returns the host of the registry by Docker's rules. The default is `docker.io`.
     pub fn registry(&self) -> &'a str {
         match self.repository.split_once('/') {
             Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
@@ -41,23 +45,26 @@ impl<'a> ImageReference<'a> {
         }
     }
 
-    /// The secret with the login of the registry, as `USER:PASSWORD`. A `-` is doubled, or whoever owns
-    /// `hub-example.org` would get the login of `hub.example.org`.
+    /// Returns the name of the secret that holds `USER:PASSWORD` for the image's registry.
+    ///
+    /// Each `-` in the host name is doubled. Otherwise the owner of `hub-example.org` would receive the login for
+    /// `hub.example.org`.
     pub fn login_secret(&self) -> String {
-        let plain = |character: char| {
+        let sanitise = |character: char| {
             if character.is_ascii_alphanumeric() { character.to_ascii_lowercase() } else { '-' }
         };
-        LOGIN_PREFIX.chars().chain(self.registry().replace('-', "--").chars().map(plain)).collect()
+        let registry: String = self.registry().replace('-', "--").chars().map(sanitise).collect();
+        format!("{LOGIN_PREFIX}{registry}")
     }
 
-    /// The repository, as engines write it.
+    /// Returns the repository as Docker displays it, without the prefixes `docker.io/` and `library/`.
     pub fn familiar_repository(&self) -> &'a str {
         let prefix = "docker.io/";
         let name = self.repository.strip_prefix(prefix).unwrap_or(self.repository);
         name.strip_prefix("library/").unwrap_or(name)
     }
 
-    /// The reference without its digest.
+    /// Returns the reference without its digest, such as `nginx:1.27`.
     pub fn name(&self) -> String {
         match self.tag {
             Some(tag) => format!("{}:{tag}", self.repository),
@@ -65,30 +72,37 @@ impl<'a> ImageReference<'a> {
         }
     }
 
-    /// The reference with a digest, which is written as `sha256:DIGITS`.
+    /// Returns the reference pinned to `digest`, which must have the form `sha256:DIGITS`.
     pub fn pinned(&self, digest: &str) -> String {
         format!("{}@{digest}", self.name())
     }
 
-    /// The tag of a pinned image that came from another member. An engine learns a registry's digests only
-    /// from the registry.
+    /// Returns the local tag for a pinned image that was copied from another member, or `None` if there is no
+    /// digest.
+    ///
+    /// The copy needs a tag, because Docker knows an image's digest only if it pulled the image from the registry.
     pub fn copy_tag(&self) -> Option<String> {
         self.digest.map(|digest| format!("{}:sha256-{digest}", self.repository))
     }
 
-    /// The reference for people, with the first digits of its digest unless they are its tag.
+    /// Formats the reference for users. The digest is shortened, and omitted if the tag already shows it.
     pub fn short(&self) -> String {
-        let digits = |digest: &str| digest.chars().take(SHORT_DIGITS).collect::<String>();
-        self.digest.filter(|digest| self.tag != Some(digits(digest).as_str())).map_or_else(
-            || self.name(),
-            |digest| self.pinned(&format!("sha256:{}", digits(digest))),
-        )
+        let Some(digest) = self.digest else { return self.name() };
+
+        let digits: String = digest.chars().take(SHORT_DIGITS).collect();
+        if self.tag == Some(digits.as_str()) {
+            return self.name();
+        }
+        self.pinned(&format!("sha256:{digits}"))
     }
 }
 
+/// One file of a container image, such as a layer, identified by its hash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageBlob {
+    /// The SHA-256 of the content, in hexadecimal.
     pub sha256: String,
+    /// The size of the content, in bytes.
     pub bytes: u64,
 }
 

@@ -1,4 +1,4 @@
-//! A range of IPv4 addresses, such as the one from which members get theirs.
+//! IPv4 networks in CIDR notation, such as the range from which members get their mesh addresses.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -6,13 +6,16 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+/// An IPv4 network in CIDR notation, such as `198.19.0.0/17`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ipv4Range {
+    /// The first address of the network.
     pub network: Ipv4Addr,
+    /// The length of the network prefix, in bits.
     pub prefix: u8,
 }
 
-/// The members' range, unless `mesh.ipv4_range` names another (decision 28).
+/// The default is the range of the members' mesh addresses, unless `mesh.ipv4_range` is set (decision 28).
 impl Default for Ipv4Range {
     fn default() -> Self {
         Self { network: Ipv4Addr::new(198, 19, 0, 0), prefix: 17 }
@@ -24,15 +27,18 @@ impl Ipv4Range {
         u32::MAX.checked_shr(self.prefix.into()).unwrap_or_default()
     }
 
+    /// Returns whether `address` is in this network.
     pub fn contains(self, address: Ipv4Addr) -> bool {
         (address.to_bits() ^ self.network.to_bits()) & !self.host_mask() == 0
     }
 
+    /// Returns whether the two networks have any address in common.
     pub fn overlaps(self, other: Self) -> bool {
         self.contains(other.network) || other.contains(self.network)
     }
 
-    /// All addresses but the first and the last, in a circle that begins at a place that `start` chooses.
+    /// Returns all host addresses, which excludes the first and the last address of the network. The iteration
+    /// begins at the offset `start`, modulo the number of hosts, and wraps around.
     pub fn hosts(self, start: u32) -> impl Iterator<Item = Ipv4Addr> {
         let count = self.host_mask().saturating_sub(1);
         let start = start.checked_rem(count).unwrap_or_default();
@@ -50,13 +56,21 @@ impl fmt::Display for Ipv4Range {
 /// Why members cannot use a range of addresses.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Ipv4RangeError {
+    /// The string is not an aligned network with a prefix from /8 to /30.
     #[error("{text:?} is not an IPv4 network from /8 to /30, such as {}", Ipv4Range::default())]
-    Malformed { text: String },
+    Malformed {
+        /// The rejected string.
+        text: String,
+    },
+    /// The network contains addresses that cannot be assigned to members.
     #[error("{range} has loopback, link-local, multicast or reserved addresses")]
-    Reserved { range: Ipv4Range },
+    Reserved {
+        /// The rejected network.
+        range: Ipv4Range,
+    },
 }
 
-/// Accepts only ranges whose addresses members can have.
+/// Parses CIDR notation, and accepts only networks whose addresses can be assigned to members.
 impl FromStr for Ipv4Range {
     type Err = Ipv4RangeError;
 

@@ -1,5 +1,7 @@
-//! Jobs: services that are meant to end. The document says when each must run and what became of its last
-//! run, so that neither depends on a container.
+//! Jobs: services that are meant to exit.
+//!
+//! The document records when each job must run and how its last run went, so that this knowledge outlives the
+//! container.
 
 use std::collections::BTreeMap;
 
@@ -10,18 +12,18 @@ use crate::identity::NodeId;
 use crate::schedule::Schedule;
 use crate::time::Timestamp;
 
-/// The request for one run of a job. A later one replaces it.
+/// A request for one run of a job. A later trigger replaces an earlier trigger.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobTrigger {
-    /// When it was made. This also identifies it.
+    /// When the run was requested. This time also serves as the trigger's id.
     pub at: Timestamp,
-    /// It counts only while this revision must run, so a rollback starts no job.
+    /// The revision to run. The trigger is valid only while this revision is desired, so a rollback starts no job.
     pub revision: Revision,
-    /// Whether the job's schedule made it. Then it counts only for a minute.
+    /// Whether the job's schedule created the trigger. A scheduled trigger is valid for only one minute.
     // Both flags are always written, because the document merges a new trigger into the old one key by key.
     #[serde(default)]
     pub is_scheduled: bool,
-    /// Whether it replaces a scheduled trigger whose run never began.
+    /// Whether this trigger replaces a scheduled trigger whose run never began.
     #[serde(default)]
     pub follows_miss: bool,
 }
@@ -59,18 +61,22 @@ impl JobTrigger {
         })
     }
 
-    /// True if it counts for `revision` and has no run. `answered` is the [`JobRun::trigger`] of the last.
+    /// Returns whether this trigger applies to `revision` and no run has started for it yet. `answered` is the
+    /// [`JobRun::trigger`] of the job's last run.
     pub fn awaits_run(&self, revision: &Revision, answered: Option<Timestamp>) -> bool {
         self.revision == *revision && answered != Some(self.at)
     }
 }
 
-/// The last run of one replica of a job. It is written before the task is started.
+/// The last run of one replica of a job. The record is written before the task starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobRun {
-    /// The [`JobTrigger::at`] that it answers; none if the service was not known to be a job.
+    /// The [`JobTrigger::at`] of the trigger that started this run. `None` if the service was not known to be a
+    /// job.
     pub trigger: Option<Timestamp>,
+    /// The member that runs the task.
     pub node: NodeId,
+    /// The progress or the outcome of the run.
     pub state: JobState,
 }
 
@@ -79,6 +85,7 @@ pub struct JobRun {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RecordedRuns(BTreeMap<NodeId, RecordedRun>);
 
+/// One coordinator's entry in [`RecordedRuns`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedRun {
     /// A Lamport clock. It is greater than that of every entry which the coordinator knew.
@@ -91,20 +98,22 @@ pub struct RecordedRun {
 }
 
 impl RecordedRuns {
-    /// Returns a run that answers `trigger`, preferably a successful one, or else the latest run.
+    /// Returns a run that `trigger` has started, preferably a successful run. Without such a run, returns the
+    /// latest run.
     pub fn current(&self, trigger: Option<&JobTrigger>) -> Option<JobRun> {
         let rank = |RecordedRun { serial, run, .. }: &RecordedRun| {
-            let answers = trigger.is_some_and(|trigger| run.trigger == Some(trigger.at));
-            (answers, answers && run.state == JobState::Succeeded, *serial)
+            let is_triggered = trigger.is_some_and(|trigger| run.trigger == Some(trigger.at));
+            (is_triggered, is_triggered && run.state == JobState::Succeeded, *serial)
         };
         Some(self.0.values().copied().max_by_key(rank)?.run)
     }
 
+    /// Returns the most recently recorded run, or `None` if the job has never run.
     pub fn latest(&self) -> Option<JobRun> {
         self.current(None)
     }
 
-    /// Returns the entry that makes `run` the latest.
+    /// Returns the entry to store so that `run` becomes the latest run.
     pub fn entry_for(&self, run: JobRun) -> RecordedRun {
         let latest = self.0.values().map(|entry| entry.serial).max().unwrap_or(0);
         let has_failed = self.latest().is_some_and(|run| run.state == JobState::Failed);
@@ -118,26 +127,31 @@ impl RecordedRuns {
     }
 }
 
+/// The progress or the outcome of one run of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobState {
-    /// Its program has not begun.
+    /// The job's process has not started yet.
     Pending,
+    /// The job's process is running.
     Running,
+    /// The job has exited with status 0.
     Succeeded,
+    /// The job has finished without success.
     Failed,
-    /// A person has ended it, or has given up waiting for its outcome.
+    /// A user has stopped the run, or has given up waiting for its outcome.
     Stopped,
-    /// It has begun, and nobody saw it end.
+    /// The run has started, but no member saw it finish.
     Unknown,
 }
 
 impl JobState {
+    /// Returns whether the run is pending or running.
     pub fn is_active(self) -> bool {
         matches!(self, Self::Pending | Self::Running)
     }
 
-    /// Its name in the output.
+    /// Returns the name of the state as commands print it.
     pub fn name(self) -> &'static str {
         match self {
             Self::Pending => "pending",

@@ -8,21 +8,27 @@ use serde_json::value::RawValue;
 
 use crate::field_path::{DEPTH_MAX, FieldPath};
 
-/// A JSON value as text without spaces; keys of objects are sorted.
+/// A JSON value as canonical text: without whitespace, and with sorted object keys. `Display` pretty-prints it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Json(Box<str>);
 
+/// Why a string is not acceptable as [`Json`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JsonError {
-    /// Not JSON, or a number beyond the range of a double.
+    /// The string is not JSON, or contains a number beyond the range of an `f64`.
     #[error("not valid JSON: {0}")]
     Syntax(String),
+    /// Arrays and objects are nested too deeply.
     #[error("nested deeper than 64 levels")]
     TooDeep,
 }
 
 impl Json {
-    /// Checks a text and removes its spaces.
+    /// Validates `text` and converts it to the canonical form.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `text` is not valid JSON, or is nested deeper than [`DEPTH_MAX`].
     pub fn parse(text: &str) -> Result<Self, JsonError> {
         check(text, DEPTH_MAX)?;
         let mut out = String::with_capacity(text.len());
@@ -30,28 +36,34 @@ impl Json {
         Ok(Self(out.into()))
     }
 
-    /// Wraps a text that was checked before.
+    /// Wraps `text` without validation. The caller must already have checked it.
     pub fn from_checked(text: &str) -> Self {
         Self(text.into())
     }
 
+    /// Returns the compact JSON text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
+    /// Parses the text into a [`Value`], which may round large or precise numbers.
     pub fn to_value(&self) -> Value {
         // Every constructor makes sure that the text is valid.
         serde_json::from_str(&self.0).unwrap_or_default()
     }
 
-    /// The members of an object; none for other values.
+    /// Returns the entries of an object, or `None` if this value is not an object.
     pub fn members(&self) -> Option<BTreeMap<String, Self>> {
-        let members: BTreeMap<String, &RawValue> =
-            self.0.starts_with('{').then(|| serde_json::from_str(&self.0).ok())??;
+        if !self.0.starts_with('{') {
+            return None;
+        }
+
+        let members: BTreeMap<String, &RawValue> = serde_json::from_str(&self.0).ok()?;
         // The text of an inner value is a part of this one, so it has no spaces either.
         Some(members.into_iter().map(|(key, value)| (key, Self(value.get().into()))).collect())
     }
 
+    /// Returns the value at `path`, if there is one. A numeric key can index into an array.
     pub fn find(&self, path: &FieldPath) -> Option<Self> {
         path.keys().iter().try_fold(self.clone(), |value, key| {
             if value.0.starts_with('[') {
@@ -77,7 +89,10 @@ impl From<&Value> for Json {
 
 impl fmt::Display for Json {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (mut depth, mut in_string, mut is_escaped) = (0usize, false, false);
+        let mut depth = 0usize;
+        let mut in_string = false;
+        let mut is_escaped = false;
+
         let mut characters = self.0.chars().peekable();
         while let Some(character) = characters.next() {
             if in_string || character == '"' {
@@ -112,23 +127,32 @@ impl fmt::Display for Json {
     }
 }
 
-/// A line break, and two spaces for each level.
+/// Writes a line break, followed by two spaces of indentation for each level of `depth`.
 fn write_line_break(formatter: &mut fmt::Formatter<'_>, depth: usize) -> fmt::Result {
     write!(formatter, "\n{:1$}", "", depth * 2)
 }
 
-/// Whether `text` is JSON that [`Value`] can read, with at most `levels` nested lists and objects.
+/// Checks that `text` is JSON that [`Value`] can represent.
+///
+/// # Errors
+///
+/// Fails if `text` is not valid JSON, or has more than `levels` levels of nested arrays and objects.
 pub fn check(text: &str, levels: usize) -> Result<(), JsonError> {
-    // A string, or a number or word, has no levels and needs no scan.
-    if text.starts_with(['[', '{', ' ', '\n', '\t', '\r']) && depth(text) > levels {
+    // A scalar value has no nesting, so it needs no scan.
+    if text.starts_with(['[', '{', ' ', '\n', '\t', '\r']) && nesting_depth(text) > levels {
         return Err(JsonError::TooDeep);
     }
     let read = serde_json::from_str::<Value>(text);
     read.map(drop).map_err(|error| JsonError::Syntax(error.to_string()))
 }
 
-fn depth(text: &str) -> usize {
-    let (mut depth, mut deepest, mut in_string, mut is_escaped) = (0usize, 0, false, false);
+/// Returns the deepest nesting of arrays and objects in `text`, without recursion.
+fn nesting_depth(text: &str) -> usize {
+    let mut depth = 0usize;
+    let mut deepest = 0;
+    let mut in_string = false;
+    let mut is_escaped = false;
+
     for byte in text.bytes() {
         if in_string {
             in_string = is_escaped || byte != b'"';
@@ -146,6 +170,7 @@ fn depth(text: &str) -> usize {
     deepest
 }
 
+/// Appends `text` to `out` in canonical form: without whitespace, with sorted keys and with normalised escapes.
 fn compact(text: &str, out: &mut String) -> Result<(), serde_json::Error> {
     let text = text.trim_matches([' ', '\n', '\t', '\r']);
     match text.as_bytes().first() {

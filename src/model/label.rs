@@ -8,22 +8,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::member::Role;
 
+/// The labels of a machine, as a map from key to value.
 pub type Labels = BTreeMap<String, String>;
 
-/// Longest key or value: the limit of the strictest cloud.
+/// The maximum length of a label's key or value, which is the limit of the strictest cloud provider.
 const PART_LENGTH_MAX: usize = 63;
 
+/// One validated label, parsed from `KEY=VALUE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Label {
+    /// The part before the `=`, which is never empty.
     pub key: String,
+    /// The part after the `=`, which may be empty.
     pub value: String,
 }
 
+/// Why a string is not a valid [`Label`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
+    /// The string contains no `=`.
     #[error("{0:?} is not KEY=VALUE")]
     NoEquals(String),
-    /// A key or value with characters that some compute type cannot store.
+    /// The key is empty, or the key or value is too long or has characters that some compute type cannot store.
     #[error(
         "{0:?}: keys and values of labels have at most 63 letters, digits, '.', '_' \
          and '-'; a key has at least one"
@@ -41,9 +47,9 @@ impl FromStr for Label {
             return Err(LabelError::Alphabet(key.to_owned()));
         }
         for part in [key, value] {
-            let sound = part.len() <= PART_LENGTH_MAX
+            let is_valid = part.len() <= PART_LENGTH_MAX
                 && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
-            if !sound {
+            if !is_valid {
                 return Err(LabelError::Alphabet(part.to_owned()));
             }
         }
@@ -51,10 +57,10 @@ impl FromStr for Label {
     }
 }
 
-/// Chooses members: terms joined by commas, all of which must match.
+/// A filter for members: a comma-separated list of terms, all of which must match.
 ///
-/// A term is `KEY=VALUE` (a label, or one of `name`, `id`, `compute_type`, `server_type`,
-/// `status`), `KEY!=VALUE`, or a bare name or id prefix (several bare terms: any of them).
+/// A term is `KEY=VALUE`, `KEY!=VALUE`, or a bare name or id prefix. A key is a label or one of `name`, `id`,
+/// `compute_type`, `server_type` and `status`. Of several bare terms, only one needs to match.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Selector {
@@ -69,17 +75,20 @@ struct SelectorTerm {
     equal: bool,
 }
 
+/// A member or machine that a [`Selector`] can be matched against.
 pub trait Selectable {
-    /// The value of `key`: a label, or one of the words that [`Selector`] lists.
+    /// Returns the value of a label or of a built-in key such as `name`, or `None` if the key is not set.
     fn attribute(&self, key: &str) -> Option<String>;
 
-    /// It is no attribute, because people have labels named `role`.
+    /// Returns the member's role. The role is not an attribute, because users may have their own label named
+    /// `role`.
     fn role(&self) -> Role;
 }
 
-/// Shortest prefix of an id that identifies a machine.
+/// The minimum length of an id prefix that selects a member.
 pub const ID_PREFIX_LENGTH_MIN: usize = 4;
 
+/// Returns whether `name` is the name of `subject` or a prefix of its id.
 fn is_named(subject: &impl Selectable, name: &str) -> bool {
     subject.attribute("name").as_deref() == Some(name)
         || (name.len() >= ID_PREFIX_LENGTH_MIN
@@ -87,20 +96,23 @@ fn is_named(subject: &impl Selectable, name: &str) -> bool {
 }
 
 impl Selector {
-    /// The first name that none of the `subjects` has.
+    /// Returns the first bare name or id prefix in the selector that matches none of the `subjects`.
     pub fn unknown<S: Selectable>(&self, subjects: &[S]) -> Option<&str> {
         let is_known = |name: &&String| subjects.iter().any(|subject| is_named(subject, name));
         self.names.iter().find(|name| !is_known(name)).map(String::as_str)
     }
 
-    /// Whether it names the subject itself, not only one of its labels.
+    /// Returns whether the selector picks `subject` explicitly by name or id, as opposed to by its labels.
     pub fn names_subject(&self, subject: &impl Selectable) -> bool {
-        let is_its = |key| {
+        let has_required_value = |key| {
             self.equal_to(key).is_some_and(|value| subject.attribute(key).as_deref() == Some(value))
         };
-        self.names.iter().any(|name| is_named(subject, name)) || is_its("name") || is_its("id")
+        self.names.iter().any(|name| is_named(subject, name))
+            || has_required_value("name")
+            || has_required_value("id")
     }
 
+    /// Returns whether `subject` satisfies the selector. An empty selector matches everything.
     pub fn matches(&self, subject: &impl Selectable) -> bool {
         let named = self.names.is_empty() || self.names.iter().any(|name| is_named(subject, name));
         named
@@ -109,30 +121,34 @@ impl Selector {
             })
     }
 
-    /// Its `KEY=VALUE` terms.
+    /// Returns the key and the value of each `KEY=VALUE` term.
     pub(crate) fn equalities(&self) -> impl Iterator<Item = (&str, &str)> {
         let equal = self.terms.iter().filter(|term| term.equal);
         equal.map(|term| (term.key.as_str(), term.value.as_str()))
     }
 
+    /// Returns the value that a `KEY=VALUE` term requires for `key`, if there is such a term.
     pub fn equal_to(&self, key: &str) -> Option<&str> {
         self.equalities().find(|(named, _)| *named == key).map(|(_, value)| value)
     }
 
+    /// Returns the keys of all `KEY=VALUE` and `KEY!=VALUE` terms.
     pub fn keys(&self) -> impl Iterator<Item = &str> {
         self.terms.iter().map(|term| term.key.as_str())
     }
 
-    /// The names and id prefixes in it.
+    /// Returns the bare terms, which are names or id prefixes.
     pub fn names(&self) -> &[String] {
         &self.names
     }
 
+    /// Returns whether the selector has no terms, and so matches everything.
     pub fn is_empty(&self) -> bool {
         self.names.is_empty() && self.terms.is_empty()
     }
 }
 
+/// The error for a string that is not a valid [`Selector`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a selector: NAME, KEY=VALUE or KEY!=VALUE, joined by commas")]
 pub struct SelectorError(String);
@@ -211,7 +227,7 @@ mod tests {
 
     #[test]
     fn selectors_match_machines_by_name_id_and_label() {
-        for (text, meant) in [
+        for (text, expected) in [
             ("web-1", true),
             ("web-2", false),
             ("web-2,web-1", true),
@@ -223,7 +239,7 @@ mod tests {
             ("rack=3", false),
         ] {
             let selector: Selector = text.parse().unwrap();
-            assert_eq!(selector.matches(&subject()), meant, "{text}");
+            assert_eq!(selector.matches(&subject()), expected, "{text}");
             assert_eq!(selector.to_string().parse::<Selector>().unwrap(), selector);
         }
         assert!(Selector::default().matches(&subject()));

@@ -1,4 +1,7 @@
-//! The lease under which an owner runs the tasks of volumes that fail over (decision 42).
+//! Leases for automatic failover (decision 42).
+//!
+//! The owner of a volume may run the volume's tasks only while it holds a lease. Two other members, the grantors,
+//! start a failover only after the lease has expired, so the volume never has two writers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,22 +12,24 @@ use crate::identity::NodeId;
 use crate::name::Name;
 use crate::time::Timestamp;
 
-/// The shortest `failover` that a file may ask for. A restart of the agent must fit into its lease.
+/// The shortest `failover` delay that a Compose file may set. The lease must outlast a restart of the agent.
 pub const FAILOVER_MIN: Duration = Duration::from_secs(20);
 
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
-/// The members that grant a lease. One of them is enough to renew it, and a failover needs both. They are an
-/// array in the document, so that no merge mixes two pairs.
+/// The two members that grant a lease. Either can renew the lease, but a failover needs both. The document stores
+/// them as an array, so that a merge never mixes two pairs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "(NodeId, NodeId)", into = "(NodeId, NodeId)")]
 pub struct Grantors {
+    /// The member that keeps snapshots of the owner's volumes.
     pub standby: NodeId,
-    /// A third full member. It decides a failover and carries it out.
+    /// A third full member, which decides on a failover and carries it out.
     pub witness: NodeId,
 }
 
 impl Grantors {
+    /// Returns the standby and then the witness.
     pub fn all(self) -> impl Iterator<Item = NodeId> {
         [self.standby, self.witness].into_iter()
     }
@@ -42,83 +47,101 @@ impl From<Grantors> for (NodeId, NodeId) {
     }
 }
 
-/// A time in which a member has lost no data of an app to a move or a recovery. A lease ends with it.
+/// Identifies a period during which a member has lost none of an app's volumes to a move or a recovery. A lease is
+/// valid only within one tenure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Tenure {
+    /// When the app was created, which distinguishes it from an earlier app of the same name.
     pub app_created_at: Timestamp,
     /// The number of generations that name the member as the previous owner.
     pub losses: usize,
 }
 
+/// The conditions of a lease, on which the owner and its grantors agree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTerms {
+    /// The members that grant the lease.
     pub grantors: Grantors,
-    /// How long both grantors must have had no request before a failover.
+    /// The milliseconds for which both grantors must have received no renewal before they start a failover.
     pub failover_ms: u64,
+    /// The period of ownership in which the lease is valid.
     pub tenure: Tenure,
 }
 
 impl LeaseTerms {
+    /// Returns how long the grantors wait without a renewal before they start a failover.
     pub fn failover(&self) -> Duration {
         Duration::from_millis(self.failover_ms)
     }
 
-    /// How long a lease lasts from the request. The last quarter is for clock drift and the end of the tasks.
+    /// Returns how long the lease is valid after it was requested: three quarters of the failover delay. The last
+    /// quarter is a margin for clock drift and for stopping the tasks.
     pub fn duration(&self) -> Duration {
         self.failover() / 4 * 3
     }
 
+    /// Returns how often the owner renews the lease.
     pub fn renewal_interval(&self) -> Duration {
         (self.failover() / 24).min(RENEWAL_INTERVAL_MAX)
     }
 }
 
-/// Its terms never change. For others, the owner releases it and begins one with a higher serial.
+/// The time-limited right of a volume's owner to run its tasks. The terms of a lease never change: to change them,
+/// the owner releases the lease and requests a new lease with a higher serial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
+    /// A number that increases with each new lease of the owner.
     pub serial: u64,
+    /// The grantors, the failover delay and the tenure.
     pub terms: LeaseTerms,
 }
 
+/// The operation that an owner requests from a grantor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LeaseAction {
+    /// Grants the lease, or extends it.
     Renew,
-    /// Asks for the promise that this lease leads to no failover.
+    /// Gives up the lease. The grantor promises that this lease will not lead to a failover.
     Release,
 }
 
-/// What a grantor has stored about a lease, and its answer to a request.
+/// The state of a lease as a grantor stores it, which is also the grantor's response to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LeaseState {
+    /// The grantor has granted or renewed the lease.
     Granted,
+    /// The owner has given up the lease, so it will not lead to a failover.
     Released,
-    /// It has agreed to a failover, or knows of a later lease or owner.
+    /// The grantor has agreed to a failover, or knows of a later lease or owner.
     Revoked,
 }
 
-/// What an owner tells the coordinator about its lease.
+/// The state of an owner's lease, as the owner reports it to the coordinator.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LeaseReport {
-    /// None while it has no lease, so that nothing can fail over.
+    /// The grantors of the lease. `None` while the owner has no lease, in which case no failover can happen.
     pub grantors: Option<Grantors>,
-    /// Those that have granted it lately.
+    /// The grantors that have renewed the lease recently.
     pub granted_by: BTreeSet<NodeId>,
-    /// Those that have had the time to do so, and have not.
+    /// The grantors that have had enough time to renew the lease, but have not.
     pub silent: BTreeSet<NodeId>,
-    /// True while its tasks must not run.
+    /// Whether the lease has expired, so that the owner's tasks must not run.
     pub is_expired: bool,
-    /// Why it asks for no lease, although its file does.
+    /// Why the owner requests no lease, although the Compose file asks for automatic failover.
     pub obstacle: Option<String>,
-    /// What fails on the owner itself.
+    /// An error on the owner itself that affects the lease.
     pub error: Option<String>,
 }
 
+/// The state of automatic failover for one volume, as it is shown to users.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverStatus {
+    /// The milliseconds without contact to the owner after which the volume fails over.
     pub after_ms: u64,
+    /// The member that would decide on the failover, or `None` if there is no witness.
     pub witness: Option<Name>,
     /// Whether the volume would fail over if its owner died now.
     pub is_ready: bool,

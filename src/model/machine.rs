@@ -1,5 +1,5 @@
-//! Machines: what raptor requests from a compute type, what it gets, and what the members record about its
-//! lifecycle: the rule it serves, who creates it, when it is removed.
+//! Machines: what raptor requests from a compute type, what the compute type returns, and what the document records
+//! about each machine from its request until it is destroyed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,26 +21,29 @@ use crate::service::is_default;
 use crate::ssh::{JumpHosts, SshDestination};
 use crate::time::Timestamp;
 
-/// Id of a machine request. It is recorded before the machine is created, and the machine carries it as a
-/// label: 80 random bits as 16 lower-case base32 characters.
+/// The id of a machine request: 80 random bits, written as 16 lower-case base32 characters. The id is recorded
+/// before the machine is created, and the machine carries it as a label.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct RequestId([u8; 10]);
 
 impl RequestId {
+    /// Creates an id from random bytes.
     pub fn from_bytes(bytes: [u8; 10]) -> Self {
         Self(bytes)
     }
 
-    /// Binds the request to a spare host, by replacing the last 32 bits with a hash of the host's name.
+    /// Binds the request to a pool host, by replacing the last 32 bits of the id with a hash of the host's name.
     ///
-    /// A driver finds a machine by the id alone, and a host that is off cannot be asked whose claim it has.
+    /// A driver must find a machine by the id alone, and a host that is switched off cannot be asked who has
+    /// claimed it.
     #[must_use]
     pub fn bound_to(mut self, spare_host: &str) -> Self {
         self.0[6..].copy_from_slice(&Sha256::digest(spare_host)[..4]);
         self
     }
 
+    /// Returns whether this id has been [bound](Self::bound_to) to the pool host named `spare_host`.
     pub fn is_bound_to(self, spare_host: &str) -> bool {
         self.bound_to(spare_host) == self
     }
@@ -58,6 +61,7 @@ impl fmt::Debug for RequestId {
     }
 }
 
+/// The error for a string that is not a valid [`RequestId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a machine request id (16 base32 characters)")]
 pub struct RequestIdError;
@@ -87,64 +91,79 @@ impl From<RequestId> for String {
     }
 }
 
+/// The description of a machine that a driver is asked to create.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MachineSpec {
+    /// The id that the machine must carry as a label.
     pub request_id: RequestId,
+    /// The cluster that the machine is for, which it must also carry as a label.
     pub cluster: ClusterId,
+    /// The name of the new machine.
     pub name: Name,
-    /// Labels besides those for request and cluster.
+    /// The user's labels, in addition to the labels for the request and the cluster.
     pub labels: Labels,
-    /// Public SSH keys that may log in (OpenSSH lines); empty where the driver needs none.
+    /// The public SSH keys that may log in, as OpenSSH lines. Empty if the driver needs none.
     pub authorized_keys: Vec<String>,
-    /// When a Docker or Vagrant machine ends by itself, if nobody has destroyed it: seconds since 1970.
+    /// When a Docker or Vagrant machine shuts itself down if it has not been destroyed, in seconds since 1970.
     pub ends_at: Option<u64>,
-    /// The rights that it gets; empty unless it is a container.
+    /// The extra capabilities that the machine gets. Empty unless the machine is a container.
     pub needs: Needs,
 }
 
-/// What a module needs of its machine, and a container does not have by itself.
+/// A capability that a module needs from its machine, and that an ordinary container lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Need {
-    /// It runs containers.
+    /// The ability to run containers.
     Nesting,
-    /// It has a firewall, or uses the mesh's interface.
+    /// The ability to configure a firewall or to use the mesh interface.
     Network,
     /// An init system, with its logs and timers.
     Init,
-    /// A kernel of its own, whose settings it changes.
+    /// A kernel of its own, whose settings the module can change.
     Kernel,
 }
 
+/// The capabilities that the modules of a machine need.
 pub type Needs = BTreeSet<Need>;
 
 /// A machine as its compute type lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
-    /// Id at the compute type: a container id, a folder, a cloud's server number.
+    /// The compute type's own id for the machine, such as a container id, a directory or a cloud's server number.
     pub id: String,
-    /// Id of its machine request, from its label.
+    /// The id of the request that created the machine, read from the machine's label.
     pub request_id: RequestId,
-    /// Its cluster, from its label.
+    /// The cluster that the machine belongs to, read from the machine's label.
     pub cluster: ClusterId,
+    /// The name of the machine.
     pub name: Name,
+    /// Whether the compute type reports the machine as running, as opposed to stopped.
     pub running: bool,
-    /// How to access it; none while the compute type does not know yet.
+    /// How to run commands on the machine. `None` while the compute type does not know yet.
     pub access: Option<MachineAccess>,
 }
 
+/// The way to run commands on a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum MachineAccess {
-    /// A process group on this computer, with its own home folder.
-    Local { home: PathBuf },
+    /// The machine is a process group on this host, with its own home directory.
+    Local {
+        /// The machine's home directory.
+        home: PathBuf,
+    },
+    /// The machine is reached over SSH.
     Ssh {
+        /// The user, host and port to log in to.
         destination: SshDestination,
+        /// The jump hosts to connect through, if the machine is not directly reachable.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         via: Option<JumpHosts>,
         /// The secret key file to use when the user's own keys are not accepted.
         identity_file: Option<PathBuf>,
-        /// Host keys known beforehand (OpenSSH `TYPE BASE64`): the first connection is already verified.
+        /// The host keys that are known in advance, as `TYPE BASE64`, so that even the first connection is
+        /// verified.
         #[serde(default)]
         host_keys: Vec<String>,
     },
@@ -153,26 +172,40 @@ pub enum MachineAccess {
 /// A machine in the document, from its request until it is destroyed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineRecord {
+    /// The name of the machine.
     pub name: Name,
-    /// Its compute type; `adopted` when it was taken over.
+    /// The compute type that created the machine, or `adopted` if raptor did not create it.
     pub compute_type: String,
+    /// The server type (list of modules) that the machine is provisioned with.
     pub server_type: String,
+    /// The labels by which selectors and scaling rules choose the machine.
     #[serde(default)]
     pub labels: Labels,
+    /// Whether the machine joins as a full member or as a worker.
     #[serde(default, skip_serializing_if = "is_default")]
     pub role: Role,
+    /// When the machine was requested.
     pub created_at: Timestamp,
-    /// Its id at the compute type, once it exists.
+    /// The compute type's own id for the machine. `None` until the machine exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
-    #[serde(default, deserialize_with = "whole", skip_serializing_if = "Option::is_none")]
+    /// How to run commands on the machine. `None` while that is unknown.
+    #[serde(
+        default,
+        deserialize_with = "none_if_incomplete",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub access: Option<MachineAccess>,
-    /// Its key, once its agent has one. Unknown values are left out of the document: a member that adopts an
-    /// unknown machine must not overwrite what others know about it.
+    /// The machine's member id. `None` until its agent has a key.
+    ///
+    /// Unknown values are left out of the document, so that a member that adopts an unknown machine does not
+    /// overwrite what other members know about it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
+    /// The state of the machine's creation, expiry and removal.
     #[serde(flatten)]
     pub lifecycle: Lifecycle,
+    /// The fields that have no counterpart in this struct, such as those of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -181,11 +214,12 @@ pub struct MachineRecord {
 const JOIN_KEY: &str = "join";
 
 impl MachineRecord {
-    /// Whether the machine should become a member. Only `--no-join` prevents it.
+    /// Returns whether the machine should become a member, which is true unless the user passed `--no-join`.
     pub fn is_meant_to_join(&self) -> bool {
         self.rest.get(JOIN_KEY) != Some(&Value::Bool(false))
     }
 
+    /// Returns the tombstone that replaces this record when the machine is destroyed at `now`.
     pub fn tombstone(&self, now: Timestamp, reason: &str, failed: bool) -> Tombstone {
         Tombstone {
             name: self.name.clone(),
@@ -199,65 +233,87 @@ impl MachineRecord {
         }
     }
 
+    /// Records whether the machine should become a member.
     pub fn set_meant_to_join(&mut self, join: bool) {
         self.rest.insert(JOIN_KEY.to_owned(), Value::Bool(join));
     }
 }
 
+/// The destroyed machines, by the id of their request.
 pub type Tombstones = BTreeMap<RequestId, Tombstone>;
 
+/// The existing and requested machines, by the id of their request.
 pub type MachineRecords = BTreeMap<RequestId, MachineRecord>;
 
-/// The lifecycle of one machine. Empty for a machine that a person created and no rule manages.
+/// The state of a machine's creation, expiry and removal. Empty for a machine that a user created and no rule
+/// manages.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Lifecycle {
+    /// The name of the scaling rule that manages the machine, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
     /// Whether the rule created the machine inside a member, because no better compute type was available.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stand_in: bool,
-    /// The member that creates it; none once it has joined.
-    #[serde(default, deserialize_with = "whole", skip_serializing_if = "Option::is_none")]
+    /// The claim of the member that is creating the machine. `None` once the machine has joined.
+    #[serde(
+        default,
+        deserialize_with = "none_if_incomplete",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub lease: Option<CreationLease>,
-    /// The computer or account that owns the machine. Only members that use the same one can list it.
+    /// The host or cloud account that owns the machine. Only members that use the same host or account can list it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub driver_scope: Option<String>,
-    /// Why it is to be removed. Written before anything is destroyed.
-    #[serde(default, deserialize_with = "whole", skip_serializing_if = "Option::is_none")]
+    /// Why the machine is to be removed. This mark is written before anything is destroyed.
+    #[serde(
+        default,
+        deserialize_with = "none_if_incomplete",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub removal: Option<RemovalMark>,
-    /// Why its member was evicted, if it was because the machine is to be removed. Then the machine is
-    /// destroyed even if another member cancelled the removal meanwhile. A machine whose member a person
-    /// evicted stays.
-    #[serde(default, deserialize_with = "whole", skip_serializing_if = "Option::is_none")]
+    /// The removal for which the machine's member was evicted. Once this is set, the machine is destroyed even if
+    /// another member has cancelled the removal meanwhile. If a user evicts the member, this stays `None` and the
+    /// machine is kept.
+    #[serde(
+        default,
+        deserialize_with = "none_if_incomplete",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub evicted_for: Option<RemovalMark>,
     /// Whether a member was evicted while it was unreachable, and so could not report data on this machine. That
     /// is the machine's own member, or a member that may have completed the machine's creation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_have_unknown_data: bool,
-    /// When its compute type listed it as stopped, or not at all.
+    /// When the compute type listed the machine as stopped, or stopped listing it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped_at: Option<Timestamp>,
-    /// When its agent last answered a direct check while its member counted as failed.
+    /// When the machine's agent last responded to a direct check while its member counted as failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answered_at: Option<Timestamp>,
-    /// When the command that creates it last showed that it still runs.
+    /// The last heartbeat of the command that is creating the machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewed_at: Option<Timestamp>,
+    /// When the machine's lifetime ends and it is destroyed. `None` means never.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
-    /// When that was announced.
+    /// When the warning about the machine's expiry was given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warned_at: Option<Timestamp>,
-    /// The volumes and paths that apps have left on it, each with its app. No rule removes it then.
-    /// This includes data without a volume history: the absolute paths, external volumes and global
-    /// volumes of removed apps.
+    /// The volumes and paths that apps have left on the machine, each mapped to its app. No rule removes a machine
+    /// with such data.
+    ///
+    /// This includes data without a volume history: the absolute paths, external volumes and global volumes of
+    /// removed apps.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub left_data: BTreeMap<String, String>,
 }
 
-/// Reads an object inside a record. It counts as removed if a part of it is missing: one member removed it
-/// while another one changed it. The rest of the record stays readable.
-pub(super) fn whole<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
+/// Deserialises a nested object, and returns `None` if the object is incomplete.
+///
+/// That happens when one member removes the object while another member changes it. The object then counts as
+/// removed, and the rest of the record stays readable.
+pub(super) fn none_if_incomplete<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     D: Deserializer<'de>,
     T: DeserializeOwned,
@@ -266,43 +322,57 @@ where
 }
 
 impl Lifecycle {
-    /// Why the machine is to be removed; none when it is not.
+    /// Returns why the machine is to be removed, or `None` if no removal is pending.
     pub fn ending(&self) -> Option<&RemovalMark> {
         self.removal.as_ref().or(self.evicted_for.as_ref())
     }
 }
 
-/// The right to create a machine, with an expiry.
+/// A member's claim: its time-limited, exclusive right to create a requested machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreationLease {
+    /// The member that is creating the machine.
     pub holder: NodeId,
-    /// Its start, by that member's clock: distinguishes one lease from the next.
+    /// When the claim began, by the clock of `holder`. This time distinguishes one claim from the next.
     pub at: Timestamp,
-    /// How many members had one before.
+    /// The number of earlier claims for this machine.
     #[serde(default)]
     pub attempt: u32,
 }
 
+/// The record that a machine is to be removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovalMark {
+    /// Why the machine is removed, as a message for users.
     pub reason: String,
+    /// When the machine was marked for removal.
     pub at: Timestamp,
+    /// Whether the machine is removed because its creation has failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
 }
 
-/// `retired.<machine request id>`: the record of a destroyed machine, so that it never comes back.
+/// The record of a destroyed machine at `retired.<request id>`, which keeps the machine from being adopted or
+/// created again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tombstone {
+    /// The name that the machine had.
     pub name: Name,
+    /// The compute type that created the machine.
     pub compute_type: String,
+    /// The scaling rule that managed the machine, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
+    /// When the machine was requested.
     pub created_at: Timestamp,
+    /// When the machine was destroyed.
     pub at: Timestamp,
+    /// Why the machine was destroyed, as a message for users.
     pub reason: String,
+    /// Whether the machine was destroyed because its creation had failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
+    /// The fields that this version of raptor does not know, preserved for newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }

@@ -1,5 +1,7 @@
-//! The manifest of a revision: all that its services mount from the project folder. The contents of the
-//! files are in packs. Manifests and packs are stored by their SHA-256, outside the document.
+//! The manifest of a revision: the list of all files that its services mount from the project directory.
+//!
+//! The contents of the files are concatenated into packs. Manifests and packs are stored outside the document,
+//! under their SHA-256.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -9,66 +11,88 @@ use sha2::{Digest, Sha256};
 
 use crate::service::{AppSpec, MountSource, ServiceSpec, paths_overlap};
 
+/// The maximum size of a manifest, in bytes.
 pub const MANIFEST_BYTES_MAX: u64 = 512 << 20;
+/// The maximum size of a pack of file contents, in bytes.
 pub const PACK_BYTES_MAX: u64 = 64 << 30;
 
-/// The name of the mounted file or folder in a tree of [`Manifest::copies`].
+/// The name of the mounted file or directory at the top of each tree in [`Manifest::copies`].
 pub const COPY_ROOT: &str = "content";
 
-/// Entries by their path. A folder comes before all that is in it.
+/// A directory tree, as a map from relative path to entry. A directory sorts before everything inside it.
 pub type Tree = BTreeMap<String, Entry>;
 
+/// The list of the project files that a revision mounts, with the location of their contents.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The key of the sealed pieces. The manifest is stored encrypted.
+    /// The key that decrypts the sealed (encrypted) pieces. The manifest itself is stored encrypted.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
-    /// The size of each pack.
+    /// The size of each pack in bytes, by the pack's SHA-256.
     pub packs: BTreeMap<String, u64>,
-    /// Where the content of each file is, by its SHA-256.
+    /// The location of each file's content, by the content's SHA-256.
     pub pieces: BTreeMap<String, Piece>,
-    /// What the person has in the paths that services write, by [`location`].
+    /// The user's version of the paths that services write to. The keys are formed by [`location`].
     pub written: Tree,
-    /// The other paths, by the digest of their mount. After `deploy --service`, one path may have two.
+    /// The trees of the paths that no service writes to, by the digest of their mount. After `deploy --service`,
+    /// one path may have two trees.
     pub copies: BTreeMap<String, Tree>,
 }
 
+/// The location of one file's content within a pack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Piece {
+    /// The SHA-256 of the pack that contains the content.
     pub pack: String,
+    /// The position of the content in the pack, in bytes.
     pub offset: u64,
+    /// Whether the content is encrypted with [`Manifest::key`].
     #[serde(default)]
     pub is_sealed: bool,
 }
 
+/// One file, directory or symbolic link of a [`Tree`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
+    /// The type of the entry, with its content hash or link target.
     pub content: Content,
+    /// The Unix permission bits.
     pub mode: u32,
-    /// The user and the group.
+    /// The numeric ids of the owning user and group.
     pub owner: (u32, u32),
+    /// The modification time, in nanoseconds since 1970.
     pub mtime_ns: i64,
 }
 
+/// The type and the content of an [`Entry`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Content {
+    /// A directory.
     Folder,
+    /// A symbolic link with this target.
     Link(String),
-    File { sha256: String, size: u64 },
+    /// A regular file.
+    File {
+        /// The hash of the file's content, which is a key of [`Manifest::pieces`].
+        sha256: String,
+        /// The size of the file, in bytes.
+        size: u64,
+    },
 }
 
 impl Entry {
-    /// Equal but for the time.
+    /// Returns whether the two entries are equal, ignoring their modification times.
     pub fn is_same(&self, other: &Self) -> bool {
         self.content == other.content && self.mode == other.mode && self.owner == other.owner
     }
 
+    /// Returns whether the entry is a directory.
     pub fn is_folder(&self) -> bool {
         self.content == Content::Folder
     }
 
-    /// The SHA-256 and the size of a file.
+    /// Returns the SHA-256 and the size of a regular file, or `None` for a directory or a link.
     pub fn file(&self) -> Option<(&str, u64)> {
         let Content::File { sha256, size } = &self.content else { return None };
         Some((sha256, *size))
@@ -78,10 +102,15 @@ impl Entry {
 /// Why a manifest is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
+    /// The manifest is not valid JSON of the expected shape.
     #[error(transparent)]
     Json(#[from] serde_json::Error),
+    /// An entry could lead out of its directory, through `..`, an absolute path or a symbolic link.
     #[error("{path:?} leads out of its folder")]
-    PathEscapes { path: String },
+    PathEscapes {
+        /// The path of the rejected entry.
+        path: String,
+    },
     /// The manifest is encrypted with another key, or its ciphertext is damaged.
     #[error("the app's key does not open it")]
     WrongKey,
@@ -97,9 +126,9 @@ impl Manifest {
         let manifest: Self = serde_json::from_slice(bytes)?;
         for tree in manifest.trees() {
             for path in tree.keys() {
-                let mut above =
+                let mut ancestors =
                     path.match_indices('/').filter_map(|(end, _)| tree.get(&path[..end]));
-                if !is_plain(path) || !above.all(Entry::is_folder) {
+                if !is_plain(path) || !ancestors.all(Entry::is_folder) {
                     return Err(ManifestError::PathEscapes { path: path.clone() });
                 }
             }
@@ -107,11 +136,12 @@ impl Manifest {
         Ok(manifest)
     }
 
+    /// Returns all trees of the manifest: the read-only copies, and then the written paths.
     pub fn trees(&self) -> impl Iterator<Item = &Tree> {
         self.copies.values().chain([&self.written])
     }
 
-    /// Equal but for times and packs.
+    /// Returns whether the two manifests are equal, ignoring modification times and the division into packs.
     pub fn is_same(&self, other: &Self) -> bool {
         self.key == other.key
             && self.copies.keys().eq(other.copies.keys())
@@ -120,14 +150,14 @@ impl Manifest {
     }
 }
 
-/// Whether a path is relative, and has only names.
+/// Returns whether `path` is relative and has no empty, `.` or `..` components.
 pub fn is_plain(path: &str) -> bool {
     path.split('/').all(|name| !["", ".", ".."].contains(&name))
 }
 
-/// Joins a path to a folder, and removes `.` and `..`. The result is absolute.
-pub fn join(folder: &str, path: &str) -> String {
-    let whole = if path.starts_with('/') { path.to_owned() } else { format!("{folder}/{path}") };
+/// Resolves `path` against `directory` into an absolute path without `.` and `..`. Symbolic links are not followed.
+pub fn join(directory: &str, path: &str) -> String {
+    let whole = if path.starts_with('/') { path.to_owned() } else { format!("{directory}/{path}") };
     let mut parts = Vec::new();
     for part in whole.split('/') {
         match part {
@@ -141,52 +171,59 @@ pub fn join(folder: &str, path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
+/// Returns whether `path` is `top` itself or lies below it.
 pub fn is_within(path: &str, top: &str) -> bool {
     path.strip_prefix(top).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// The entry `top`, and all below it.
+/// Returns the entry at the path `top` and all entries below it.
 pub fn subtree<'t>(tree: &'t Tree, top: &'t str) -> impl Iterator<Item = (&'t String, &'t Entry)> {
     tree.range::<str, _>((Bound::Included(top), Bound::Unbounded))
         .take_while(move |(path, _)| path.starts_with(top))
         .filter(move |(path, _)| is_within(path, top))
 }
 
-/// The digest of a mount of `top`. Times do not count.
+/// Returns the hash of the subtree at `top`, which identifies the content of a mount. Modification times are
+/// ignored.
 pub fn subtree_digest(tree: &Tree, top: &str) -> String {
     let mut hash = Sha256::new();
     for (path, entry) in subtree(tree, top) {
         let fields = (&path[top.len()..], &entry.content, entry.mode, entry.owner);
-        // Text and numbers cannot fail.
+        // Serialising strings and numbers cannot fail.
         hash.update(serde_json::to_vec(&fields).unwrap_or_default());
     }
     data_encoding::HEXLOWER.encode(&hash.finalize())
 }
 
-/// Where the path of a mount is in the app's folder on a member: `./a` is `files/a`, and `../a` is
-/// `parent1/a`. See [`is_plain`] before using it on a disk.
+/// Maps a mounted project path to its place in the app's directory on a member: `./a` becomes `files/a`, and `../a`
+/// becomes `parent1/a`. Check the result with [`is_plain`] before using it on disk.
 pub fn location(path: &str) -> String {
     let levels = path.split('/').take_while(|name| *name == "..").count();
     let top = if levels == 0 { "files".to_owned() } else { format!("parent{levels}") };
-    path.split('/').skip(levels.max(1)).fold(top, |above, name| format!("{above}/{name}"))
+    path.split('/').skip(levels.max(1)).fold(top, |parent, name| format!("{parent}/{name}"))
 }
 
-/// A [`MountSource::Project`].
+/// A mount of a path in the project directory: a borrowed view of [`MountSource::Project`].
 #[derive(Debug, Clone, Copy)]
 pub struct ProjectPath<'s> {
+    /// The path relative to the project directory, such as `./data`.
     pub path: &'s str,
+    /// The hash of the user's files at this path.
     pub digest: &'s str,
+    /// Whether a service writes, or has written, at, above or below this path.
     pub is_written: bool,
+    /// Whether this mount is read-only.
     pub read_only: bool,
 }
 
 impl ProjectPath<'_> {
-    /// An entry within this path, as the person would write it.
+    /// Converts the manifest key `entry`, which lies within this mount, to the path that the user would write.
     pub fn show(&self, entry: &str) -> String {
         format!("{}{}", self.path, entry.strip_prefix(&location(self.path)).unwrap_or_default())
     }
 }
 
+/// Returns the mounts of `service` whose source is in the project directory.
 pub fn project_paths(service: &ServiceSpec) -> impl Iterator<Item = ProjectPath<'_>> {
     service.mounts.iter().filter_map(|mount| {
         let MountSource::Project { path, digest, is_written } = &mount.source else { return None };
@@ -194,14 +231,15 @@ pub fn project_paths(service: &ServiceSpec) -> impl Iterator<Item = ProjectPath<
     })
 }
 
-/// The paths of the project folder that the services of `app` may write.
+/// Returns the paths in the project directory that the services of `app` may write to.
 pub fn writable_paths(app: &AppSpec) -> Vec<String> {
     let paths = app.services.values().flat_map(project_paths);
     let writable = paths.filter(|mount| mount.is_written && !mount.read_only);
     writable.map(|mount| mount.path.to_owned()).collect()
 }
 
-/// Lets the read-only mounts of a service see what is written at the paths `written`.
+/// Marks each read-only mount of `service` that overlaps a path in `written`, so that the mount shows the live data
+/// instead of a private copy.
 pub fn mark_written(service: &mut ServiceSpec, written: &[String]) {
     for mount in service.mounts.iter_mut().filter(|mount| mount.read_only) {
         if let MountSource::Project { path, is_written, .. } = &mut mount.source {

@@ -1,4 +1,4 @@
-//! Members as they are shown and selected.
+//! Members as commands show and select them, with their status and role.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,21 +12,25 @@ use crate::label::{Labels, Selectable};
 use crate::name::Name;
 use crate::time::Timestamp;
 
+/// The liveness of a member, as the failure detector sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
+    /// The member is reachable.
     Alive,
-    /// It does not answer, neither directly nor through others. It can still prove that it runs.
+    /// The member is unreachable, both directly and through other members. It still has time to prove that it is
+    /// alive.
     Suspect,
-    /// It did not answer in time.
+    /// The member has stayed unreachable for too long.
     Failed,
-    /// It left the cluster in an orderly way.
+    /// The member has announced its departure.
     Left,
-    /// It was admitted and has not been seen yet.
+    /// The member has been admitted, but has not been seen yet.
     Booting,
 }
 
 impl Status {
+    /// Every status that a member can have.
     pub const ALL: [Self; 5] =
         [Self::Alive, Self::Suspect, Self::Failed, Self::Left, Self::Booting];
 }
@@ -43,7 +47,7 @@ impl fmt::Display for Status {
     }
 }
 
-/// What a member may do. Only `Full` members write the document and run commands on others.
+/// The privileges of a member. Only full members write the document and run commands on other members.
 #[derive(
     Debug,
     Clone,
@@ -60,14 +64,15 @@ impl fmt::Display for Status {
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// Has the whole document and may create and destroy machines.
+    /// A member that has the whole document, and may create and destroy machines.
     #[default]
     Full,
-    /// Runs tasks and forwards packets.
+    /// A member that only runs tasks and forwards packets.
     Worker,
 }
 
 impl Role {
+    /// Returns whether this is the restricted role [`Self::Worker`].
     pub fn is_worker(self) -> bool {
         self == Self::Worker
     }
@@ -91,19 +96,28 @@ impl FromStr for Role {
     }
 }
 
-/// A member as the placement of a service sees it. Full members have recorded all of this for a worker.
+/// The attributes of a member that placement constraints can refer to. For a worker, the full members have recorded
+/// these values, so the worker cannot choose them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberAttributes {
+    /// The member's id, matched by `node.id`.
     pub id: NodeId,
+    /// The member's name, matched by `node.hostname`.
     pub name: Name,
+    /// The member's role, matched by `node.role`.
     pub role: Role,
+    /// The member's labels, matched by `node.labels.KEY`.
     pub labels: Labels,
 }
 
 impl From<&Member> for MemberAttributes {
     fn from(member: &Member) -> Self {
-        let (name, labels) = (member.name.clone(), member.labels.clone());
-        Self { id: member.id, name, role: member.role, labels }
+        Self {
+            id: member.id,
+            name: member.name.clone(),
+            role: member.role,
+            labels: member.labels.clone(),
+        }
     }
 }
 
@@ -121,54 +135,66 @@ impl Selectable for MemberAttributes {
     }
 }
 
-/// One row of `raptor members`. Programs rely on the keys (`-o json`).
+/// One row of `raptor members`. The JSON keys are a stable interface (`-o json`).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Member {
+    /// The member's id, which is its public key.
     pub id: NodeId,
+    /// The member's name, which is also a DNS label.
     pub name: Name,
+    /// The member's IPv6 address in the mesh.
     pub address: Ipv6Addr,
-    /// None if the range is used up.
+    /// The member's IPv4 address in the mesh. `None` if the address range is exhausted.
     #[serde(default)]
     pub ipv4: Option<Ipv4Addr>,
+    /// Whether the member is reachable.
     pub status: Status,
+    /// Whether this is a full member or a worker.
     #[serde(default)]
     pub role: Role,
+    /// The server type (list of modules) that the member is provisioned with.
     #[serde(rename = "type")]
     pub server_type: String,
-    /// Version of its program.
+    /// The version of raptor that the member runs.
     pub build: String,
+    /// The version of the member's network protocol.
     pub protocol: u32,
+    /// The name of the cluster, shown in the column `DC`.
     pub dc: Name,
+    /// The compute type that created the member's machine.
     pub compute_type: String,
-    /// The member inside whose machine this one runs.
+    /// The member inside whose machine this member runs, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inside: Option<Name>,
-    /// See [`crate::Lifecycle::stand_in`].
+    /// Whether a rule created this machine inside another member, because no better compute type was available.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stand_in: bool,
-    /// Whether it gets no new tasks, as after `raptor drain`.
+    /// Whether the member gets no new tasks, as after `raptor drain`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drained: bool,
-    /// UDP addresses at which others may reach it.
+    /// The UDP addresses at which other members may reach this member.
     pub endpoints: Vec<SocketAddr>,
+    /// The kind of NAT in front of the member.
     #[serde(default)]
     pub nat: NatKind,
-    /// The first member on the way to it; none when the link is direct.
+    /// The first relay on the route to this member. `None` if the link is direct.
     pub via: Option<Name>,
-    /// Round-trip time of the path in milliseconds.
+    /// The round-trip time to this member in milliseconds, if it has been measured.
     pub rtt_ms: Option<f64>,
+    /// When the member joined the cluster.
     pub joined_at: Timestamp,
+    /// The labels by which selectors and placement constraints choose the member.
     pub labels: Labels,
-    /// Milliseconds since it stopped for a restart; none if it announced none or is back.
+    /// The milliseconds since the member stopped for a restart. `None` if it has announced no restart, or is back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restarting_for_ms: Option<u64>,
-    /// When the member that lists it lost contact. `None` while it is alive, and if the listing agent has not seen it
-    /// since its own start.
+    /// When the listing agent lost contact with this member. `None` while the member is alive, and if the agent has
+    /// not seen the member since the agent started.
     #[serde(default)]
     pub last_seen_at: Option<Timestamp>,
 }
 
-/// Whether half of the members or more have failed: then the member that sees this may be cut off itself.
+/// Returns whether at least half of the members have failed. The observer may then be the one that is cut off.
 pub fn is_mass_failure(failed: usize, members: usize) -> bool {
     failed > 0 && failed * 2 >= members
 }

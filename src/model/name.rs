@@ -6,20 +6,22 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Longest DNS label (RFC 1035, section 2.3.4).
+/// The maximum length of a DNS label (RFC 1035, section 2.3.4).
 const LENGTH_MAX: usize = 63;
 
-/// A lower-case DNS label: letters, digits and inner hyphens.
+/// The name of a machine, a cluster or a secret. It is a lower-case DNS label: letters, digits and inner hyphens.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
 
 impl Name {
+    /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The valid name that is closest to `text`, for machines of which only the hostname is known.
+    /// Converts a host name to a valid name, by taking its first label and replacing invalid characters with
+    /// hyphens.
     pub fn from_hostname(text: &str) -> Self {
         let label = text.split('.').next().unwrap_or_default();
         let cleaned: String = label
@@ -41,6 +43,7 @@ impl fmt::Display for Name {
     }
 }
 
+/// The error for a string that is not a valid [`Name`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a name: 1 to 63 of a-z, 0-9 and '-', no '-' at either end")]
 pub struct NameError {
@@ -58,11 +61,11 @@ impl FromStr for Name {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let sound = (1..=LENGTH_MAX).contains(&text.len())
+        let is_valid = (1..=LENGTH_MAX).contains(&text.len())
             && text.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
             && !text.starts_with('-')
             && !text.ends_with('-');
-        if sound {
+        if is_valid {
             Ok(Self(text.to_owned()))
         } else {
             Err(NameError { text: text.chars().take(80).collect() })

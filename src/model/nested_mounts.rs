@@ -6,20 +6,23 @@
 use crate::service::{Mount, MountSource, Runtime, paths_overlap};
 use crate::{AppSpec, ServiceSpec};
 
-/// A task that writes one of these directories controls its host anyway, and they contain regular links.
+/// Returns whether `path` is a system directory, below which mounts are not pinned. A task that can write to such a
+/// directory controls its host anyway, and these directories contain legitimate links.
 pub fn is_system_directory(path: &str) -> bool {
     ["/", "/dev", "/etc", "/proc", "/run", "/sys", "/var/run"].contains(&path)
 }
 
-/// The engine mounts the `device` of a volume by itself, so the agent cannot pin it.
+/// The error for a volume whose `device` lies below a path that a task can write to. Docker mounts the `device` by
+/// itself, so the agent cannot pin it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{service} mounts {inner} through a volume, and a service that writes {outer} could replace it with a link to \
      any directory of the host"
 )]
 pub struct NestedVolume {
+    /// The service that mounts the volume.
     pub service: String,
-    /// The volume's `device`.
+    /// The host path that the volume's `device` option names.
     pub inner: String,
     /// The path above `inner` that a service writes.
     pub outer: String,
@@ -59,8 +62,8 @@ pub fn mark_nested_mounts(app: &mut AppSpec) -> Result<(), NestedVolume> {
     Ok(())
 }
 
-/// The name of a service with a runtime plug-in, and its mount that a task could replace with a link. The agent
-/// pins such mounts only for containers.
+/// Finds a service with a runtime plug-in that has a mount which a task could replace with a link, and returns the
+/// service's name and that mount. The agent can pin such mounts only for containers.
 pub fn replaceable_plugin_mount(app: &AppSpec) -> Option<(&str, &Mount)> {
     let writable = writable_paths_of_app(app);
     let is_replaceable = |mount: &&Mount| {
@@ -75,7 +78,8 @@ pub fn replaceable_plugin_mount(app: &AppSpec) -> Option<(&str, &Mount)> {
     })
 }
 
-/// The path of a mount that other mounts may share. Copies of project files are private to their mount.
+/// Returns the source path of `mount` if other mounts may share that path. Returns `None` otherwise, for example
+/// for a copy of project files, which is private to its mount.
 pub fn source_path<'a>(app: &'a AppSpec, mount: &'a Mount) -> Option<&'a str> {
     match &mount.source {
         MountSource::HostPath { path } | MountSource::Project { path, is_written: true, .. } => {
@@ -89,18 +93,19 @@ pub fn source_path<'a>(app: &'a AppSpec, mount: &'a Mount) -> Option<&'a str> {
     }
 }
 
-/// The paths in which a task of `service` can plant a link.
+/// Returns the shared paths in which a task of `service` can create a symbolic link.
 pub fn writable_paths(app: &AppSpec, service: &ServiceSpec) -> Vec<String> {
     let writable = service.mounts.iter().filter(|mount| !mount.read_only);
     let paths = writable.filter_map(|mount| source_path(app, mount));
     paths.filter(|path| !is_system_directory(path)).map(str::to_owned).collect()
 }
 
-/// The [`writable_paths`] of all services.
+/// Returns the [`writable_paths`] of all services of `app`.
 pub fn writable_paths_of_app(app: &AppSpec) -> Vec<String> {
     app.services.values().flat_map(|service| writable_paths(app, service)).collect()
 }
 
+/// Returns whether `inner` lies strictly below `outer`.
 fn is_below(inner: &str, outer: &str) -> bool {
     inner.len() > outer.len() && paths_overlap(inner, outer)
 }
@@ -111,7 +116,7 @@ mod tests {
 
     use super::*;
 
-    /// Reads `PATH` or `PATH:ro`. A path without a dot or slash at its start names a volume.
+    /// Builds a mount from `PATH` or `PATH:ro`. A path that starts with neither a dot nor a slash names a volume.
     fn mount(text: &str) -> Value {
         let path = text.trim_end_matches(":ro");
         let source = match path.chars().next() {

@@ -1,4 +1,4 @@
-//! Spare hosts: existing machines that an operator has listed for the cluster to take over (decision 54).
+//! The pool: existing spare hosts that an operator has listed for the cluster to use when needed (decision 54).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,13 +12,14 @@ use crate::machine::{MachineRecord, MachineRecords};
 use crate::ssh::SshDestination;
 use crate::time::Timestamp;
 
-/// The name of the compute type and of its driver.
+/// The name of the compute type that uses spare hosts, and of its driver.
 pub const POOL: &str = "pool";
 
-/// Each member publishes the state of every spare host in its facts, whose size is limited.
+/// The maximum number of spare hosts. Each member publishes the state of every spare host in its facts, whose size
+/// is limited.
 pub const SPARE_HOSTS_MAX: usize = 100;
 
-/// Explains why no spare host becomes a worker.
+/// The error message for an attempt to use a spare host as a worker.
 pub const NO_WORKERS: &str = "a spare host cannot become a worker, because it could be a \
     full member the next time it is used";
 
@@ -26,7 +27,7 @@ pub const NO_WORKERS: &str = "a spare host cannot become a worker, because it co
 pub const LEAVE_POOL: &str = "run `raptor pool rm HOST` first; if that pool is gone, delete the line with \
     `raptor-pool` from the host's authorized_keys";
 
-/// The spare hosts by [`spare_host_name`].
+/// The hosts of the pool. The keys are formed by [`spare_host_name`].
 pub type SpareHosts = BTreeMap<String, SpareHost>;
 
 /// A host that `raptor pool add` has listed.
@@ -42,7 +43,7 @@ pub struct SpareHost {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub wake: Option<MacAddress>,
-    /// The key on the operator's computer with which the host was added. Members never use it.
+    /// The SSH key file on the operator's host with which the host was added. Members never use it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity_file: Option<PathBuf>,
     /// When the host was last added.
@@ -59,7 +60,7 @@ pub fn spare_host_name(destination: &SshDestination) -> String {
     SshDestination { user: None, host: destination.host.to_ascii_lowercase(), port }.to_string()
 }
 
-/// The machine that uses a spare host, or has been requested for it.
+/// Returns the machine that runs on `spare_host` or has been requested for it.
 pub fn machine_on<'m>(machines: &'m MachineRecords, spare_host: &str) -> Option<&'m MachineRecord> {
     machines
         .iter()
@@ -69,33 +70,35 @@ pub fn machine_on<'m>(machines: &'m MachineRecords, spare_host: &str) -> Option<
         .map(|(_, record)| record)
 }
 
-/// What a member has found on a spare host. If members disagree, the first variant says the most.
+/// The state in which a member has found a spare host. If members disagree, the earlier variant takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SpareState {
-    /// This cluster has taken the host.
+    /// This cluster has claimed the host.
     Claimed,
-    /// Another cluster has taken the host, or somebody has installed raptor there.
+    /// Another cluster has claimed the host, or raptor was installed there in another way.
     Occupied,
     /// The host has volumes that no operator has agreed to.
     HasVolumes,
+    /// The host is reachable and available for use.
     Free,
     /// The host responds, but has another host key, rejects the pool's key, or does not grant root.
     Unusable,
+    /// The host does not respond.
     Unreachable,
-    /// See [`SpareHost::quarantined`].
+    /// The host must not be used, because a thief may still have access. See [`SpareHost::quarantined`].
     Quarantined,
     /// The member could not check the host.
     Unknown,
 }
 
 impl SpareState {
-    /// Whether the member has logged in to the host.
+    /// Returns whether the member could log in to the host to determine this state.
     pub fn was_inspected(self) -> bool {
         matches!(self, Self::Claimed | Self::Occupied | Self::HasVolumes | Self::Free)
     }
 
-    /// Whether a member that finds `host` in this state may try to take it.
+    /// Returns whether a member that finds `host` in this state may try to claim it.
     pub fn allows_claim(self, host: &SpareHost) -> bool {
         let may_wake = self == Self::Unreachable && host.wake.is_some();
         !host.quarantined && (self == Self::Free || may_wake)
@@ -123,12 +126,13 @@ impl fmt::Display for SpareState {
 pub struct MacAddress([u8; 6]);
 
 impl MacAddress {
-    /// The Wake-on-LAN payload, as AMD's white paper "Magic Packet Technology" defines it.
+    /// Returns the Wake-on-LAN payload, as AMD's white paper "Magic Packet Technology" defines it.
     pub fn magic_packet(self) -> Vec<u8> {
         [vec![0xff; 6], self.0.repeat(16)].concat()
     }
 }
 
+/// The error for a string that is not a valid [`MacAddress`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected a MAC address such as 00:11:22:aa:bb:cc")]
 pub struct MacAddressError;

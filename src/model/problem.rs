@@ -1,4 +1,5 @@
-//! What is wrong with a cluster. Every view shows these values, and none words a problem of its own.
+//! The problems of a cluster, as data. `raptor status`, the web UI and notifications all show these values, and
+//! none of them writes its own description of a problem.
 
 mod reason;
 mod subject;
@@ -11,22 +12,28 @@ use serde::{Deserialize, Serialize};
 pub use crate::problem::reason::Reason;
 pub use crate::problem::subject::{Subject, SubjectKind};
 
-/// Programs identify a problem by its `kind`, `reason` and `subjects`. Its `message` and `remedy` are only
-/// for people, and may change while the problem lasts.
+/// Something that is wrong with the cluster, with advice on how to fix it.
+///
+/// Scripts identify a problem by its `kind`, `reason` and `subjects`. Its `message` and `remedy` are only for
+/// users, and may change while the problem lasts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Problem {
+    /// Whether this is an actual problem or only a warning.
     pub severity: Severity,
+    /// The broad category, which follows from [`Self::reason`].
     pub kind: ProblemKind,
-    /// One sentence, which names the member or the service.
+    /// One sentence that describes the problem and names the affected member or service.
     pub message: String,
+    /// Advice for the user on how to fix the problem.
     pub remedy: String,
-    /// What follows `raptor` in the remedy, if a user can paste it on any computer. A command that loses data asks
-    /// for confirmation.
+    /// The arguments of the `raptor` command that the remedy suggests, if a user can paste that command on any
+    /// host. A command that loses data asks for confirmation.
     #[serde(default)]
     pub command: Option<String>,
+    /// The machine-readable code of the problem.
     #[serde(default)]
     pub reason: Reason,
-    /// Empty if the problem is about the whole cluster.
+    /// The affected members, services and other objects. Empty if the problem is about the whole cluster.
     #[serde(default)]
     pub subjects: BTreeSet<Subject>,
     /// The problems that this problem causes, the worst first. They have no consequences themselves.
@@ -34,57 +41,85 @@ pub struct Problem {
     pub consequences: Vec<Problem>,
 }
 
-/// Identifies what is wrong with one subject, for as long as that lasts. A [`Problem`] can have several keys, because
-/// subjects with the same fault share a problem.
+/// The stable identity of one subject's problem, for as long as the problem lasts. A [`Problem`] can have several
+/// keys, because subjects with the same fault share a problem.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ProblemKey {
+    /// The machine-readable code of the problem.
     pub reason: Reason,
-    /// `None` if the problem is about the whole cluster.
+    /// The affected object, or `None` if the problem is about the whole cluster.
     pub subject: Option<Subject>,
 }
 
+/// How urgent a [`Problem`] is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
+    /// Something is broken or at risk now.
     Problem,
-    /// It threatens nothing now.
+    /// Something deserves attention, but nothing is at risk now.
     Warning,
 }
 
-/// Causes come before their effects. `docs/status.md` describes each kind.
+/// The category of a [`Problem`]. Causes sort before their effects. `docs/status.md` describes each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemKind {
+    /// A stolen member knows a secret, or has made changes that no user has reviewed.
     Theft,
+    /// A member is unreachable, has left or is unstable.
     Member,
+    /// A disk is full, or rejects writes.
     Disk,
+    /// Docker is not running, hangs or is missing.
     Engine,
+    /// A member's clock is wrong.
     Clock,
+    /// The mesh interface, its routes, its firewall rules or DNS do not work.
     Network,
+    /// The document has not arrived, was damaged, or has lost a change.
     Document,
+    /// The journal may lack events.
     Journal,
+    /// A setting or a configuration file is invalid.
     Configuration,
+    /// An upgrade is incomplete, or members run different versions.
     Upgrade,
+    /// A scaling rule is not met, or machines cannot be created or destroyed.
     Fleet,
+    /// A deploy has failed or is stuck.
     Deploy,
+    /// A volume is unavailable, or is not protected by snapshots as requested.
     Volume,
+    /// A service has fewer ready tasks than it should.
     Service,
+    /// A task keeps restarting, or cannot be stopped.
     Task,
+    /// A job has failed, or did not run as scheduled.
     Job,
+    /// A published port cannot be opened or reached.
     Port,
+    /// A TLS certificate cannot be ordered or served.
     Certificate,
+    /// A container image has no spare copy on a second member.
     Image,
+    /// The replicas of a service are unevenly distributed.
     Spread,
+    /// A backup has failed or is late, or a restore is incomplete.
     Backup,
+    /// A member cannot enforce the bans of IP addresses.
     Bans,
+    /// Notifications fail or are muted.
     Notify,
+    /// A provisioning module reports that it is unhealthy.
     Module,
-    /// Something could not be checked, or a newer version uses another word.
+    /// Something could not be checked, or a newer version has reported an unknown kind.
     #[serde(other)]
     Unknown,
 }
 
 impl Problem {
+    /// Creates a problem with the severity [`Severity::Problem`], and without a command or consequences.
     pub fn new(
         reason: Reason,
         subjects: impl IntoIterator<Item = Subject>,
@@ -103,7 +138,7 @@ impl Problem {
         }
     }
 
-    /// The remedy is "`raptor COMMAND` EFFECT".
+    /// Creates a problem whose remedy is "`raptor COMMAND` EFFECT", and [offers](Self::offering) that command.
     pub fn with_command(
         reason: Reason,
         subjects: impl IntoIterator<Item = Subject>,
@@ -122,14 +157,17 @@ impl Problem {
         Self { command: command.bytes().all(is_plain).then(|| command.to_owned()), ..self }
     }
 
+    /// Lowers the severity to [`Severity::Warning`].
     pub fn warning(self) -> Self {
         self.warning_if(true)
     }
 
+    /// Lowers the severity to [`Severity::Warning`] if `is_harmless` is true.
     pub fn warning_if(self, is_harmless: bool) -> Self {
         Self { severity: if is_harmless { Severity::Warning } else { self.severity }, ..self }
     }
 
+    /// Returns whether the severity is [`Severity::Warning`].
     pub fn is_warning(&self) -> bool {
         self.severity == Severity::Warning
     }
@@ -140,6 +178,7 @@ impl Problem {
         subjects.map(|subject| subject.name.as_str())
     }
 
+    /// Returns whether the member called `name` is one of the problem's subjects.
     pub fn is_about_member(&self, name: &str) -> bool {
         self.names_of(SubjectKind::Member).any(|member| member == name)
     }
@@ -188,11 +227,13 @@ impl fmt::Display for Problem {
     }
 }
 
-/// An error that has become text, in order to be stored or sent. Its advice stays apart from its cause, because
-/// a [`Problem`] shows them apart.
+/// An error that has been converted to text, in order to be stored or sent. The advice is kept separate from the
+/// cause, because a [`Problem`] shows them separately.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Failure {
+    /// The description of what went wrong.
     pub cause: String,
+    /// Advice for the user on how to fix the error, if there is any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
 }

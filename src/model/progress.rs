@@ -1,23 +1,27 @@
-//! Reports the progress of long work, without knowing how it is shown.
+//! Progress reporting for long operations, independent of how the progress is shown.
 
 use std::sync::Arc;
 
-/// Receives the stages of long work. The command line prints one line for each machine; tests record them.
+/// A receiver of progress updates from a long operation. The command line prints one line for each machine, and
+/// tests record the updates.
 pub trait Progress: Send + Sync {
-    /// `machine` starts `stage`: a few words such as `copying raptor`.
+    /// Reports that `machine` starts `stage`, which is a few words such as `copying raptor`.
     fn stage(&self, machine: &str, stage: &str);
-    /// The current stage of `machine` has moved `bytes` so far, of `total` if that is known. It may be
-    /// called for every chunk. The next stage ends the transfer.
+    /// Reports that the current stage of `machine` has transferred `bytes` so far, out of `total` if that is known.
+    /// This may be called for every chunk. The next stage ends the transfer.
     fn transferred(&self, _machine: &str, _bytes: u64, _total: Option<u64>) {}
+    /// Reports that the work on `machine` has succeeded, with a short `summary` of the result.
     fn done(&self, machine: &str, summary: &str);
-    /// `machine` failed. `summary` is the outcome, such as `not copied`: the report has the cause.
+    /// Reports that the work on `machine` has failed. `summary` is only the outcome, such as `not copied`, because
+    /// the final report shows the cause.
     fn failed(&self, machine: &str, summary: &str);
-    /// Something that concerns the whole work. It is shown once, however many machines report it.
+    /// Shows a warning about the whole operation. It is shown once, however many machines report it.
     fn warn(&self, _warning: &str) {}
-    /// Leaves the terminal to a question, or takes it back.
+    /// Hides the progress display so that a prompt can use the terminal, or shows the display again.
     fn hide(&self, _is_hidden: bool) {}
 }
 
+/// A [`Progress`] that discards all updates.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoProgress;
 
@@ -27,9 +31,11 @@ impl Progress for NoProgress {
     fn failed(&self, _machine: &str, _summary: &str) {}
 }
 
-/// Adds the reason of a delay to every stage.
+/// A [`Progress`] that appends a note, such as the reason for a delay, to every stage.
 pub struct AnnotatedProgress {
+    /// The receiver to which the updates are forwarded.
     pub progress: Arc<dyn Progress>,
+    /// The text to append in parentheses.
     pub note: String,
 }
 

@@ -1,4 +1,4 @@
-//! What a gateway does with the requests of one HTTP route, besides passing them on.
+//! The middleware of an HTTP route: redirects, IP allow lists, basic authentication and path rewriting.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -10,33 +10,35 @@ use sha2::{Digest, Sha256};
 
 use crate::service::is_default;
 
-/// Only the gateway that a visitor reaches applies them.
+/// The middleware settings of one HTTP route. Only the gateway that the client connects to applies them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RouteOptions {
-    /// `app_protocol: http`: its port is the one that `ports` means, and none of the usual ones of HTTP.
+    /// Whether the route listens on exactly the port from `ports`, instead of the standard HTTP ports.
+    /// `app_protocol: http` sets this.
     #[serde(skip_serializing_if = "is_default")]
     pub is_exact_port: bool,
     /// The host to which all requests are redirected.
     #[serde(skip_serializing_if = "is_default")]
     pub redirect_to: Option<String>,
-    /// The clients that may ask; empty: all.
+    /// The client addresses that may send requests. Empty means all.
     #[serde(skip_serializing_if = "is_default")]
     pub allow: Vec<AddressRange>,
+    /// The logins that a request must match. `None` if the route needs no authentication.
     #[serde(skip_serializing_if = "is_default")]
     pub basic_auth: Option<BasicAuth>,
-    /// Whether the task gets the path without the route's part of it.
+    /// Whether the route's path prefix is removed before the request is forwarded to the task.
     #[serde(skip_serializing_if = "is_default")]
     pub strip_prefix: bool,
 }
 
 impl RouteOptions {
-    /// Whether it keeps some visitors out.
+    /// Returns whether the route has an allow list or requires authentication.
     pub fn is_restricted(&self) -> bool {
         !self.allow.is_empty() || self.basic_auth.is_some()
     }
 
-    /// Takes the restrictions of `other` that it lacks.
+    /// Copies the allow list and the authentication from `other`, unless this route has its own.
     pub fn restrict_like(&mut self, other: &Self) {
         if self.allow.is_empty() {
             self.allow.clone_from(&other.allow);
@@ -45,29 +47,33 @@ impl RouteOptions {
     }
 }
 
-/// A revision names only the secret. Each member adds the digests for its gateway.
+/// The settings for HTTP basic authentication.
 ///
-/// A slow hash would protect nothing: the gateway's table is on the same disk as the key that opens the
-/// secret.
+/// A revision contains only the name of the secret. Each member adds the digests for its gateway. A slow hash would
+/// protect nothing, because the gateway's table is on the same disk as the key that decrypts the secret.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BasicAuth {
-    /// The secret of the cluster with a line `USER:PASSWORD` for each user.
+    /// The name of the cluster secret that has a line `USER:PASSWORD` for each user.
     pub secret: String,
+    /// The salt that is hashed together with each login.
     #[serde(skip_serializing_if = "is_default")]
     pub salt: String,
-    /// One for each user. Without any, nobody gets in.
+    /// The salted hash of each valid login. If the list is empty, every request is rejected.
     #[serde(skip_serializing_if = "is_default")]
     pub digests: Vec<String>,
 }
 
-/// Why a secret is not a list of logins. It contains nothing of the secret.
+/// Why a secret is not a list of logins. The error reveals nothing of the secret's value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LoginsError {
+    /// A line has no colon, or an empty password.
     #[error("it has a line that is not USER:PASSWORD")]
     MalformedLine,
+    /// A password looks like an `htpasswd` hash, but plain passwords are required.
     #[error("it has a hash in place of a password")]
     HashedPassword,
+    /// The secret has only blank lines and comments.
     #[error("it names no user")]
     NoUser,
 }
@@ -79,7 +85,7 @@ impl BasicAuth {
     ///
     /// Fails if there is no login, or if a line has another format.
     pub fn logins(text: &str) -> Result<Vec<&str>, LoginsError> {
-        const HASHES: [&str; 8] =
+        const HASH_PREFIXES: [&str; 8] =
             ["$2a$", "$2b$", "$2y$", "$apr1$", "$5$", "$6$", "$argon2", "{SHA}"];
         let lines = text.lines().filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
         let logins: Vec<&str> = lines.collect();
@@ -88,34 +94,37 @@ impl BasicAuth {
             if password.is_empty() {
                 return Err(LoginsError::MalformedLine);
             }
-            if HASHES.iter().any(|start| password.starts_with(start)) {
+            if HASH_PREFIXES.iter().any(|start| password.starts_with(start)) {
                 return Err(LoginsError::HashedPassword);
             }
         }
         if logins.is_empty() { Err(LoginsError::NoUser) } else { Ok(logins) }
     }
 
+    /// Returns the salted SHA-256 of `login`, which is `USER:PASSWORD`, in hexadecimal.
     pub fn digest(&self, login: &[u8]) -> String {
         let digest = Sha256::new().chain_update(&self.salt).chain_update(login).finalize();
         data_encoding::HEXLOWER.encode(&digest)
     }
 }
 
-/// `10.0.0.0/8`, `2001:db8::/32`, or one address.
+/// A range of IP addresses, such as `10.0.0.0/8` or `2001:db8::/32`, or a single address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct AddressRange(IpNet);
 
 impl AddressRange {
+    /// Returns whether `address` is in the range. An IPv4-mapped IPv6 address counts as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(&address.to_canonical())
     }
 }
 
-/// A text that is not an [`AddressRange`].
+/// The error for a string that is not a valid [`AddressRange`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is no address or range such as 10.0.0.0/8")]
 pub struct AddressRangeError {
+    /// The rejected string.
     pub text: String,
 }
 

@@ -1,4 +1,4 @@
-//! Rules about the fleet, and the limits for automatic changes.
+//! Scaling rules, which say how many machines the cluster keeps running, and the limits on automatic changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,16 +11,17 @@ use crate::pool::POOL;
 use crate::service::is_default;
 use crate::time::Timestamp;
 
-/// The rule that `raptor scale` writes.
+/// The name of the rule that `raptor scale` writes.
 pub const DEFAULT_RULE: &str = "default";
 
-/// In a rule's compute types, this stands for the default compute type followed by [`AUTO_FALLBACKS`].
+/// A placeholder in a rule's compute types. It stands for the default compute type, followed by `pool`, `vagrant`
+/// and `docker`.
 pub const AUTO: &str = "auto";
 
-/// None of these compute types rents a machine.
-pub const AUTO_FALLBACKS: [&str; 3] = [POOL, "vagrant", "docker"];
+/// The compute types that [`AUTO`] tries after the default compute type. None of them costs money.
+const AUTO_FALLBACKS: [&str; 3] = [POOL, "vagrant", "docker"];
 
-/// How many members to keep running, and where to create new ones.
+/// A rule that says how many members to keep running, and where to create new machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "Rule")]
@@ -32,28 +33,29 @@ pub struct ScalingRule {
     /// The role of the members that count, and of new machines.
     #[serde(skip_serializing_if = "is_default")]
     pub role: Role,
-    /// Fewest members to keep running.
+    /// The minimum number of members to keep running.
     pub min: u32,
-    /// Most members to keep running; none for no limit. The newest are removed first.
+    /// The maximum number of members to keep running; unlimited if absent. The newest members are removed first.
     pub max: Option<u32>,
-    /// Compute types for new machines, best first. The next one is used when no member can use the one before
-    /// or when it keeps failing. Empty means `auto`: the default compute type, `pool`, `vagrant`, `docker`.
+    /// The compute types for new machines, best first. A later entry is used when no member can use the earlier
+    /// entries, or when they keep failing. Empty means `auto`: the default compute type, `pool`, `vagrant`,
+    /// `docker`.
     pub compute_types: Vec<String>,
     /// Whether the members may create privileged containers for this rule. Only those can run Docker
     /// themselves. This is absent until an operator has been asked.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub privileged: Option<bool>,
-    /// Milliseconds between two requests for machines of this rule.
+    /// The minimum time between two requests for machines of this rule, in milliseconds.
     pub cooldown_ms: u64,
-    /// Most machines to request for this rule in one hour.
+    /// The maximum number of machines to request for this rule in one hour.
     pub max_creates_per_hour: u32,
-    /// Lifetime of this rule's machines in milliseconds; none for no limit.
+    /// The lifetime of this rule's machines in milliseconds; unlimited if absent.
     pub ttl_ms: Option<u64>,
-    /// When the rule and the machines that it has created end, such as `2030-01-31T12:00:00Z`.
+    /// When the rule and the machines that it has created expire, such as `2030-01-31T12:00:00Z`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub expires_at: Option<Timestamp>,
-    /// A note for people, such as what it costs and who pays. The plan shows it with the rule.
+    /// A free-text note, such as what the machines cost and who pays. `raptor plan` shows it with the rule.
     pub note: String,
 }
 
@@ -76,26 +78,31 @@ impl Default for ScalingRule {
 }
 
 impl ScalingRule {
-    /// A worker never counts in place of a full member: the last one could be removed as a surplus.
+    /// Returns whether `machine` counts towards this rule.
+    ///
+    /// The roles must match. If workers counted in place of full members, the last full member could be removed as
+    /// surplus.
     pub fn counts(&self, machine: &impl Selectable) -> bool {
         machine.role() == self.role && self.select.matches(machine)
     }
 
+    /// Returns the minimum time between two requests for machines of this rule.
     pub fn cooldown(&self) -> Duration {
         Duration::from_millis(self.cooldown_ms)
     }
 
+    /// Returns whether the rule has expired at `now`.
     pub fn has_ended(&self, now: Timestamp) -> bool {
         self.expires_at.is_some_and(|end| end <= now)
     }
 
-    /// When a machine expires that it creates `now`.
+    /// Returns when a machine that the rule creates at `now` expires, or `None` if it never does.
     pub fn end_of_machine(&self, now: Timestamp) -> Option<Timestamp> {
         let own = self.ttl_ms.map(|ttl| now.after(Duration::from_millis(ttl)));
         own.into_iter().chain(self.expires_at).min()
     }
 
-    /// The labels that a machine needs to count.
+    /// Returns the labels that a new machine needs in order to match the rule's selector.
     pub fn labels(&self) -> Labels {
         let wanted = self.select.equalities();
         wanted
@@ -104,15 +111,17 @@ impl ScalingRule {
             .collect()
     }
 
+    /// Returns the compute type that the rule's selector requires, if any.
     pub fn compute_type(&self) -> Option<&str> {
         self.select.equal_to("compute_type")
     }
 
+    /// Returns the server type that the rule's selector requires, if any.
     pub fn server_type(&self) -> Option<&str> {
         self.select.equal_to("server_type")
     }
 
-    /// The compute types for new machines, best first.
+    /// Returns the compute types to try for new machines, best first, with `auto` expanded and without duplicates.
     pub fn sources<'r>(&'r self, default_compute_type: &'r str) -> Vec<&'r str> {
         let listed = match (self.compute_types.as_slice(), self.compute_type()) {
             ([], only) => vec![only.unwrap_or(AUTO)],
@@ -134,18 +143,20 @@ impl ScalingRule {
         sources
     }
 
-    /// A worker in a privileged container would be root on the full member around it.
+    /// Returns whether the rule may create privileged containers. This is never true for workers, because a worker
+    /// in a privileged container would be root on the full member that hosts it.
     pub fn allows_privileged(&self) -> bool {
         self.privileged == Some(true) && !self.role.is_worker()
     }
 }
 
-/// What a rule can select by, besides labels.
+/// The built-in keys that a rule's selector may use, in addition to labels.
 pub(crate) const SELECTABLE_WORDS: [&str; 2] = ["compute_type", "server_type"];
 
-/// What a rule cannot select by: it does not say what machine to create.
+/// The selector keys that a rule must not use, because they do not describe a machine that could be created.
 pub const UNSELECTABLE_WORDS: [&str; 3] = ["name", "id", "status"];
 
+/// The scaling rules, by name.
 pub type ScalingRules = BTreeMap<String, ScalingRule>;
 
 /// Limits and delays of automatic changes to the fleet.
@@ -154,25 +165,24 @@ pub type ScalingRules = BTreeMap<String, ScalingRule>;
 pub struct FleetLimits {
     /// Whether automatic changes are paused, whatever the rules say.
     pub paused: bool,
-    /// Most machines that may exist at once, including dead ones that are not destroyed yet.
+    /// The maximum number of machines that may exist at once, including dead machines that are not destroyed yet.
     pub max: u32,
-    /// Most machines to request in one hour, for all rules together.
+    /// The maximum number of machines to request in one hour, for all rules together.
     pub max_creates_per_hour: u32,
     /// Milliseconds after which a failed member is replaced, unless its machine is known to be stopped.
     /// Stopped machines are replaced at once.
     pub replace_after_ms: u64,
-    /// The same while half of the members or more have failed: then this machine may be the one that is cut
-    /// off.
+    /// Milliseconds after which a failed member is replaced while half of the members or more have failed. In that
+    /// case the observing member may be the one that is cut off.
     pub mass_failure_hold_ms: u64,
     /// Milliseconds to wait for a member that announced a shutdown or a reboot.
     pub replace_stopped_after_ms: u64,
     /// Milliseconds without changes before surplus machines are removed.
     pub stabilization_window_ms: u64,
-    /// Milliseconds for which a surplus machine is marked before it is removed. The mark must reach all
-    /// members in this time, and is taken back if the machine is needed after all.
+    /// Milliseconds for which a surplus machine is marked before it is removed. The mark must reach all members in
+    /// this time, and is withdrawn if the machine is needed after all.
     pub removal_delay_ms: u64,
-    /// Milliseconds after which another member takes over the creation of a machine when its creator is
-    /// silent.
+    /// Milliseconds after which another member takes over the creation of a machine if its creator is unreachable.
     pub lease_ms: u64,
     /// Milliseconds after which a dead machine is destroyed.
     pub destroy_stopped_after_ms: u64,
@@ -181,7 +191,7 @@ pub struct FleetLimits {
     /// Milliseconds after which a machine that a compute type lists for this cluster, and that the document
     /// does not know, becomes a member.
     pub adopt_after_ms: u64,
-    /// Milliseconds before a machine expires at which this is announced.
+    /// How many milliseconds before a machine expires a warning is given.
     pub ttl_warning_ms: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The times at which the clock starts a job.
+//! Cron schedules for jobs.
 
 use croner::Cron;
 use croner::errors::CronError;
@@ -10,11 +10,12 @@ use crate::time::Timestamp;
 
 const MINUTE_MS: u64 = 60_000;
 
+/// The times at which a job runs: a cron expression in a time zone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
-    /// Five fields of cron, or a word such as `@daily`.
+    /// A cron expression with five fields, or a shortcut such as `@daily`.
     pub cron: String,
-    /// A name of the IANA time zone database; none: UTC.
+    /// The name of an IANA time zone, such as `Europe/Berlin`. `None` means UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timezone: Option<String>,
 }
@@ -22,10 +23,20 @@ pub struct Schedule {
 /// Why a [`Schedule`] is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum ScheduleError {
+    /// The cron expression cannot be parsed.
     #[error("{expression:?} is not a schedule: {cause}")]
-    Cron { expression: String, cause: CronError },
+    Cron {
+        /// The rejected expression.
+        expression: String,
+        /// The parser's error.
+        cause: CronError,
+    },
+    /// The time zone is not in the IANA database.
     #[error("{name:?} is not a time zone")]
-    TimeZone { name: String },
+    TimeZone {
+        /// The rejected name.
+        name: String,
+    },
 }
 
 impl Schedule {
@@ -38,28 +49,38 @@ impl Schedule {
         self.parse().map(drop)
     }
 
-    /// The start of the minute of `now`, if the job must run in it. `last` is when it was last asked to. A
-    /// time that summer time skips is missed, and a daily one that it repeats counts once.
+    /// Returns the start of the current minute if the job must run in that minute, or else `None`.
+    ///
+    /// `last` is when the job was last triggered. A local time that daylight saving time skips is missed, and a
+    /// daily time that it repeats counts once.
     pub fn due(&self, now: Timestamp, last: Option<Timestamp>) -> Option<Timestamp> {
         let (cron, zone) = self.parse().ok()?;
         let minute_of = |time: Timestamp| time.as_millis() / MINUTE_MS * MINUTE_MS;
-        let local = |time: Timestamp| {
+        let local_minute = |time: Timestamp| {
             let millis = i64::try_from(minute_of(time)).ok()?;
             Some(zone.to_datetime(jiff::Timestamp::from_millisecond(millis).ok()?))
         };
-        let is_due =
-            cron.is_time_matching(&local(now)?).ok()? && last.and_then(local) != local(now);
-        is_due.then(|| Timestamp::from_millis(minute_of(now)))
+
+        let current = local_minute(now)?;
+        if !cron.is_time_matching(&current).ok()? || last.and_then(local_minute) == Some(current) {
+            return None;
+        }
+        Some(Timestamp::from_millis(minute_of(now)))
     }
 
     fn parse(&self) -> Result<(Cron, TimeZone), ScheduleError> {
-        let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
-        let cron = parser.build().parse(&self.cron);
-        let cron = cron
-            .map_err(|error| ScheduleError::Cron { expression: self.cron.clone(), cause: error })?;
-        let zone = self.timezone.as_ref().map_or(Ok(TimeZone::UTC), |name| {
-            TimeZone::get(name).map_err(|_| ScheduleError::TimeZone { name: name.clone() })
-        })?;
+        let parser =
+            CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).build();
+        let cron = parser
+            .parse(&self.cron)
+            .map_err(|cause| ScheduleError::Cron { expression: self.cron.clone(), cause })?;
+
+        let zone = match &self.timezone {
+            Some(name) => {
+                TimeZone::get(name).map_err(|_| ScheduleError::TimeZone { name: name.clone() })?
+            }
+            None => TimeZone::UTC,
+        };
         Ok((cron, zone))
     }
 }

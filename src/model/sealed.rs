@@ -1,7 +1,8 @@
-//! The values of a revision that only those may read who run it (decision 35).
+//! Sealed values: the parts of a revision that are stored encrypted, so that only the members that run the service
+//! can read them (decision 35).
 //!
-//! `deploy` replaces each by `sealed://ID`, and stores those of one service together as one secret. Plans and
-//! fingerprints go by the ids, so they need no key.
+//! `raptor deploy` replaces each such value with `sealed://ID`, and stores all values of one service together as
+//! one secret. Plans and fingerprints use only the ids, so they need no key.
 
 use std::collections::BTreeMap;
 
@@ -9,20 +10,24 @@ use crate::service::{
     AppSpec, HealthTest, Mount, MountSource, PORT_VARIABLE, Runtime, SECRET_REFERENCE, ServiceSpec,
 };
 
+/// The prefix of the placeholder `sealed://ID`, which stands for an encrypted value in a revision.
 pub const SEALED_REFERENCE: &str = "sealed://";
 
-/// The flags among the engine's options that take free text, such as the token of a log server.
+/// The flags of `docker run` that take free text, which may contain a secret such as the token of a log server.
 const FREE_TEXT_FLAGS: [&str; 2] = ["--log-opt=", "--annotation="];
 
-/// By id: where in the app a value is, and its text.
+/// The sealed values of one service, by id. Each entry has the value's place in the app and its plain text.
 pub type SealedValues = BTreeMap<String, (String, String)>;
 
 impl AppSpec {
-    /// Replaces the values of the services that `is_meant` accepts, and returns those that each needs.
-    /// `id_of` gets a value's place and text; nobody without a key must be able to compute it.
+    /// Replaces the sensitive values of the services that `is_selected` accepts with placeholders. Returns the
+    /// original values by service name, for the caller to encrypt.
+    ///
+    /// `id_of` computes the id of a value from its place and its text. It must be impossible to compute without a
+    /// key.
     pub fn seal(
         &mut self,
-        is_meant: impl Fn(&String) -> bool,
+        is_selected: impl Fn(&String) -> bool,
         id_of: impl Fn(&str, &str) -> String,
     ) -> BTreeMap<String, SealedValues> {
         let seal = |place: String, text: &mut String, values: &mut SealedValues| {
@@ -30,38 +35,45 @@ impl AppSpec {
             let reference = format!("{SEALED_REFERENCE}{id}");
             values.insert(id, (place, std::mem::replace(text, reference)));
         };
-        let mut of_volumes: BTreeMap<&str, SealedValues> = BTreeMap::new();
+
+        let mut volume_values: BTreeMap<&str, SealedValues> = BTreeMap::new();
         for (key, volume) in &mut self.volumes {
             let options = volume.driver_options.iter_mut();
             for (name, text) in options.filter(|(_, text)| !text.starts_with(SEALED_REFERENCE)) {
-                seal(format!("volume {key} {name}"), text, of_volumes.entry(key).or_default());
+                seal(format!("volume {key} {name}"), text, volume_values.entry(key).or_default());
             }
         }
-        let mut all = BTreeMap::new();
-        for (name, service) in self.services.iter_mut().filter(|(name, _)| is_meant(name)) {
-            let mounted = service.mounts.iter().filter_map(|mount| of_volumes.get(mount.volume()?));
+
+        let mut by_service = BTreeMap::new();
+        for (name, service) in self.services.iter_mut().filter(|(name, _)| is_selected(name)) {
+            let mounted =
+                service.mounts.iter().filter_map(|mount| volume_values.get(mount.volume()?));
             let mut values: SealedValues = mounted.flat_map(Clone::clone).collect();
             let is_process = service.runtime == Runtime::Process;
             for (place, text) in private_texts(service) {
-                // The planner must know whether a process takes any port.
+                // The planner must still see whether a process listens on an assigned port.
                 let has_port = is_process && text.contains(PORT_VARIABLE);
                 seal(format!("service {name} {place}"), text, &mut values);
                 if has_port {
                     text.extend([" ", PORT_VARIABLE]);
                 }
             }
-            all.extend((!values.is_empty()).then(|| (name.clone(), values)));
+            if !values.is_empty() {
+                by_service.insert(name.clone(), values);
+            }
         }
-        all
+        by_service
     }
 
-    /// Masks what the error of an engine repeats of an opened service, because all members get it. Single
-    /// words stay: "pyhton: not found" must name the program.
+    /// Masks the sensitive values of the unsealed `service` in a runtime's error message, which all members receive.
+    ///
+    /// Single words are kept, because an error such as "pyhton: not found" must name the command.
     pub fn redact(&self, service: &str, mut error: String) -> String {
-        let Some(mut service) = self.services.get(service).filter(|_| !error.is_empty()).cloned()
-        else {
+        if error.is_empty() {
             return error;
-        };
+        }
+        let Some(mut service) = self.services.get(service).cloned() else { return error };
+
         let options = self.volumes.values().flat_map(|volume| volume.driver_options.values());
         let texts = private_texts(&mut service).into_iter().map(|(_, text)| &*text);
         for text in texts.chain(options).map(|text| text.trim()) {
@@ -69,8 +81,8 @@ impl AppSpec {
                 error = error.replace(text, &format!("{program} ***"));
             }
             for assignment in text.split([',', ' ']) {
-                if let Some((key, _)) =
-                    assignment.split_once('=').filter(|(_, value)| !value.is_empty())
+                if let Some((key, value)) = assignment.split_once('=')
+                    && !value.is_empty()
                 {
                     error = error.replace(assignment, &format!("{key}=***"));
                 }
@@ -79,34 +91,49 @@ impl AppSpec {
         error
     }
 
-    /// Puts the values of one service back. `secret` is the text of [`ServiceSpec::sealed`]; if it is not
-    /// what `deploy` has stored, the service stays sealed.
+    /// Replaces the placeholders of `service` with their original values.
+    ///
+    /// `secret` is the decrypted value of the secret that [`ServiceSpec::sealed`] names. If it is malformed or lacks
+    /// a value, the service stays marked as sealed.
     pub fn open(&mut self, service: &str, secret: &str) {
-        let values = serde_json::from_str::<SealedValues>(secret).ok();
-        let Some((service, values)) = self.services.get_mut(service).zip(values) else { return };
-        let open = |text: &mut String| {
-            let Some(rest) = text.strip_prefix(SEALED_REFERENCE) else { return true };
-            let value = rest.split(' ').next().and_then(|id| values.get(id));
-            value.inspect(|(_, value)| text.clone_from(value)).is_some()
-        };
-        let mut is_whole = true;
+        let Ok(values) = serde_json::from_str::<SealedValues>(secret) else { return };
+        let Some(service) = self.services.get_mut(service) else { return };
+
+        let mut is_complete = true;
         let mounted: Vec<&str> = service.mounts.iter().filter_map(Mount::volume).collect();
-        for (_, volume) in
-            self.volumes.iter_mut().filter(|(key, _)| mounted.contains(&key.as_str()))
-        {
+        for (key, volume) in &mut self.volumes {
+            if !mounted.contains(&key.as_str()) {
+                continue;
+            }
             for text in volume.driver_options.values_mut() {
-                is_whole &= open(text);
+                is_complete &= unseal(text, &values);
             }
         }
         for (_, text) in private_texts(service) {
-            is_whole &= open(text);
+            is_complete &= unseal(text, &values);
         }
-        service.sealed.take_if(|_| is_whole);
+
+        if is_complete {
+            service.sealed = None;
+        }
     }
 }
 
-/// Every text that only the task needs, with its place. Which of them variables have filled in does not
-/// matter: people also write passwords into the file itself.
+/// Replaces `text` with its original value if it is a placeholder. Returns `false` if `values` lacks that value.
+fn unseal(text: &mut String, values: &SealedValues) -> bool {
+    let Some(reference) = text.strip_prefix(SEALED_REFERENCE) else { return true };
+    let Some((_, value)) = reference.split(' ').next().and_then(|id| values.get(id)) else {
+        return false;
+    };
+
+    text.clone_from(value);
+    true
+}
+
+/// Returns every string of `service` that only its tasks need to know, each with a description of its place.
+///
+/// This is not limited to strings that come from variables, because users also write passwords directly into the
+/// Compose file.
 fn private_texts(service: &mut ServiceSpec) -> Vec<(String, &mut String)> {
     fn words<'t>(place: &str, words: &'t mut [String]) -> Vec<(String, &'t mut String)> {
         words
@@ -121,11 +148,13 @@ fn private_texts(service: &mut ServiceSpec) -> Vec<(String, &mut String)> {
     ) -> Vec<(String, &'t mut String)> {
         pairs.iter_mut().map(|(key, value)| (format!("{place} {key}"), value)).collect()
     }
+
     let mut texts = pairs("environment", &mut service.environment);
     texts.retain(|(_, text)| !text.starts_with(SECRET_REFERENCE));
     texts.extend(pairs("label", &mut service.labels));
     texts.extend(words("command", service.command.as_deref_mut().unwrap_or_default()));
     texts.extend(words("entrypoint", service.entrypoint.as_deref_mut().unwrap_or_default()));
+
     match &mut service.healthcheck.test {
         HealthTest::Command(command) => texts.extend(words("healthcheck", command)),
         HealthTest::Shell(text) | HealthTest::Http(text) => {
@@ -133,26 +162,31 @@ fn private_texts(service: &mut ServiceSpec) -> Vec<(String, &mut String)> {
         }
         HealthTest::Default | HealthTest::Disabled => {}
     }
-    for (moment, commands) in [
+
+    for (stage, commands) in [
         ("pre_start", &mut service.pre_start),
         ("post_start", &mut service.post_start),
         ("pre_stop", &mut service.pre_stop),
     ] {
         for (index, hook) in commands.iter_mut().enumerate() {
-            texts.extend(words(&format!("{moment} {index} command"), &mut hook.command));
-            let variables = pairs(&format!("{moment} {index} environment"), &mut hook.environment);
-            texts.extend(variables.into_iter().filter(|(_, it)| !it.starts_with(SECRET_REFERENCE)));
+            texts.extend(words(&format!("{stage} {index} command"), &mut hook.command));
+            let variables = pairs(&format!("{stage} {index} environment"), &mut hook.environment);
+            texts.extend(
+                variables.into_iter().filter(|(_, text)| !text.starts_with(SECRET_REFERENCE)),
+            );
         }
     }
+
     for mount in &mut service.mounts {
         if let MountSource::Inline { text, .. } = &mut mount.source {
             texts.push((format!("config {}", mount.target), text));
         }
     }
-    let is_free = |option: &&mut String| {
+
+    let is_free_text = |option: &&mut String| {
         FREE_TEXT_FLAGS.iter().chain([&SEALED_REFERENCE]).any(|start| option.starts_with(start))
     };
-    let options = service.engine_options.iter_mut().filter(is_free);
+    let options = service.engine_options.iter_mut().filter(is_free_text);
     texts.extend(options.map(|option| ("option".to_owned(), option)));
     texts
 }
@@ -191,7 +225,8 @@ mod tests {
     }
 
     fn sealed() -> (AppSpec, BTreeMap<String, SealedValues>) {
-        let (mut app, count) = (app(), Cell::new(0));
+        let mut app = app();
+        let count = Cell::new(0);
         let values = app.seal(|_| true, |_, _| count.replace(count.get() + 1).to_string());
         for name in values.keys() {
             app.services.get_mut(name).unwrap().sealed = Some(name.clone());

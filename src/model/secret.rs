@@ -1,4 +1,4 @@
-//! Secrets in the document: encrypted, with the members that may read them.
+//! Secrets in the document: their encrypted values, and the recipients that can decrypt them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,45 +12,49 @@ use crate::label::Selector;
 use crate::name::Name;
 use crate::time::Timestamp;
 
-/// The cluster's SSH key.
+/// The name of the secret that holds the cluster's SSH key.
 pub const CLUSTER_KEY: &str = "cluster-ssh";
-/// The SSH keys that log in to the spare hosts.
+/// The name of the secret that holds the SSH keys for the spare hosts of the pool.
 pub const POOL_KEY: &str = "pool-ssh";
 
-/// The key with which members sign backups.
+/// The name of the secret with which members sign backups.
 pub const PROOF_SECRET: &str = "backup-proof";
-/// The account at the ACME server.
+/// The name of the secret that holds the account at the ACME server.
 pub const ACCOUNT_SECRET: &str = "acme-account";
-/// The key of the cluster's certificate authority. Its public part is the root certificate.
+/// The name of the secret that holds the key of the cluster's certificate authority. Its public part is the root
+/// certificate.
 pub const ROOT_SECRET: &str = "tls-authority";
 
-/// Begins the name of each secret that holds the key of a certificate.
+/// The name prefix of each secret that holds the private key of a certificate.
 pub const TLS_PREFIX: &str = "tls-";
 
-/// raptor's own keys. No app and no worker gets them.
+/// The names of the secrets that hold raptor's own keys. No app and no worker gets them.
 pub const OWN_KEYS: [&str; 5] = [CLUSTER_KEY, POOL_KEY, PROOF_SECRET, ACCOUNT_SECRET, ROOT_SECRET];
 
-/// `secrets.<name>`.
+/// One secret, as the document stores it at `secrets.<name>`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SecretRecord {
-    /// Which full members may read it; empty: all.
+    /// The full members that may decrypt the secret. An empty selector means all full members.
     #[serde(default)]
     pub select: Selector,
+    /// Who creates, replaces and deletes the secret.
     #[serde(default = "SecretOwner::unknown", skip_serializing_if = "SecretOwner::is_unknown")]
     pub owner: SecretOwner,
-    /// What it is for, for people.
+    /// A free-text description of what the secret is for.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub note: String,
-    /// Its values by id. There are several when they were set at the same time on different members.
-    #[serde(default, deserialize_with = "whole_values")]
+    /// The encrypted values, by id. There are several if different members have set the secret concurrently.
+    #[serde(default, deserialize_with = "skip_remnants")]
     pub values: BTreeMap<String, EncryptedValue>,
-    /// Members that could read a value and may not any more, in the format of earlier versions: one value for
+    /// The former recipients that still know a value, in the format of earlier versions, which has one value for
     /// each member.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed: BTreeMap<NodeId, SecretExposure>,
-    /// A stolen member that knows the current value. Not in the document: see [`mark_stolen`].
+    /// A stolen member that knows the current value. The document does not store this field: [`mark_stolen`] sets
+    /// it.
     #[serde(skip)]
     pub stolen_by: Option<Name>,
+    /// The fields that this version of raptor does not know, preserved for newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -81,85 +85,101 @@ impl SecretOwner {
     }
 }
 
-/// Leaves out the rest of a value that one member has replaced while another one added a key to it. Fails if
-/// there are only such rests.
-fn whole_values<'de, D: Deserializer<'de>>(
+/// Deserialises the values of a secret, and skips remnants. A remnant is left when one member replaces a value while
+/// another member adds a recipient to it. Fails if there are only remnants.
+fn skip_remnants<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<BTreeMap<String, EncryptedValue>, D::Error> {
-    let (mut values, mut failure) = (BTreeMap::new(), None);
+    let mut values = BTreeMap::new();
+    let mut remnant_error = None;
     for (id, value) in Map::deserialize(deserializer)? {
-        // A value that is there and cannot be read may be the current one.
-        let is_rest = value.get("sealed").is_none();
+        // A value that has its ciphertext but cannot be parsed may be the current value, so it must not be skipped.
+        let is_remnant = value.get("sealed").is_none();
         match serde_json::from_value(value) {
-            Ok(value) => drop(values.insert(id, value)),
-            Err(error) if is_rest => failure = Some(error),
+            Ok(value) => {
+                values.insert(id, value);
+            }
+            Err(error) if is_remnant => remnant_error = Some(error),
             Err(error) => return Err(D::Error::custom(error)),
         }
     }
-    failure.filter(|_| values.is_empty()).map_or(Ok(values), |error| Err(D::Error::custom(error)))
+
+    match remnant_error {
+        Some(error) if values.is_empty() => Err(D::Error::custom(error)),
+        _ => Ok(values),
+    }
 }
 
-/// A value of a secret, encrypted with a key of its own. That key is encrypted for each reader. So adding a
-/// reader writes one line, and two members can do it at once.
+/// One value of a secret, with envelope encryption: the value has its own data key, which is encrypted for each
+/// recipient. Adding a recipient therefore adds only one entry, and two members can do so concurrently.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncryptedValue {
-    /// When it was set. The latest value counts.
+    /// When the value was set. The latest value is the current value.
     pub set_at: Timestamp,
     /// The public key, if the value belongs to a key pair.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public: Option<String>,
-    /// The value, encrypted with the value's key: an age file in base64.
+    /// The value, encrypted with its data key: an age file in base64.
     pub sealed: String,
-    /// The value's key, encrypted for each member that may read it: age files in base64.
+    /// The data key, encrypted for each member that may read the value: age files in base64.
     #[serde(default)]
     pub keys: BTreeMap<NodeId, String>,
-    /// The same for each recovery key, by its public key.
+    /// The data key, encrypted for each recovery key. The map's keys are the public recovery keys.
     #[serde(default)]
     pub recovery: BTreeMap<String, String>,
-    /// Members that could read it and may not any more.
+    /// The former recipients, which know the value but may no longer read it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed: BTreeMap<NodeId, SecretExposure>,
+    /// The fields that this version of raptor does not know, preserved for newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
 
-/// A machine that knows a value and may not read it any more.
+/// The record that a member knows a secret's value, although it may no longer read the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretExposure {
+    /// The name of the former recipient.
     pub name: Name,
-    /// The value that it knows.
+    /// The id of the value that the member knows.
     pub value: String,
-    /// Why it may not read it any more.
+    /// Why the member may no longer read the secret.
     pub reason: String,
+    /// When the member lost its access.
     pub at: Timestamp,
 }
 
+/// The secrets of the cluster, by name.
 pub type SecretRecords = BTreeMap<Name, Arc<SecretRecord>>;
 
-/// The reason of an exposure that counts as a theft without the member's record, as in a restored cluster.
+/// The [`SecretExposure::reason`] that marks a theft even if the member's record is gone, as in a restored cluster.
 pub const STOLEN_REASON: &str = "it was stolen";
 
-/// Also marks a value that somebody has encrypted for a stolen member without knowing of the theft.
+/// Sets [`SecretRecord::stolen_by`] for each secret whose current value is known to one of the `stolen` members.
+///
+/// This includes a value that was encrypted for a stolen member by someone who did not know of the theft yet.
 pub fn mark_stolen(secrets: &mut SecretRecords, stolen: &BTreeMap<NodeId, Name>) {
     for record in secrets.values_mut() {
-        let holders =
+        let recipients =
             record.current().into_iter().flat_map(|(_, value)| value.keys.keys().copied());
         let exposures = record.to_rotate();
-        let thief = holders.chain(exposures.keys().copied()).find_map(|node| stolen.get(&node));
-        let earlier = exposures.into_values().find(|it| it.reason == STOLEN_REASON);
-        let stolen_by = thief.or(earlier.map(|exposure| &exposure.name)).cloned();
+        let thief = recipients.chain(exposures.keys().copied()).find_map(|node| stolen.get(&node));
+        let earlier_theft =
+            exposures.into_values().find(|exposure| exposure.reason == STOLEN_REASON);
+
+        let stolen_by = thief.or(earlier_theft.map(|exposure| &exposure.name)).cloned();
         if record.stolen_by != stolen_by {
             Arc::make_mut(record).stolen_by = stolen_by;
         }
     }
 }
 
-/// Whether a stolen member knows the current value of `name`, after [`mark_stolen`].
+/// Returns whether a stolen member knows the current value of the secret `name`. [`mark_stolen`] must have run
+/// first.
 pub fn is_stolen(secrets: &SecretRecords, name: &str) -> bool {
     secrets.get(name).is_some_and(|record| record.stolen_by.is_some())
 }
 
-/// Whether the members create and replace the secret `name` themselves.
+/// Returns whether the members create and replace the secret `name` themselves.
 ///
 /// A stolen member can forge `owner`, so the name decides wherever possible. Otherwise the thief could stop the members
 /// from replacing their keys, or hide a change of a user's secret from `evict --stolen`.
@@ -181,7 +201,7 @@ pub fn is_unmanaged_value(secrets: &SecretRecords, name: &str) -> bool {
     secrets.get(name).is_some_and(|record| record.current().is_some() && !record.is_managed(name))
 }
 
-/// Why `app` may not use the secret `name`; none if it may.
+/// Returns why `app` may not use the secret `name`, or `None` if it may.
 pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<SecretRefusal> {
     let record = secrets.get(name);
     if OWN_KEYS.contains(&name) || record.is_some_and(|record| record.is_managed(name)) {
@@ -197,22 +217,36 @@ pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<SecretR
     }
 }
 
-/// Why an app may not have a secret.
+/// Why an app may not use a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SecretRefusal {
+    /// The secret is one of the keys that raptor uses itself.
     #[error("the secret {name} is one of raptor's own keys")]
-    OwnKey { name: String },
+    OwnKey {
+        /// The name of the secret.
+        name: String,
+    },
+    /// A deploy of another app has stored the secret.
     #[error("the secret {name} belongs to the app {owner}")]
-    OtherApp { name: String, owner: String },
+    OtherApp {
+        /// The name of the secret.
+        name: String,
+        /// The app that owns the secret.
+        owner: String,
+    },
+    /// The secret has no recorded owner, so it might belong to raptor or to any app.
     #[error(
         "the secret {name} has no owner; store it again with `raptor secret set {name}` if it is yours, \
          or else run `raptor secret rm {name}` and deploy its app again"
     )]
-    UnknownOwner { name: String },
+    UnknownOwner {
+        /// The name of the secret.
+        name: String,
+    },
 }
 
 impl SecretRecord {
-    /// The app that owns it; none for a secret of a person, or of raptor.
+    /// Returns the app that owns the secret, or `None` if no app does.
     pub fn app(&self) -> Option<&str> {
         match &self.owner {
             SecretOwner::App(app) => Some(app),
@@ -231,12 +265,13 @@ impl SecretRecord {
         self.owner.is_unknown() && !OWN_KEYS.contains(&name)
     }
 
+    /// Returns the id and the content of the most recently set value, or `None` if the secret has no value.
     pub fn current(&self) -> Option<(&str, &EncryptedValue)> {
         let latest = self.values.iter().max_by_key(|(id, value)| (value.set_at, id.as_str()));
         latest.map(|(id, value)| (id.as_str(), value))
     }
 
-    /// Machines that know the current value and should not. The value should be replaced where it is used.
+    /// Returns the former recipients that know the current value. If there are any, the secret should be rotated.
     pub fn to_rotate(&self) -> BTreeMap<NodeId, &SecretExposure> {
         let Some((current, value)) = self.current() else { return BTreeMap::new() };
         let earlier = self.exposed.iter().filter(|(_, exposure)| exposure.value == current);

@@ -1,7 +1,10 @@
-//! Apps: what `raptor deploy` makes of a Compose file. A revision is complete: every member can run it
-//! without the files or the variables of the person who deployed it.
+//! The specification of an app and its services, which `raptor deploy` derives from a Compose file.
 //!
-//! Values that equal their default are left out of the JSON, so that a new field changes no old revision.
+//! A revision is self-contained: every member can run it without the files or the environment variables of the user
+//! who deployed it.
+//!
+//! Values that equal their default are left out of the JSON, so that adding a field does not change the hash of an
+//! old revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,102 +26,119 @@ use crate::route_options::RouteOptions;
 use crate::schedule::Schedule;
 use crate::snapshot::CopyPolicy;
 
-/// What a process writes where it wants the number of a free port: in its command or environment.
+/// The placeholder in the command or environment of a process service that is replaced with a free port number.
 pub const PORT_VARIABLE: &str = "$PORT";
 
-/// The flag in [`ServiceSpec::engine_options`] that a seccomp profile follows, as JSON.
+/// The flag in [`ServiceSpec::engine_options`] that is followed by a seccomp profile in JSON.
 pub const SECCOMP_FLAG: &str = "--security-opt=seccomp=";
 
-/// A range may have thousands of ports, and all are tried again and again.
+/// The maximum number of ports that a readiness check probes. A port range may have thousands of ports, and the
+/// check runs repeatedly.
 const READINESS_PORTS_MAX: usize = 64;
 
-/// The network of services that name none.
+/// The network of the services that list no networks.
 const DEFAULT_NETWORK: &str = "default";
 
+/// The specification of one service of an app, as derived from the Compose file.
 #[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServiceSpec {
+    /// Whether the service runs as a container or as a plain process.
     #[serde_with(skip_apply)]
     pub runtime: Runtime,
-    /// For a process: the runtime plug-in through which all its commands run (`docs/runtimes.md`).
+    /// The runtime plug-in through which all commands of a process service run (`docs/runtimes.md`).
     pub plugin: Option<Name>,
-    /// Replaces the image's command. For a process: the program and its arguments.
+    /// The command that overrides the image's command. For a process service, it is the executable and its
+    /// arguments.
     pub command: Option<Vec<String>>,
-    /// Replaces the image's entrypoint; an empty list removes it.
+    /// The entrypoint that overrides the image's entrypoint. An empty list removes the entrypoint.
     pub entrypoint: Option<Vec<String>>,
-    /// Environment variables. A value `secret://NAME` stands for a secret of the cluster.
+    /// The environment variables. A value `secret://NAME` refers to a secret of the cluster.
     pub environment: BTreeMap<String, String>,
-    /// Flags of `docker run` for everything that raptor only passes on, such as `--shm-size=128m`.
-    /// In a fixed order.
+    /// The flags that raptor passes unchanged to `docker run`, such as `--shm-size=128m`, in a deterministic order.
     pub engine_options: Vec<String>,
-    /// Whether a process without a [`Self::user`] runs as `nobody` where its agent is root. Older revisions
-    /// lack it: they stay root, and keep the names of their [secrets' files](Self::secret_files).
+    /// Whether a process service without a [`Self::user`] runs as `nobody` if the agent is root. This is false in
+    /// older revisions, which stay root and keep the old names of their [secret files](Self::secret_files).
     pub drops_root: bool,
+    /// The labels to put on the service's containers.
     pub labels: BTreeMap<String, String>,
 
+    /// The number of tasks that the Compose file asks for.
     pub replicas: Replicas,
+    /// The rules that decide which members may run the service.
     pub placement: Placement,
-    /// Never run more than one task at once, not even while the network is cut in two.
+    /// Whether at most one task may run at a time, even during a network partition.
     pub exclusive: bool,
-    /// Run as a job at these times instead of always.
+    /// The times at which the service runs as a job. `None` if the service is not scheduled.
     pub schedule: Option<Schedule>,
 
-    /// Ports that the gateways open.
+    /// The ports that the gateways publish for the service.
     pub ports: Vec<PublishedPort>,
-    /// `balance: hash`: requests on its HTTP routes with the same key go to the same task.
+    /// The key for `balance: hash`: HTTP requests with the same key go to the same task. `None` if hashing is off.
     pub hash_key: Option<HashKey>,
-    /// TCP ports that only other services use.
+    /// The TCP ports that only other services use.
     pub expose: BTreeSet<u16>,
+    /// Whether the tasks use the app's networks, the host's network or no network.
     pub network_mode: NetworkMode,
-    /// The service whose network its tasks use instead of their own. Both must run on one member.
+    /// The service whose network namespace the tasks share. Both services must run on the same member.
     pub network_of: Option<String>,
-    /// The app's networks that it joins: services with one in common reach each other.
+    /// The keys of the app's networks that the service joins. Services with a common network can reach each other.
     pub networks: BTreeSet<String>,
-    /// Names besides the service's own that lead to it in all its networks.
+    /// Additional DNS names of the service in all its networks.
     pub aliases: BTreeSet<String>,
-    /// By the key of a network, the names that lead to it only there.
+    /// Additional DNS names that apply in only one network, by the key of that network.
     pub network_aliases: BTreeMap<String, BTreeSet<String>>,
-    /// Whether its networks reach the cloud's metadata service on the members where it runs.
+    /// Whether the service's networks may reach the cloud's metadata service on the members where it runs.
     pub cloud_metadata: bool,
 
+    /// The volumes, host paths, project files and other mounts of each task.
     pub mounts: Vec<Mount>,
-    /// For each mount whose source a task of the app can replace, by its target: the outermost path above the
-    /// source that a task writes. A deploy sets this, so that a new writer changes the fingerprint of the tasks
-    /// that it endangers; see [`crate::nested_mounts`].
+    /// The mounts whose source a task of the app could replace with a link. The key is the mount's target, and the
+    /// value is the outermost writable path above its source.
+    ///
+    /// A deploy sets this field, so that a new writer changes the fingerprint of the tasks that it endangers. See
+    /// [`crate::nested_mounts`].
     pub nested_mounts: BTreeMap<String, String>,
-    /// Secrets of the cluster, as files.
+    /// The secrets of the cluster that are mounted as files.
     pub secrets: Vec<SecretMount>,
-    /// The secret with its [sealed values](crate::sealed). None once they are in their places.
+    /// The name of the secret that holds the service's [encrypted values](crate::sealed). `None` once those values
+    /// have been put back in place.
     pub sealed: Option<String>,
 
-    /// What must run first, by the name of the service.
+    /// The services that must start before this service, by name.
     pub depends_on: BTreeMap<String, Dependency>,
-    /// Commands that must succeed before the first task of a revision starts. One member runs them, once.
+    /// The commands that must succeed before the first task of a revision starts. One member runs them once.
     pub pre_start: Vec<LifecycleCommand>,
-    /// Commands that run in each task after it started.
+    /// The commands that run in each task after it has started.
     pub post_start: Vec<LifecycleCommand>,
-    /// Commands that run in each task before it is stopped.
+    /// The commands that run in each task before it is stopped.
     pub pre_stop: Vec<LifecycleCommand>,
 
+    /// The check that decides whether a task is ready.
     pub healthcheck: Healthcheck,
+    /// When and how often a task is restarted after it exits.
     pub restart: RestartPolicy,
+    /// How a rolling update replaces the tasks.
     pub update: UpdatePolicy,
-    /// The signal that stops a task; none: the image's, else SIGTERM.
+    /// The signal that stops a task. `None` means the image's stop signal, or else `SIGTERM`.
     pub stop_signal: Option<String>,
-    /// How long a task may take to stop before it is killed; none: 10 s.
+    /// The milliseconds that a task may take to stop before it is killed. `None` means 10 seconds.
     pub stop_grace_ms: Option<u64>,
 
-    /// Memory that its member must have free, for each task.
+    /// The memory that a member must have free for each task, in bytes.
     pub reserved_memory_bytes: u64,
 }
 
+/// The mechanism that runs the tasks of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase", deny_unknown_fields)]
 pub enum Runtime {
+    /// A Docker container.
     Docker {
-        /// The image. `deploy` pins it to its digest.
+        /// The reference of the image, which `raptor deploy` pins to its digest.
         image: String,
+        /// When the image is pulled from its registry.
         #[serde(default, skip_serializing_if = "is_default")]
         pull: PullPolicy,
     },
@@ -132,52 +152,57 @@ impl Default for Runtime {
     }
 }
 
+/// When an image is pulled from its registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PullPolicy {
-    /// When the machine does not have it.
+    /// The image is pulled if the machine does not have it.
     #[default]
     Missing,
-    /// At each deploy, even if it is there.
+    /// The image is pulled at each deploy, even if the machine has it.
     Always,
-    /// Never: it must be there.
+    /// The image is never pulled, so it must already be present.
     Never,
 }
 
+/// The number of tasks that the Compose file asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Replicas {
-    /// The file names no number: 1, or what `scale` set last.
+    /// The Compose file sets no number. The service has one task, or the number that `service scale` has set.
     #[default]
     Unset,
-    /// The number in the file.
+    /// The Compose file sets this number of tasks.
     Count(u32),
-    /// One on every member that may run it.
+    /// One task runs on every eligible member.
     Global,
 }
 
+/// The rules that decide which members may run the tasks of a service.
 #[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Placement {
-    /// All must hold.
+    /// The conditions that a member must all satisfy.
     pub constraints: Vec<Constraint>,
-    /// Names of members, of which it uses any; empty: all.
+    /// The names of the members that may run the service. Empty means all members.
     pub members: BTreeSet<String>,
-    /// Labels over whose values tasks are spread, the most important first.
+    /// The keys of the labels over whose values tasks are spread, the most important first.
     pub spread: Vec<String>,
-    /// Most tasks of the service on one member; 0: no limit.
+    /// The maximum number of the service's tasks on one member. 0 means no limit.
     pub max_per_member: u32,
-    /// The architectures for which its image exists, as Docker names them; empty: any. A deploy finds them.
+    /// The CPU architectures for which the image exists, by Docker's names, as found during the deploy. Empty means
+    /// any.
     pub architectures: BTreeSet<String>,
-    /// The workers that may run it, besides those that `members` or a constraint names.
+    /// The workers that may run the service, in addition to those that `members` or a constraint names.
     pub workers: Option<Selector>,
-    /// The workers that publish its ports without running it.
+    /// The workers that publish the service's ports without running it.
     pub ingress_workers: Option<Selector>,
 }
 
 impl Placement {
-    /// An empty `architecture` is unknown, and is taken to fit.
+    /// Returns whether `member`, whose CPU has this `architecture`, may run the service. An empty `architecture` is
+    /// unknown, and satisfies every constraint on the architecture.
     pub fn allows(&self, member: &MemberAttributes, architecture: &str) -> bool {
         let is_met = |constraint: &Constraint| {
             let value = match &constraint.subject {
@@ -195,70 +220,78 @@ impl Placement {
         };
         (self.members.is_empty() || self.members.contains(member.name.as_str()))
             && self.constraints.iter().all(is_met)
-            && (!member.role.is_worker() || self.asks_for(member))
+            && (!member.role.is_worker() || self.opts_in_to(member))
     }
 
-    /// Whether the file asks for a worker that fits its conditions. A label alone does not: its author may
-    /// never have thought of workers.
-    fn asks_for(&self, worker: &MemberAttributes) -> bool {
+    /// Returns whether the Compose file explicitly opts in to `worker`, which already satisfies the constraints. A
+    /// constraint on a label is not enough, because the file's author may never have thought of workers.
+    fn opts_in_to(&self, worker: &MemberAttributes) -> bool {
         use ConstraintSubject::{Id, Name, Role};
+
+        let is_explicit = |constraint: &Constraint| {
+            !constraint.negated && matches!(constraint.subject, Name | Id | Role)
+        };
         !self.members.is_empty()
-            || self
-                .constraints
-                .iter()
-                .any(|it| !it.negated && matches!(it.subject, Name | Id | Role))
+            || self.constraints.iter().any(is_explicit)
             || self.workers.as_ref().is_some_and(|workers| workers.matches(worker))
     }
 }
 
-/// A condition such as `node.labels.zone == home`.
+/// A placement constraint, such as `node.labels.zone == home`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Constraint {
+    /// The attribute of the member that is compared.
     pub subject: ConstraintSubject,
-    /// Whether it must differ from the value (`!=`).
+    /// Whether the attribute must differ from the value (`!=`) instead of being equal to it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub negated: bool,
+    /// The value that the attribute is compared with.
     pub value: String,
 }
 
+/// The attribute of a member that a [`Constraint`] compares.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ConstraintSubject {
-    /// `node.hostname`, `node.name`.
+    /// The member's name: `node.hostname` or `node.name`.
     Name,
-    /// `node.id`.
+    /// The member's id: `node.id`.
     Id,
-    /// `node.platform.arch`, as Docker names it: `amd64`, `arm64`.
+    /// The CPU architecture by Docker's name, such as `amd64`: `node.platform.arch`.
     Architecture,
-    /// `node.platform.os`.
+    /// The operating system, which is always `linux`: `node.platform.os`.
     OperatingSystem,
-    /// `node.labels.KEY`.
+    /// The value of the label with this key: `node.labels.KEY`.
     Label(String),
-    /// `node.role`: `full` or `worker`. It is never negated.
+    /// The member's role, `full` or `worker`: `node.role`. A constraint on the role is never negated.
     Role,
 }
 
+/// The network that the tasks of a service use: Compose's `network_mode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NetworkMode {
-    /// Networks of the app.
+    /// The tasks join the networks of their app.
     #[default]
     App,
-    /// The machine's: its ports are the machine's ports.
+    /// The tasks use the host's network, so their ports are the host's ports.
     Host,
+    /// The tasks have no network.
     None,
 }
 
+/// One entry of a service's `depends_on`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Dependency {
+    /// The state that the other service must reach before this service starts.
     #[serde(default, skip_serializing_if = "is_default")]
     pub condition: DependencyCondition,
-    /// Restart this service after the other one was replaced.
+    /// Whether this service is restarted after the other service has been replaced.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restart: bool,
-    /// Whether it waits for ever; otherwise it starts without the other one if that fails.
+    /// Whether this service waits indefinitely. If false, it starts even if the other service fails.
     #[serde(default = "yes", skip_serializing_if = "is_true")]
     pub required: bool,
 }
@@ -269,47 +302,51 @@ impl Default for Dependency {
     }
 }
 
+/// The state that a dependency must reach before the dependent service starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DependencyCondition {
-    /// It runs.
+    /// The dependency is running.
     #[default]
     Started,
-    /// It is ready.
+    /// The dependency is ready.
     Healthy,
-    /// It ended with exit status 0.
+    /// The dependency has exited with status 0.
     CompletedSuccessfully,
 }
 
+/// A command of `pre_start`, `post_start` or `pre_stop`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LifecycleCommand {
-    /// The program and its arguments; empty: the image's command.
+    /// The executable and its arguments. Empty means the image's command.
     pub command: Vec<String>,
-    /// Only for `pre_start`: another image than the service's.
+    /// The image to use instead of the service's image. Only `pre_start` supports this.
     #[serde(skip_serializing_if = "is_default")]
     pub image: Option<String>,
-    /// Variables besides the service's.
+    /// The environment variables to set in addition to those of the service.
     #[serde(skip_serializing_if = "is_default")]
     pub environment: BTreeMap<String, String>,
-    /// Flags of `docker run` and `docker exec`: `--user=..`, `--workdir=..`, `--privileged`.
+    /// The flags for `docker run` or `docker exec`: `--user=..`, `--workdir=..` and `--privileged`.
     #[serde(skip_serializing_if = "is_default")]
     pub engine_options: Vec<String>,
 }
 
 impl ServiceSpec {
-    /// Whether `member` may open one of its ports. A worker sees the traffic of what it opens.
+    /// Returns whether `member` may publish `port` of this service. A worker needs an explicit permission, because
+    /// it sees the traffic of the ports that it publishes.
     pub fn is_published_by(&self, port: &PublishedPort, member: &MemberAttributes) -> bool {
-        let name = member.name.as_str();
         if !port.limits.members.is_empty() {
-            return port.limits.members.contains(name);
+            return port.limits.members.contains(member.name.as_str());
         }
+
+        let ingress_workers = self.placement.ingress_workers.as_ref();
         !member.role.is_worker()
             || self.placement.allows(member, "")
-            || self.placement.ingress_workers.as_ref().is_some_and(|it| it.matches(member))
+            || ingress_workers.is_some_and(|selector| selector.matches(member))
     }
 
-    /// The names of the secrets that its tasks get, as files or variables.
+    /// Returns the names of the secrets that the service's tasks get, as files or as environment variables.
     pub fn task_secrets(&self) -> impl Iterator<Item = &str> {
         let hooks = self.pre_start.iter().flat_map(|command| command.environment.values());
         let variables = self.environment.values().chain(hooks);
@@ -319,7 +356,7 @@ impl ServiceSpec {
             .chain(variables.filter_map(|value| value.strip_prefix(SECRET_REFERENCE)))
     }
 
-    /// Its own image, and those of its `pre_start` commands.
+    /// Returns the service's image, followed by the images of its `pre_start` commands.
     pub fn images(&self) -> impl Iterator<Item = &str> {
         let own = match &self.runtime {
             Runtime::Docker { image, .. } => Some(image.as_str()),
@@ -328,34 +365,38 @@ impl ServiceSpec {
         own.into_iter().chain(self.pre_start.iter().filter_map(|command| command.image.as_deref()))
     }
 
-    /// Whether its tasks write to a volume or a folder of the machine. Then they stay where their data is.
+    /// Returns whether the tasks write to a volume or a directory on their machine. Such tasks stay where their
+    /// data is.
     pub fn has_local_data(&self) -> bool {
         self.mounts.iter().any(Mount::is_local_data)
     }
 
-    /// Whether it writes data that a recovery can give to another member.
+    /// Returns whether the service writes data that a recovery can assign to another member. That excludes host
+    /// paths and global services.
     pub fn has_own_volume(&self) -> bool {
-        let is_of_machine = |mount: &Mount| matches!(mount.source, MountSource::HostPath { .. });
+        let is_host_path = |mount: &Mount| matches!(mount.source, MountSource::HostPath { .. });
         self.replicas != Replicas::Global
-            && self.mounts.iter().any(|mount| mount.is_local_data() && !is_of_machine(mount))
+            && self.mounts.iter().any(|mount| mount.is_local_data() && !is_host_path(mount))
     }
 
-    /// `USER` or `USER:GROUP`, by name or number, if the file says so.
+    /// Returns the `USER` or `USER:GROUP`, by name or number, that the Compose file sets for the tasks.
     pub fn user(&self) -> Option<&str> {
         let mut options = self.engine_options.iter().rev();
         options.find_map(|option| option.strip_prefix("--user=")).filter(|user| !user.is_empty())
     }
 
+    /// Returns the HTTP routes of the service's published ports.
     pub fn http_routes(&self) -> impl Iterator<Item = &HttpRoute> {
         self.ports.iter().filter_map(|port| port.http.as_ref())
     }
 
-    /// Whether the file itself says how a task must show that it is ready.
+    /// Returns whether the Compose file defines its own health check, instead of inheriting or disabling the
+    /// image's.
     pub fn has_healthcheck(&self) -> bool {
         !matches!(self.healthcheck.test, HealthTest::Default | HealthTest::Disabled)
     }
 
-    /// Whether a task listens on a port of the machine itself, so that two cannot run on one machine.
+    /// Returns whether a task listens on a fixed port of the host, so that two tasks cannot run on one host.
     pub fn owns_host_port(&self) -> bool {
         if self.ports.is_empty() && self.expose.is_empty() {
             return false;
@@ -366,22 +407,24 @@ impl ServiceSpec {
         }
     }
 
-    /// Whether a process listens on the port that it is given: its command or a variable contains
-    /// [`PORT_VARIABLE`], which the runtime replaces by the number of a free port.
+    /// Returns whether this is a process service that listens on an assigned port. That is the case if its command
+    /// or environment contains [`PORT_VARIABLE`].
     pub fn takes_any_port(&self) -> bool {
         let command = self.command.iter().flatten();
         self.runtime == Runtime::Process
             && command.chain(self.environment.values()).any(|text| text.contains(PORT_VARIABLE))
     }
 
-    /// Whether a task may listen on a port of the machine. A container in the machine's network can open
-    /// any, also one that the file does not name.
+    /// Returns whether a task may listen on a port of the host. A container in the host's network can open any
+    /// port, including ports that the Compose file does not declare.
     pub fn may_open_host_ports(&self) -> bool {
         self.network_mode == NetworkMode::Host || self.owns_host_port()
     }
 
-    /// The order of an update: the old task stops first if two cannot run side by side. With data, or in the
-    /// machine's network, only the file can say that they can.
+    /// Returns whether an update starts the new task first or stops the old task first.
+    ///
+    /// The old task always stops first if two tasks cannot run side by side. For a service with local data or in
+    /// the host's network, stopping first is the default, which the Compose file can override.
     pub fn update_order(&self) -> UpdateOrder {
         if self.exclusive || self.owns_host_port() {
             return UpdateOrder::StopFirst;
@@ -391,21 +434,27 @@ impl ServiceSpec {
         self.update.order.unwrap_or(default)
     }
 
+    /// Returns the keys of the app's networks that the tasks join. That is `default` if the service lists no
+    /// network, and nothing unless the network mode is [`NetworkMode::App`].
     pub fn network_keys(&self) -> impl Iterator<Item = &str> {
-        let own = self.networks.iter().map(String::as_str);
-        let default = self.networks.is_empty().then_some(DEFAULT_NETWORK);
-        let has_networks = self.network_mode == NetworkMode::App;
-        own.chain(default).filter(move |_| has_networks)
+        let keys = if self.network_mode != NetworkMode::App {
+            Vec::new()
+        } else if self.networks.is_empty() {
+            vec![DEFAULT_NETWORK]
+        } else {
+            self.networks.iter().map(String::as_str).collect()
+        };
+        keys.into_iter()
     }
 
-    /// Its names besides its own in the network with this key.
+    /// Returns the additional DNS names of the service in the network with the key `network`.
     pub fn aliases_in(&self, network: &str) -> impl Iterator<Item = &str> {
         let own = self.network_aliases.get(network).into_iter().flatten();
         self.aliases.iter().chain(own).map(String::as_str)
     }
 
-    /// A task without a health check is ready when one of these ports accepts: the published ones over TCP,
-    /// else the exposed ones.
+    /// Returns the ports that show whether a task without a health check is ready: the published TCP ports, or else
+    /// the exposed ports. The task is ready when any of them accepts a connection.
     pub fn readiness_ports(&self) -> Vec<u16> {
         let published = self.ports.iter().filter(|port| port.protocol == PortProtocol::Tcp);
         let mut ports: Vec<u16> = published.map(|port| port.target).collect();
@@ -416,14 +465,15 @@ impl ServiceSpec {
         ports.into_iter().filter(|port| seen.insert(*port)).take(READINESS_PORTS_MAX).collect()
     }
 
-    /// The first of them: the port of an HTTP check, and of [`PORT_VARIABLE`].
+    /// Returns the first readiness port, which is the port for an HTTP health check and for [`PORT_VARIABLE`].
     pub fn readiness_port(&self) -> Option<u16> {
         self.readiness_ports().first().copied()
     }
 
-    /// Its secrets with the names of their files on the member. Each mount has its own mode and owner.
+    /// Returns each secret mount with the name of its file on the member. A secret that is mounted twice gets two
+    /// files, because each mount has its own mode and owner.
     pub fn secret_files(&self) -> impl Iterator<Item = (String, &SecretMount)> {
-        // A process reads the files by these names, so they must stay when a value changes.
+        // A process reads the files by these names, so a name must not change when the secret's value changes.
         let name_of = |mount: &SecretMount| match mount.target.rsplit_once('/') {
             Some((_, name)) if self.drops_root => name.to_owned(),
             _ => mount.secret.clone(),
@@ -435,36 +485,44 @@ impl ServiceSpec {
         })
     }
 
-    /// A mount that a process cannot have, with the reason and the remedy. Its mounts are links in its
-    /// working folder, unless a path of the machine is mounted at itself.
+    /// Finds a mount that a process service cannot have, and returns it with a message that explains the remedy.
+    ///
+    /// The mounts of a process are symbolic links in its working directory. The exception is a host path whose
+    /// target is the same path.
     pub fn misplaced_process_mount(&self) -> Option<(&Mount, String)> {
         let is_link = |mount: &&Mount| match &mount.source {
             MountSource::HostPath { path } => *path != mount.target,
             _ => true,
         };
+        let is_shared = |mount: &&Mount| match &mount.source {
+            MountSource::Volume { name, .. } => !name.is_empty(),
+            source => !matches!(source, MountSource::Tmpfs { .. }),
+        };
         let links = || self.mounts.iter().filter(is_link);
-        links().find_map(|mount| {
+
+        for mount in links() {
             let target = Path::new(&mount.target);
             let is_inside = target.components().all(|part| matches!(part, Component::Normal(_)));
             if !is_inside || mount.target.is_empty() {
-                let why = "a process has its mounts in its working folder: write a relative path \
-                           without `..`";
-                return Some((mount, why.to_owned()));
+                let message = "a process has its mounts in its working folder: write a relative path \
+                               without `..`";
+                return Some((mount, message.to_owned()));
             }
-            let is_shared = |outer: &&Mount| match &outer.source {
-                MountSource::Volume { name, .. } => !name.is_empty(),
-                source => !matches!(source, MountSource::Tmpfs { .. }),
-            };
-            let mut others = links().filter(|it| !std::ptr::eq(*it, mount)).filter(is_shared);
-            let outer = &others.find(|outer| target.starts_with(&outer.target))?.target;
-            Some((
-                mount,
-                format!("a process cannot have a mount inside another one: put it beside {outer}"),
-            ))
-        })
+
+            let mut others = links().filter(|other| !std::ptr::eq(*other, mount)).filter(is_shared);
+            if let Some(parent) = others.find(|other| target.starts_with(&other.target)) {
+                let outer = &parent.target;
+                let message = format!(
+                    "a process cannot have a mount inside another one: put it beside {outer}"
+                );
+                return Some((mount, message));
+            }
+        }
+        None
     }
 }
 
+/// Returns whether `value` equals its default, so that serde can omit it.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -478,74 +536,88 @@ const fn is_true(value: &bool) -> bool {
     *value
 }
 
-/// How a task shows that it is ready. What is none comes from the image, else it is the engine's default:
-/// every 30 s, 30 s at most, 3 failures.
+/// The check that decides whether a task is ready. A field that is `None` comes from the image, or else has
+/// Docker's default: an interval of 30 s, a timeout of 30 s and 3 retries.
 #[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Healthcheck {
+    /// The probe to run.
     pub test: HealthTest,
+    /// The milliseconds between two probes.
     pub interval_ms: Option<u64>,
+    /// The milliseconds after which a probe counts as failed.
     pub timeout_ms: Option<u64>,
+    /// The number of consecutive failures after which the task is unhealthy.
     pub retries: Option<u32>,
-    /// How long after its start failures do not count.
+    /// The milliseconds after the task's start during which failures do not count.
     pub start_period_ms: Option<u64>,
+    /// The milliseconds between two probes during the start period.
     pub start_interval_ms: Option<u64>,
 }
 
+/// The probe of a [`Healthcheck`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HealthTest {
-    /// The test of the image; without one, whether its port accepts.
+    /// The image's health check is used. If the image has none, the task is ready when its port accepts
+    /// connections.
     #[default]
     Default,
-    /// Only whether its port accepts, whatever the image says.
+    /// The image's health check is ignored. The task is ready when its port accepts connections.
     Disabled,
-    /// A program and its arguments, run in the task.
+    /// This executable with its arguments must succeed inside the task.
     Command(Vec<String>),
-    /// A command line for the task's shell.
+    /// This command line must succeed in the task's shell.
     Shell(String),
-    /// `GET` of this path on the task's port gives a status below 400.
+    /// A `GET` request for this path on the task's port must return a status below 400.
     Http(String),
 }
 
+/// When and how often a task is restarted after it exits.
 #[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestartPolicy {
+    /// The exits that lead to a restart.
     pub condition: RestartCondition,
-    /// Time before a restart; none: 0.5 s, doubling to 1 min.
+    /// The milliseconds to wait before a restart. `None` means exponential backoff from 0.5 s to 1 min.
     pub delay_ms: Option<u64>,
-    /// Most restarts; none: no limit.
+    /// The maximum number of restarts. `None` means no limit.
     pub max_attempts: Option<u32>,
-    /// How long a task must run for its restarts to be forgotten.
+    /// The milliseconds for which a task must run before its restart count is reset.
     pub window_ms: Option<u64>,
 }
 
+/// The exits after which a task is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestartCondition {
-    /// The file names no policy: a server comes back when it fails, and a job runs once.
+    /// The Compose file sets no policy: a server is restarted when it fails, and a job runs once.
     #[default]
     Unset,
+    /// The task is never restarted.
     Never,
-    /// When its exit status is not 0.
+    /// The task is restarted if its exit status is not 0.
     OnFailure,
-    /// Always (`always`, `unless-stopped`).
+    /// The task is restarted after every exit (`always` or `unless-stopped`).
     Always,
 }
 
+/// The settings of a rolling update: Compose's `update_config`.
 #[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct UpdatePolicy {
-    /// The order as written. `ServiceSpec::update_order` also knows the default.
+    /// The order that the Compose file sets, if any. [`ServiceSpec::update_order`] returns the effective order.
     pub order: Option<UpdateOrder>,
-    /// How many tasks are replaced at once; 0: all.
+    /// The number of tasks that are replaced at once. 0 means all.
     #[serde_with(skip_apply)]
     pub parallelism: u32,
+    /// The milliseconds to wait between two batches of tasks.
     pub delay_ms: u64,
-    /// How long a new task is watched after it became ready; none: the planner's default.
+    /// The milliseconds for which a new task is monitored after it has become ready. `None` means the planner's
+    /// default.
     pub monitor_ms: Option<u64>,
     /// What happens when a new task does not become ready.
     pub failure_action: FailureAction,
@@ -563,42 +635,49 @@ impl Default for UpdatePolicy {
     }
 }
 
+/// The order in which a rolling update starts a new task and stops the old task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UpdateOrder {
-    /// The new one starts and is ready before the old one stops.
+    /// The new task starts and becomes ready before the old task stops.
     StartFirst,
-    /// The old one stops before the new one starts.
+    /// The old task stops before the new task starts.
     StopFirst,
 }
 
+/// What a rolling update does when a new task does not become ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FailureAction {
-    /// The old revision comes back.
+    /// The previous revision is restored.
     #[default]
     Rollback,
-    /// The update stops where it is.
+    /// The update stops, and leaves the tasks as they are.
     Pause,
-    /// The update goes on.
+    /// The update continues with the remaining tasks.
     Continue,
 }
 
+/// A port of a service that the gateways open to clients: one entry of Compose's `ports`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PublishedPort {
-    /// The address to listen on; none: all. `0.0.0.0` and `::` are all of one family.
+    /// The address to listen on. `None` means all addresses, and `0.0.0.0` or `::` means all addresses of that
+    /// family.
     #[serde(default, skip_serializing_if = "is_default")]
     pub host_ip: Option<IpAddr>,
-    /// The port to listen on; none: any free one, or the usual ones of HTTP if there is a route.
+    /// The port to listen on. `None` means any free port, or the standard HTTP ports if there is an HTTP route.
     #[serde(default, skip_serializing_if = "is_default")]
     pub published: Option<u16>,
+    /// The port on which the task listens.
     pub target: u16,
+    /// Whether the port uses TCP or UDP.
     #[serde(default, skip_serializing_if = "is_default")]
     pub protocol: PortProtocol,
-    /// Which HTTP requests it gets; none: every connection.
+    /// The HTTP requests that are routed to this port. With `None`, all traffic is forwarded without parsing it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub http: Option<HttpRoute>,
+    /// The restrictions on which members open the port and which clients may connect.
     #[serde(default, skip_serializing_if = "is_default")]
     pub limits: PortLimits,
     /// Whether the task expects a header of the PROXY protocol on `target`.
@@ -606,47 +685,58 @@ pub struct PublishedPort {
     pub proxy_protocol: bool,
 }
 
+/// The transport protocol of a [`PublishedPort`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PortProtocol {
+    /// TCP, which includes HTTP and HTTPS.
     #[default]
     Tcp,
+    /// UDP.
     Udp,
 }
 
+/// The host name and path prefix of the HTTP requests that a published port receives.
 #[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HttpRoute {
-    /// The host name of the request; empty: any.
+    /// The host name to match. Empty matches any host.
     pub host: String,
-    /// The beginning of the path; empty: any.
+    /// The path prefix to match. Empty matches any path.
     pub path: String,
-    /// Whether the gateway speaks TLS, with a certificate for the host.
+    /// Whether the gateway terminates TLS, with a certificate for the host.
     pub https: bool,
-    /// None: the cluster gets one for the host.
+    /// The user's own certificate. With `None`, the cluster obtains a certificate for the host.
     pub certificate: Option<OwnCertificate>,
+    /// The redirects, authentication and path rewriting to apply to the requests.
     pub options: RouteOptions,
 }
 
-/// The secrets of the cluster that hold a certificate, as PEM. One may hold both parts.
+/// A user-provided TLS certificate, stored in PEM format in secrets of the cluster. One secret may hold both parts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OwnCertificate {
+    /// The name of the secret that holds the certificate chain.
     pub chain: String,
+    /// The name of the secret that holds the private key.
     pub key: String,
 }
 
 impl HttpRoute {
+    /// Returns the names of the secrets that the route needs for its certificate and for basic authentication.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         let certificate = self.certificate.iter().flat_map(|own| [&own.chain, &own.key]);
-        certificate.chain(self.options.basic_auth.iter().map(|it| &it.secret)).map(String::as_str)
+        let logins = self.options.basic_auth.iter().map(|auth| &auth.secret);
+        certificate.chain(logins).map(String::as_str)
     }
 
+    /// Returns mutable references to the names that [`Self::secrets`] returns, so that they can be replaced.
     pub fn secrets_mut(&mut self) -> impl Iterator<Item = &mut String> {
         let certificate =
             self.certificate.iter_mut().flat_map(|own| [&mut own.chain, &mut own.key]);
-        certificate.chain(self.options.basic_auth.iter_mut().map(|it| &mut it.secret))
+        let logins = self.options.basic_auth.iter_mut().map(|auth| &mut auth.secret);
+        certificate.chain(logins)
     }
 }
 
@@ -659,12 +749,13 @@ impl fmt::Display for PortProtocol {
     }
 }
 
-/// What begins the value of a variable that is a secret of the cluster: `secret://NAME`.
+/// The prefix of `secret://NAME`, with which an environment variable refers to a secret of the cluster.
 pub const SECRET_REFERENCE: &str = "secret://";
 
+/// The number of hexadecimal digits in the id of a revision.
 const REVISION_DIGITS: usize = 12;
 
-/// One revision of an app.
+/// The complete specification of one revision of an app.
 #[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -672,66 +763,73 @@ pub struct AppSpec {
     /// The app's name. Services, volumes and networks of other apps may have the same names as its own.
     #[serde_with(skip_apply)]
     pub name: String,
+    /// The app's services, by name.
     #[serde_with(skip_apply)]
     pub services: BTreeMap<String, ServiceSpec>,
-    /// Its volumes by the name that mounts use.
+    /// The app's volumes, by the key with which mounts refer to them.
     pub volumes: BTreeMap<String, VolumeSpec>,
-    /// By the key of a volume. The empty key has the defaults, also for volumes without a key.
+    /// The snapshot settings, by the key of a volume. The empty key holds the defaults, which also apply to volumes
+    /// without a key.
     pub copy_policies: BTreeMap<String, CopyPolicy>,
-    /// Its networks by the name that services use.
+    /// The app's networks, by the key with which services refer to them.
     pub networks: BTreeMap<String, NetworkSpec>,
-    /// The SHA-256 of the manifest of its project folder; none if it mounts nothing of it.
+    /// The SHA-256 of the manifest of the project directory. `None` if the app mounts nothing from that directory.
     pub manifest: Option<String>,
-    /// The secret with the key of that manifest and its packs; none if they are from before they were sealed.
+    /// The name of the secret that decrypts the manifest and its packs. `None` for old revisions with unencrypted
+    /// files.
     pub files_key: Option<String>,
 }
 
+/// A named volume: one entry of Compose's top-level `volumes`.
 #[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct VolumeSpec {
-    /// A name of its own, the same for all apps; none: the app's name and the key.
+    /// An explicit name, which is not prefixed with the app's name. With `None`, the name is formed from the app's
+    /// name and the volume's key.
     pub name: Option<String>,
-    /// Whether it must exist already, and outlives the app.
+    /// Whether the volume must already exist, and outlives the app.
     pub external: bool,
-    /// The engine's driver; none: a folder on the machine.
+    /// The Docker volume driver. `None` means a directory on the machine.
     pub driver: Option<String>,
-    /// Options of the driver, such as the address of an NFS server.
+    /// The options for the driver, such as the address of an NFS server.
     pub driver_options: BTreeMap<String, String>,
-    /// It gets them when it is created.
+    /// The labels that the volume gets when it is created.
     pub labels: BTreeMap<String, String>,
 }
 
 impl VolumeSpec {
-    /// The folder of the machine that its options bind, and whether with the file systems below it.
+    /// Returns the host directory that the driver options bind-mount, and whether the mount is recursive (`rbind`).
+    /// Returns `None` if the volume is not a bind mount.
     pub fn bound_folder(&self) -> Option<(&str, bool)> {
-        let options = &self.driver_options;
-        let kind = options.get("o")?.split(',').find(|it| ["bind", "rbind"].contains(it))?;
-        Some((options.get("device")?, kind == "rbind"))
+        let mut mount_options = self.driver_options.get("o")?.split(',');
+        let kind = mount_options.find(|option| ["bind", "rbind"].contains(option))?;
+        Some((self.driver_options.get("device")?, kind == "rbind"))
     }
 }
 
+/// A network of an app: one entry of Compose's top-level `networks`.
 #[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NetworkSpec {
-    /// A name of its own: apps that use the same one share the network.
+    /// An explicit name for the network. Apps that use the same name share the network.
     pub name: Option<String>,
-    /// Whether it has no way out.
+    /// Whether the network is cut off from the outside world.
     pub internal: bool,
-    /// It gets them when it is created.
+    /// The labels that the network gets when it is created.
     pub labels: BTreeMap<String, String>,
 }
 
 impl AppSpec {
-    /// The canonical JSON: sorted keys, no spaces. Equal content gives equal text.
+    /// Serialises the app with sorted keys and without whitespace, so that equal content gives equal text.
     pub fn to_canonical_json(&self) -> String {
         // Every map has keys of text, so that this cannot fail.
         let value = serde_json::to_value(self).unwrap_or(Value::Null);
         Json::from(&value).as_str().to_owned()
     }
 
-    /// The name of the revision: the first digits of the SHA-256 of its canonical JSON.
+    /// Returns the id of this revision: the first 12 digits of the SHA-256 of its canonical JSON.
     pub fn revision(&self) -> Revision {
         let digest = Sha256::digest(self.to_canonical_json().as_bytes());
         let mut name = data_encoding::HEXLOWER.encode(&digest);
@@ -739,6 +837,7 @@ impl AppSpec {
         name.into()
     }
 
+    /// Returns the names of all secrets that the app needs for its tasks, its routes and its project files.
     pub fn secrets(&self) -> BTreeSet<&str> {
         let services = self.services.values();
         services
@@ -750,89 +849,108 @@ impl AppSpec {
     }
 }
 
+/// A volume, directory or file that is mounted into each task of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Mount {
-    /// Where. For a process, a relative path is below its working folder.
+    /// The path at which the task sees the mount. For a process service, a relative path is below its working
+    /// directory.
     pub target: String,
+    /// The volume, path or content that is mounted.
     pub source: MountSource,
+    /// Whether the task is prevented from writing to the mount.
     #[serde(default, skip_serializing_if = "is_default")]
     pub read_only: bool,
-    /// The engine's options for this mount, such as `z`, `rslave`, `nocopy` or `exec`, and fields of
-    /// `--mount`, such as `bind-recursive=disabled`. With `nocreate`, a missing source is an error.
+    /// Docker's options for this mount, such as `z`, `rslave`, `nocopy` or `exec`, and fields of `--mount`, such as
+    /// `bind-recursive=disabled`. With `nocreate`, a missing source is an error.
     #[serde(default, skip_serializing_if = "is_default")]
     pub options: Vec<String>,
 }
 
+/// The origin of the content of a [`Mount`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
 pub enum MountSource {
+    /// A named or anonymous volume.
     Volume {
-        /// Its key in `AppSpec::volumes`; empty: each replica has one of its own.
+        /// The volume's key in [`AppSpec::volumes`]. Empty for an anonymous volume, of which each replica has its
+        /// own.
         name: String,
-        /// A folder inside it.
+        /// The directory inside the volume to mount. `None` means the whole volume.
         #[serde(default, skip_serializing_if = "is_default")]
         subpath: Option<String>,
     },
-    /// A file or folder that every machine has by itself, such as `/etc/localtime`.
+    /// A file or directory that each machine provides itself, such as `/etc/localtime`.
     HostPath {
-        /// An absolute path.
+        /// The absolute path on the machine.
         path: String,
     },
-    /// A file or folder of the app's project folder.
+    /// A file or directory from the app's project directory.
     Project {
-        /// `.`, `./data` or `../shared`: without `.` or `..` after its first name, and without a last `/`.
+        /// The normalised relative path, such as `.`, `./data` or `../shared`. It has `.` or `..` only at its
+        /// start, and no trailing `/`.
         path: String,
-        /// The hash of what the person has there. Another one replaces the tasks.
+        /// The hash of the user's files at this path. A change of the hash replaces the tasks.
         #[serde(default, skip_serializing_if = "is_default")]
         digest: String,
-        /// Whether a service writes, or has written, here, above or below. Then it is data of one member.
+        /// Whether a service writes, or has written, at, above or below this path. Such a path is data that one
+        /// member owns.
         #[serde(default, skip_serializing_if = "is_default")]
         is_written: bool,
     },
-    /// A config whose text is in the Compose file or in a variable.
+    /// A config file whose content is in the Compose file or in an environment variable.
     Inline {
+        /// The content of the file.
         text: String,
+        /// The Unix permission bits of the file.
         mode: u32,
+        /// The numeric id of the file's owner, if the Compose file sets it.
         #[serde(default, skip_serializing_if = "is_default")]
         uid: Option<u32>,
+        /// The numeric id of the file's group, if the Compose file sets it.
         #[serde(default, skip_serializing_if = "is_default")]
         gid: Option<u32>,
     },
+    /// A temporary file system in memory.
     Tmpfs {
-        /// Its size; 0: the engine's default.
+        /// The maximum size in bytes. 0 means Docker's default.
         #[serde(default, skip_serializing_if = "is_default")]
         size_bytes: u64,
-        /// Its permissions; 0: the engine's default.
+        /// The Unix permission bits. 0 means Docker's default.
         #[serde(default, skip_serializing_if = "is_default")]
         mode: u32,
     },
 }
 
+/// A secret of the cluster that is mounted into a task as a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SecretMount {
+    /// The name of the secret.
     pub secret: String,
-    /// The file: an absolute path.
+    /// The absolute path of the file in the task.
     pub target: String,
-    /// Its owner; none: the user that the task runs as, who could not read it otherwise.
+    /// The numeric id of the file's owner. `None` means the user that the task runs as, who could not read the file
+    /// otherwise.
     #[serde(default, skip_serializing_if = "is_default")]
     pub uid: Option<u32>,
-    /// Its group; none: that of this user.
+    /// The numeric id of the file's group. `None` means the group of the user that the task runs as.
     #[serde(default, skip_serializing_if = "is_default")]
     pub gid: Option<u32>,
+    /// The Unix permission bits of the file.
     pub mode: u32,
-    /// Whether the file is binary. The cluster stores only text.
+    /// Whether the secret holds a binary file in base64, because the cluster stores only text.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_base64: bool,
 }
 
 impl Mount {
+    /// Returns whether the mount's source is in the project directory.
     pub fn is_of_project(&self) -> bool {
         matches!(self.source, MountSource::Project { .. })
     }
 
-    /// The key of the app's volume, if it is one that lasts.
+    /// Returns the key of the named volume that is mounted, or `None` for an anonymous volume or any other source.
     pub fn volume(&self) -> Option<&str> {
         match &self.source {
             MountSource::Volume { name, .. } if !name.is_empty() => Some(name),
@@ -840,7 +958,7 @@ impl Mount {
         }
     }
 
-    /// Whether a task writes data here that must not get lost.
+    /// Returns whether a task writes data to this mount that must not be lost.
     pub fn is_local_data(&self) -> bool {
         !self.read_only
             && match &self.source {
@@ -857,16 +975,16 @@ impl Mount {
     }
 }
 
-/// Whether two paths are equal, or one is inside the other. Both are absolute, or as in
-/// [`MountSource::Project`].
-pub fn paths_overlap(one: &str, other: &str) -> bool {
+/// Returns whether two paths are equal, or one is inside the other. Both paths must be absolute, or both must be
+/// normalised as in [`MountSource::Project`].
+pub fn paths_overlap(path: &str, other: &str) -> bool {
     let is_inside = |inner: &str, outer: &str| {
         let rest = inner.strip_prefix(outer.trim_end_matches('/'));
         rest.is_some_and(|rest| {
             rest.is_empty() || (rest.starts_with('/') && !rest.starts_with("/../"))
         })
     };
-    is_inside(one, other) || is_inside(other, one)
+    is_inside(path, other) || is_inside(other, path)
 }
 
 #[cfg(test)]

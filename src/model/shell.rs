@@ -2,12 +2,12 @@
 
 use std::fmt::Display;
 
-/// Characters without a special meaning for a shell.
+/// Returns whether `character` has no special meaning for a shell.
 fn is_plain(character: char) -> bool {
     character.is_ascii_alphanumeric() || "_-./:,+@".contains(character)
 }
 
-/// Quotes `text` as one shell word. A shell word cannot contain NUL; callers refuse it beforehand.
+/// Quotes `text` as one shell word. A shell word cannot contain NUL, so callers must reject that beforehand.
 pub fn quote(text: &str) -> String {
     if !text.is_empty() && text.chars().all(is_plain) {
         return text.to_owned();

@@ -1,4 +1,4 @@
-//! Snapshots of volumes: what a file asks for, and what the members report.
+//! Snapshots of volumes: the settings in the Compose file, and the reports of the members that keep snapshots.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -18,13 +18,14 @@ use crate::task::TaskId;
 use crate::time::Timestamp;
 use crate::volume_history::ForkCheck;
 
-/// The shortest `every` that a file may ask for.
+/// The shortest snapshot interval (`every`) that a Compose file may set.
 pub const INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// A larger volume is copied only if its file names `copies`.
+/// The size in bytes above which a volume gets snapshots only if the Compose file explicitly sets `copies`.
 pub const UNASKED_SIZE_MAX: u64 = 10_000_000_000;
 
-/// Whether the name of a volume or a snapshot may have these characters: letters, digits, `_`, `.` and `-`.
+/// Returns whether `name` has only the characters that are allowed for volumes and snapshots: letters, digits, `_`,
+/// `.` and `-`.
 pub fn is_plain_name(name: &str) -> bool {
     name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
 }
@@ -32,8 +33,8 @@ pub fn is_plain_name(name: &str) -> bool {
 /// The longest name of a volume or a snapshot, in bytes. It is the limit for a file name.
 const NAME_LENGTH_MAX: usize = 255;
 
-/// Whether `name` is plain and begins with a letter or digit. Such a name is safe as a file name, and as an
-/// argument of a command without quotes.
+/// Returns whether `name` is a valid name for a volume or a snapshot: it is [plain](is_plain_name), not too long,
+/// and begins with a letter or digit. Such a name is safe as a file name and as an unquoted argument of a command.
 pub fn is_valid_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.len() <= NAME_LENGTH_MAX
@@ -81,24 +82,28 @@ impl fmt::Display for DataName {
     }
 }
 
-/// `x-raptor` of a volume. What is none comes from the app's `x-raptor.volumes`, else it is the default.
+/// The snapshot settings in the `x-raptor` section of a volume. A field that is `None` comes from the app's
+/// `x-raptor.volumes`, or else has its default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CopyPolicy {
-    /// How many other members keep its snapshots.
+    /// The number of other members that keep snapshots of the volume.
     #[serde(skip_serializing_if = "is_default")]
     pub copies: Option<u32>,
+    /// The interval between two snapshots, in milliseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub every_ms: Option<u64>,
-    /// The longest pause of the tasks that write it.
+    /// The maximum milliseconds for which a snapshot may pause the tasks that write to the volume.
     #[serde(skip_serializing_if = "is_default")]
     pub pause_ms: Option<u64>,
-    /// At any volume, it holds for all data of the app. None: only a person recovers it.
+    /// The milliseconds without contact to the owner after which the volume fails over. If any volume sets this, it
+    /// applies to all data of the app. With `None`, only a user can recover the volume.
     #[serde(skip_serializing_if = "is_default")]
     pub failover_ms: Option<u64>,
 }
 
 impl CopyPolicy {
+    /// Fills each field that is `None` with the value from `other`.
     pub fn or(self, other: Self) -> Self {
         Self {
             copies: self.copies.or(other.copies),
@@ -109,11 +114,14 @@ impl CopyPolicy {
     }
 }
 
-/// `APP.OWNER`: names the store in which a member keeps the snapshots that one owner takes of one app.
+/// The id of a snapshot repository, written as `APP.OWNER`. A repository holds the snapshots that one owner takes
+/// of one app.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct StoreId {
+    /// The name of the app.
     pub app: String,
+    /// The member that owns the volumes and takes the snapshots.
     pub owner: NodeId,
 }
 
@@ -127,12 +135,16 @@ impl FromStr for StoreId {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        // It becomes the name of a folder, as the id of a task does.
-        let parts = text.split_once('.').filter(|(app, _)| TaskId::new(app, "a", 1, 1).is_ok());
-        let id = parts.and_then(|(app, owner)| {
-            Some(Self { app: app.to_owned(), owner: owner.parse().ok()? })
-        });
-        id.ok_or("the id of a store is APP.OWNER")
+        const INVALID: &str = "the id of a store is APP.OWNER";
+
+        let (app, owner) = text.split_once('.').ok_or(INVALID)?;
+        // The id becomes the name of a directory, so the app's name must be as safe as in a task's id.
+        if TaskId::new(app, "a", 1, 1).is_err() {
+            return Err(INVALID);
+        }
+
+        let owner = owner.parse().map_err(|_| INVALID)?;
+        Ok(Self { app: app.to_owned(), owner })
     }
 }
 
@@ -150,78 +162,88 @@ impl From<StoreId> for String {
     }
 }
 
-/// Begins the name of the snapshot that undoes a restore.
+/// The name prefix of the snapshot that is taken before a restore, so that the restore can be undone.
 pub const BEFORE_RESTORE: &str = "before-restore";
 
-/// Begins the name of the snapshot of the outdated files that a move or recovery finds on the new owner.
+/// The name prefix of the snapshot that saves the outdated files which a move or a recovery finds on the new owner.
 pub const REPLACED: &str = "replaced";
 
-/// Why a snapshot was taken, which decides how long it stays.
+/// Why a snapshot was taken, which decides how long it is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SnapshotKind {
+    /// The snapshot was taken at the regular interval.
     #[default]
     Scheduled,
+    /// The snapshot was taken before a deploy.
     BeforeDeploy,
-    /// What a restore, move or recovery has replaced.
+    /// The snapshot holds the data that a restore, a move or a recovery has replaced.
     BeforeRestore,
-    /// Writes that the current data of the volume lacks.
+    /// The snapshot holds writes that the current data of the volume lacks.
     Fork,
-    /// A person asked for it. So is a kind of a newer version: it never expires.
+    /// A user has requested the snapshot. An unknown kind from a newer version also maps here, so that it never
+    /// expires.
     #[serde(other)]
     Manual,
 }
 
 impl SnapshotKind {
+    /// Returns whether snapshots of this kind are deleted automatically when they get old.
     pub fn expires(self) -> bool {
         matches!(self, Self::Scheduled | Self::BeforeDeploy)
     }
 
-    /// Whether it shows the data that the app went on with.
+    /// Returns whether the snapshot is an earlier state of the current data, as opposed to data that was replaced
+    /// or forked.
     pub fn is_of_live_data(self) -> bool {
         !matches!(self, Self::BeforeRestore | Self::Fork)
     }
 }
 
-/// Some volumes of one app at one moment. Its times are by the clock of the member that keeps it.
+/// A snapshot of some volumes of one app. Unless noted otherwise, its times are by the clock of the member that
+/// keeps it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Snapshot {
-    /// As restic names it: 64 hexadecimal digits.
+    /// The restic id of the snapshot: 64 hexadecimal digits.
     pub id: String,
+    /// Why the snapshot was taken.
     pub kind: SnapshotKind,
-    /// Empty for a scheduled one.
+    /// The name by which users refer to the snapshot. Empty for a scheduled snapshot.
     pub name: String,
+    /// When the snapshot was taken.
     pub at: Timestamp,
-    /// When its owner found last that nothing had changed since.
+    /// The last time at which the owner confirmed that the volumes had not changed since this snapshot.
     pub current_at: Timestamp,
-    /// When it was taken, by the owner's clock. This orders snapshots that different members keep.
+    /// When the snapshot was taken, by the owner's clock. This time orders snapshots that different members keep.
     pub taken_at: Timestamp,
     /// When a manual snapshot was requested, by the owner's clock. Each standby gets a snapshot of its own,
     /// whose content may differ, so only this time shows that they belong together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requested_at: Option<Timestamp>,
-    /// By name.
+    /// The volumes in the snapshot, by name.
     pub volumes: BTreeMap<String, SnapshotVolume>,
-    /// A hash of the names, sizes and times of all files; none if a later write may not show in these.
+    /// A hash of the names, sizes and times of all files, for detecting changes. `None` if a later write might not
+    /// change this metadata.
     pub listing: Option<String>,
-    /// The same for members that share their files and their Docker engine.
+    /// An id of the host, which is equal for members that share their files and their Docker engine.
     pub computer: Option<String>,
-    /// What it added to its store.
+    /// The number of bytes that the snapshot added to its repository.
     pub sent_bytes: u64,
+    /// The milliseconds for which the snapshot paused the app's tasks.
     pub pause_ms: u64,
-    /// True if a check has found that some of its data is lost.
+    /// Whether a check has found that some of the snapshot's data is lost.
     pub is_damaged: bool,
 }
 
 impl Snapshot {
-    /// Whether it is undamaged and has every path of `volume`.
+    /// Returns whether the snapshot is undamaged and contains every path of `volume`.
     pub fn has_all_of(&self, volume: &str) -> bool {
         !self.is_damaged && self.volumes.get(volume).is_some_and(|taken| !taken.is_incomplete)
     }
 
-    /// Whether this snapshot can stand in for `volume` of the named snapshot `other`. The name alone does not
-    /// prove that, because a name can be used again while a holder is unreachable.
+    /// Returns whether this snapshot can stand in for `volume` of the named snapshot `other`. The name alone does
+    /// not prove that, because a name can be reused while a member with an older snapshot is unreachable.
     pub fn is_copy_of(&self, other: &Self, volume: &str) -> bool {
         let Some(own) = self.volumes.get(volume) else { return false };
         let has_same_content =
@@ -231,115 +253,130 @@ impl Snapshot {
         self.name == other.name && (has_same_content || has_same_request)
     }
 
-    /// Its name, else the beginning of its id.
+    /// Returns the snapshot's name, or the first eight digits of its id if it has no name.
     pub fn label(&self) -> &str {
         if self.name.is_empty() { self.id.get(..8).unwrap_or(&self.id) } else { &self.name }
     }
 }
 
+/// The metadata of one volume within a [`Snapshot`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SnapshotVolume {
-    /// Holes do not count, and a file with several names counts once.
+    /// The size of the volume's files. Holes in sparse files do not count, and hard-linked files count once.
     pub size_bytes: u64,
-    /// A hash of its names, owners, modes and bytes, but not of its times. It is the same in all stores.
+    /// A hash of the names, owners, modes and contents of the files, but not of their times. It is the same in all
+    /// repositories.
     pub content: String,
-    /// That of the [`crate::volume_history::Generation`] in which it was taken.
+    /// The epoch of the [`crate::volume_history::Generation`] in which the snapshot was taken.
     pub epoch: u64,
-    /// Whether the Docker engine keeps it.
+    /// True for a Docker volume, and false for a directory that raptor manages.
     pub is_container: bool,
     /// True if the snapshot lacks some of the volume's paths. See [`LeftOut::Incomplete`].
     #[serde(skip_serializing_if = "is_default")]
     pub is_incomplete: bool,
 }
 
-/// A store as the member that keeps it knows it.
+/// The contents of one snapshot repository, as reported by the member that keeps it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreReport {
+    /// The app and the owner whose snapshots the repository holds.
     pub id: StoreId,
+    /// The member that keeps the repository.
     pub holder: NodeId,
-    /// In the order of their arrival.
+    /// The snapshots, in the order in which they arrived.
     pub snapshots: Vec<Snapshot>,
-    /// What has gone wrong with it lately, for people.
+    /// A message for users about a recent problem with the repository.
     #[serde(default)]
     pub notice: Option<String>,
 }
 
-/// What a member tells the coordinator about copies.
+/// The state of a member's snapshots and leases, as the member reports it to the coordinator.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CopyReport {
-    /// Each has only its forks, what is damaged, the latest of each volume, and the latest that stays.
+    /// The repositories that the member keeps. Each lists only its forks, its damaged snapshots, the latest
+    /// snapshot of each volume, and the latest snapshot that does not expire.
     pub stores: Vec<StoreReport>,
-    /// False until the agent has listed its stores, and while the listing fails.
+    /// Whether `stores` lists all repositories. It is false until the agent has listed them, and while the listing
+    /// fails.
     pub is_complete: bool,
-    /// True if its disk has no room for more snapshots.
+    /// Whether the member's disk has too little free space for more snapshots.
     pub is_short_of_room: bool,
-    /// By app, for the volumes that it owns.
+    /// The replication state of the volumes that the member owns, by app.
     pub owned: BTreeMap<String, OwnerReport>,
-    /// The same, for apps that fail over.
+    /// The state of the member's lease for each app with automatic failover, by app.
     pub leases: BTreeMap<String, LeaseReport>,
-    /// By app and owner, why it does not fail over. Only a grantor knows.
+    /// Why a failover does not happen, by app and owner. Only a grantor of the lease reports this.
     pub failover_errors: BTreeMap<StoreId, String>,
 }
 
+/// The replication state of one app's volumes, as their owner reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OwnerReport {
-    /// By standby, since when its agent has tried to copy them there.
+    /// When the owner's agent began to send snapshots to each standby.
     pub since: BTreeMap<NodeId, Timestamp>,
     /// The time of each standby's latest copy that includes all volumes.
     pub copied_at: BTreeMap<NodeId, Timestamp>,
-    /// By standby, why the last attempts have failed.
+    /// Why the last attempts to send a snapshot to each standby have failed.
     pub errors: BTreeMap<NodeId, String>,
-    /// By name, the volumes that it leaves out.
+    /// The volumes that the snapshots omit, by name, each with the reason.
     pub left_out: BTreeMap<String, LeftOut>,
     /// When each present or recent standby last had too little space for one of the volumes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub too_small: BTreeMap<NodeId, Timestamp>,
-    /// Why it cannot save the writes that it has made to a volume which another member owns now.
+    /// Why the member cannot save, as a fork, its writes to a volume that another member owns now.
     pub fork_error: Option<String>,
-    /// The volumes that it used to own and has checked for missing writes, by their keys in
+    /// The volumes that the member used to own and has checked for missing writes, by their keys in
     /// [`crate::DataOwnership::volumes`]. The coordinator records the checks, because a worker cannot.
     pub fork_checks: BTreeMap<String, ForkCheck>,
+    /// The milliseconds for which the last snapshot paused the app's tasks.
     pub pause_ms: u64,
-    /// Projected from the snapshots of the last day but the first.
+    /// The estimated traffic per day, projected from the snapshots of the last day except the first snapshot.
     pub sent_bytes_per_day: Option<u64>,
 }
 
+/// Why a snapshot omits a volume, or a part of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LeftOut {
-    /// No task has needed it yet.
+    /// The volume does not exist yet, because no task has needed it.
     NotCreated,
+    /// The volume should exist, but is missing on its owner.
     Missing,
     /// A writable mount such as `./data` has vanished from the project directory. No snapshot is taken, so that
     /// the latest snapshot still contains that path.
     PathMissing,
-    /// See [`UNASKED_SIZE_MAX`].
+    /// The volume is larger than [`UNASKED_SIZE_MAX`], and the Compose file does not set `copies`.
     TooLarge,
-    /// Only root reads the volumes of the Docker engine.
+    /// The owner's agent is not root, and so cannot read Docker's volumes.
     Unreadable,
-    /// Its changes need more space than the store's member has, so nothing of it was sent.
+    /// The volume's changes need more space than the standby has, so nothing of the volume was sent.
     DoesNotFit {
+        /// The estimated size of the changes.
         needed_bytes: u64,
+        /// The space that the standby has for snapshots.
         free_bytes: u64,
     },
     /// With this volume, a snapshot needs a longer pause than the app allows.
     PauseTooShort {
+        /// The estimated length of the necessary pause, in milliseconds.
         needed_ms: u64,
     },
-    /// Its files could not be read or staged.
+    /// The volume's files could not be read or staged.
     Failed {
+        /// The error message from the owner. It is untrusted text.
         cause: String,
     },
-    /// The snapshot has the volume, except for paths like this one that are too long, too deep or too large.
+    /// The snapshot has the volume, except for paths that are too long, too deep or too large.
     Incomplete {
+        /// The first of the omitted paths. It is untrusted text.
         path: String,
     },
 }
 
-/// What to do about [`LeftOut::PauseTooShort`].
+/// The advice that is shown to users for [`LeftOut::PauseTooShort`].
 pub const LONGER_PAUSE_REMEDY: &str =
     "set a longer `pause` in the volume's `x-raptor` in the Compose file, and deploy again";
 
@@ -381,22 +418,24 @@ impl fmt::Display for LeftOut {
     }
 }
 
-/// Shortens untrusted text. In messages, a semicolon starts the remedy and backticks mark a command.
+/// Shortens untrusted text and replaces its semicolons and backticks, so that it cannot pose as raptor's own
+/// advice. In messages, a semicolon starts the remedy and backticks mark a command.
 fn without_advice(text: &str, length_max: usize) -> String {
     printable_prefix(text, length_max).replace(';', ",").replace('`', "'")
 }
 
-/// How many bytes uploads may add to a store.
+/// The disk space that uploads may use in a snapshot repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreSpace {
-    /// The free space of its disk, less the reserve and what the store must leave for other stores.
+    /// The free space of the disk, minus the reserve and the space that must be left for other repositories.
     pub free_bytes: u64,
-    /// The part of that which only small uploads may use, so that one large volume cannot crowd out the rest.
+    /// The part of `free_bytes` that only small uploads may use, so that one large volume cannot crowd out the
+    /// others.
     pub headroom_bytes: u64,
 }
 
 impl StoreSpace {
-    /// The bytes that an upload of this size may use.
+    /// Returns the number of bytes that are available to an upload of `upload_bytes`.
     pub fn available_for(self, upload_bytes: u64) -> u64 {
         if upload_bytes <= self.headroom_bytes / 16 {
             self.free_bytes
@@ -405,47 +444,55 @@ impl StoreSpace {
         }
     }
 
+    /// Returns whether there is enough space for an upload of `upload_bytes`.
     pub fn fits(self, upload_bytes: u64) -> bool {
         upload_bytes <= self.available_for(upload_bytes)
     }
 }
 
-/// How safe one volume of an app is.
+/// A summary of how well one volume is protected by snapshots, backups and failover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyStatus {
+    /// The name of the volume.
     pub volume: String,
-    /// None if it has left the cluster.
+    /// The member that has the volume. `None` if that member has left the cluster.
     pub owner: Option<Name>,
-    /// The owner itself, if no other member can be one.
+    /// The members that should keep snapshots. This is the owner itself if no other member is eligible.
     pub standbys: Vec<Name>,
-    /// The moment whose data a recovery would bring back; none if there is no copy.
+    /// The time of the data that a recovery would restore. `None` if there is no snapshot.
     pub copied_at: Option<Timestamp>,
-    /// The member with that copy. After a change it is no standby, until one has a newer copy.
+    /// The member that has the snapshot of `copied_at`. It may be a former standby, until a new standby has a newer
+    /// snapshot.
     #[serde(default)]
     pub holder: Option<Name>,
-    /// The members on other computers than the owner's that have a copy, or are about to get one.
+    /// The members on other hosts than the owner's that have a snapshot, or are about to get one.
     #[serde(default)]
     pub protected_by: Vec<Name>,
-    /// The moment whose data would survive the loss of the owner's computer; none if nothing would.
+    /// The time of the data that would survive the loss of the owner's host. `None` if no data would survive.
     #[serde(default)]
     pub protected_at: Option<Timestamp>,
+    /// The interval between two snapshots, in milliseconds.
     pub every_ms: u64,
+    /// Whether the latest snapshot is overdue.
     pub is_late: bool,
-    /// That of the last snapshot.
+    /// The milliseconds for which the last snapshot paused the app's tasks.
     pub pause_ms: u64,
+    /// The estimated snapshot traffic per day, or `None` if there is no estimate yet.
     pub sent_bytes_per_day: Option<u64>,
-    /// The names of its forks.
+    /// The names of the volume's forks: snapshots with writes that the current data lacks.
     pub forks: Vec<String>,
-    /// By backup target that takes volumes, the moment whose data it has.
+    /// The time of the volume's data at each backup target that stores volumes. `None` if the target has no backup
+    /// of the volume.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub backups: BTreeMap<String, Option<Timestamp>>,
-    /// None if only a person recovers it.
+    /// The state of automatic failover. `None` if only a user can recover the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<FailoverStatus>,
 }
 
 impl CopyStatus {
-    /// The backup target whose copy is newer than that of any member that answers, and its moment.
+    /// Returns the backup target with the newest data and the time of that data, if it is newer than the snapshots
+    /// of all reachable members.
     pub fn newer_backup(&self) -> Option<(&String, Timestamp)> {
         let all = self.backups.iter().filter_map(|(target, at)| Some((target, (*at)?)));
         all.filter(|(_, at)| Some(*at) > self.copied_at).max_by_key(|(_, at)| *at)

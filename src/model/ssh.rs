@@ -8,16 +8,19 @@ use ed25519_dalek::SigningKey;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-/// An SSH destination. The user's `ssh_config` decides what is absent.
+/// An SSH destination, written as `[USER@]HOST[:PORT]`. The user's `ssh_config` supplies the parts that are absent.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SshDestination {
+    /// The user name to log in with.
     pub user: Option<String>,
-    /// Host name, alias of `ssh_config`, or address (an IPv6 address without brackets).
+    /// A host name, an alias from `ssh_config`, or an IP address. An IPv6 address has no brackets.
     pub host: String,
+    /// The TCP port of the SSH server.
     pub port: Option<u16>,
 }
 
+/// The error for a string that is not a valid [`SshDestination`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not [USER@]HOST[:PORT]: {why}")]
 pub struct SshDestinationError {
@@ -26,11 +29,12 @@ pub struct SshDestinationError {
 }
 
 impl SshDestination {
+    /// Returns whether the destination explicitly names the user `root`.
     pub fn is_root(&self) -> bool {
         self.user.as_deref() == Some("root")
     }
 
-    /// `[USER@]HOST`, as the `ssh` program takes it: the port goes into `-p`.
+    /// Returns `[USER@]HOST`, as the `ssh` command takes it. The port must be passed separately with `-p`.
     pub fn login(&self) -> String {
         match &self.user {
             Some(user) => format!("{user}@{}", self.host),
@@ -39,11 +43,14 @@ impl SshDestination {
     }
 }
 
-/// Whether `ssh` can take this name: it puts users and hosts into the shell commands of `ProxyCommand` and
-/// `Match exec`, and checks them itself only since OpenSSH 9.6. Windows has users like `DOMAIN\ann`.
+/// Returns whether `name` is safe to pass to `ssh` as a user or host name.
+///
+/// `ssh` inserts these names into the shell commands of `ProxyCommand` and `Match exec`, and validates them itself
+/// only since OpenSSH 9.6. An inner backslash is allowed, because Windows has users like `DOMAIN\ann`.
 pub fn is_plain_word(name: &str) -> bool {
-    let is_special =
-        |it: char| it.is_whitespace() || it.is_control() || "'`\";&<>|(){}".contains(it);
+    let is_special = |character: char| {
+        character.is_whitespace() || character.is_control() || "'`\";&<>|(){}".contains(character)
+    };
     !name.starts_with('-') && !name.ends_with('\\') && !name.contains(is_special)
 }
 
@@ -51,29 +58,30 @@ impl FromStr for SshDestination {
     type Err = SshDestinationError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let refuse = |why| SshDestinationError { text: text.chars().take(200).collect(), why };
+        let invalid = |why| SshDestinationError { text: text.chars().take(200).collect(), why };
         let (user, rest) = match text.rsplit_once('@') {
-            Some(("", _)) => return Err(refuse("the user is empty")),
+            Some(("", _)) => return Err(invalid("the user is empty")),
             Some((user, rest)) => (Some(user), rest),
             None => (None, text),
         };
-        let (host, port) = split_port(rest).map_err(refuse)?;
+        let (host, port) = split_port(rest).map_err(invalid)?;
         if host.is_empty() {
-            return Err(refuse("the host is empty"));
+            return Err(invalid("the host is empty"));
         }
         if !is_plain_word(host) || host.contains(['$', '\\']) || !user.is_none_or(is_plain_word) {
-            return Err(refuse("a part starts with '-' or contains blanks or signs of a shell"));
+            return Err(invalid("a part starts with '-' or contains blanks or signs of a shell"));
         }
         Ok(Self { user: user.map(str::to_owned), host: host.to_owned(), port })
     }
 }
 
-/// Jump hosts, the first one first: `HOST,HOST`, as `ssh -J` takes them.
+/// A chain of SSH jump hosts, written as `HOST,HOST` like the argument of `ssh -J`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct JumpHosts(Vec<SshDestination>);
 
 impl JumpHosts {
+    /// Returns the jump hosts in the order in which they are connected.
     pub fn hosts(&self) -> &[SshDestination] {
         &self.0
     }
@@ -157,18 +165,19 @@ impl From<SshDestination> for String {
     }
 }
 
-const KIND: &[u8] = b"ssh-ed25519";
+const KEY_TYPE: &[u8] = b"ssh-ed25519";
 
-/// Characters per line in the secret key's file.
+/// The number of base64 characters per line in a private key file.
 const LINE_WIDTH: usize = 70;
 
-/// A key pair of type `ssh-ed25519`, derived from a seed: the cluster's own, or a machine's first host key.
-/// The host key exists before the machine, so its first connection can be verified.
+/// An Ed25519 SSH key pair that is derived from a seed: the cluster's own key, or a machine's first host key. The
+/// host key exists before the machine does, so even the first connection can be verified.
 ///
-/// The format is OpenSSH's `PROTOCOL.key` (openssh-key-v1), unencrypted.
+/// The format is the unencrypted `openssh-key-v1` from OpenSSH's `PROTOCOL.key`.
 pub struct SshKey {
+    /// The raw Ed25519 public key.
     pub public: [u8; 32],
-    /// The content of the secret key's file.
+    /// The content of the private key file.
     pub secret_file: Zeroizing<String>,
 }
 
@@ -179,11 +188,12 @@ impl SshKey {
         let public = signing.verifying_key().to_bytes();
         let mut pair = Zeroizing::new(seed.to_vec());
         pair.extend_from_slice(&public);
+
         let mut secret = Zeroizing::new(Vec::with_capacity(160));
-        // Two equal numbers show that decryption worked. Nothing is encrypted here.
+        // The format starts with two equal check numbers, which show that decryption worked. Nothing is encrypted here.
         secret.extend_from_slice(&[0; 8]);
-        for part in [KIND, &public, &pair, b"raptor"] {
-            append(&mut secret, part);
+        for part in [KEY_TYPE, &public, &pair, b"raptor"] {
+            append_string(&mut secret, part);
         }
         for pad in 1_u8..=7 {
             if secret.len() % 8 == 0 {
@@ -191,13 +201,15 @@ impl SshKey {
             }
             secret.push(pad);
         }
+
         let mut file = Zeroizing::new(b"openssh-key-v1\0".to_vec());
         for part in [b"none".as_slice(), b"none", b""] {
-            append(&mut file, part);
+            append_string(&mut file, part);
         }
         file.extend_from_slice(&1_u32.to_be_bytes());
-        append(&mut file, &public_blob(&public));
-        append(&mut file, &secret);
+        append_string(&mut file, &public_blob(&public));
+        append_string(&mut file, &secret);
+
         let encoded = Zeroizing::new(BASE64.encode(&file));
         let mut text = Zeroizing::new(String::with_capacity(encoded.len() + 120));
         text.push_str("-----BEGIN OPENSSH PRIVATE KEY-----\n");
@@ -212,26 +224,27 @@ impl SshKey {
         Self { public, secret_file: text }
     }
 
-    /// `ssh-ed25519 BASE64`.
+    /// Formats the public key as `ssh-ed25519 BASE64`.
     pub fn public_line(&self) -> String {
         public_line(&self.public)
     }
 }
 
-/// `ssh-ed25519 BASE64`, as it stands in `known_hosts`.
+/// Formats an Ed25519 public key as `ssh-ed25519 BASE64`, as in `known_hosts`.
 pub fn public_line(public: &[u8; 32]) -> String {
     format!("ssh-ed25519 {}", BASE64.encode(&public_blob(public)))
 }
 
+/// Encodes an Ed25519 public key in SSH's wire format.
 fn public_blob(public: &[u8; 32]) -> Vec<u8> {
     let mut blob = Vec::with_capacity(51);
-    append(&mut blob, KIND);
-    append(&mut blob, public);
+    append_string(&mut blob, KEY_TYPE);
+    append_string(&mut blob, public);
     blob
 }
 
-/// Appends a length (32 bits, big-endian) and the bytes: RFC 4251, section 5.
-fn append(buffer: &mut Vec<u8>, bytes: &[u8]) {
+/// Appends `bytes` as an SSH string: a 32-bit big-endian length and the bytes (RFC 4251, section 5).
+fn append_string(buffer: &mut Vec<u8>, bytes: &[u8]) {
     // Everything appended here is shorter than 1 KiB.
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
     buffer.extend_from_slice(&length.to_be_bytes());
@@ -310,8 +323,8 @@ mod tests {
     fn openssh_derives_the_public_key_from_the_secret_key_file() {
         for byte in [0, 7, 255] {
             let key = SshKey::from_seed(&Zeroizing::new([byte; 32]));
-            let folder = tempfile::tempdir().unwrap();
-            let file = folder.path().join("key");
+            let directory = tempfile::tempdir().unwrap();
+            let file = directory.path().join("key");
             fs::write(&file, key.secret_file.as_bytes()).unwrap();
             fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
             let output = Command::new("ssh-keygen").args(["-y", "-f"]).arg(&file).output().unwrap();

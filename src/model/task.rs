@@ -1,4 +1,4 @@
-//! Tasks: one running copy of a service, as the planner orders it and a runtime reports it.
+//! Tasks: the running replicas of a service, as the planner orders them and a runtime reports them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,11 +13,11 @@ use crate::cluster::ClusterId;
 use crate::service::{NetworkSpec, ServiceSpec, VolumeSpec};
 use crate::time::Timestamp;
 
-/// Longest name of an app or service. Ids become names of folders and containers.
+/// The maximum length of the name of an app or a service. Task ids become the names of directories and containers.
 const NAME_LENGTH_MAX: usize = 100;
 
-/// Id of a task: `APP.SERVICE.SLOT.SERIAL`. It is chosen before the task is started, and a runtime starts
-/// each id once.
+/// The id of a task, written as `APP.SERVICE.SLOT.SERIAL`. The id is chosen before the task starts, and a runtime
+/// starts each id only once.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TaskId {
@@ -27,6 +27,7 @@ pub struct TaskId {
     serial: u64,
 }
 
+/// The error for a string or a name that does not form a valid [`TaskId`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not the id of a task (APP.SERVICE.SLOT.SERIAL)")]
 pub struct TaskIdError {
@@ -34,7 +35,12 @@ pub struct TaskIdError {
 }
 
 impl TaskId {
-    /// The id of the `serial`-th task in `slot` (from 1) of a service.
+    /// Creates the id of the task with this `serial` number in `slot` of a service. The slots of replicas count
+    /// from 1.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name of the app or the service is empty, too long, or not safe as a file name.
     pub fn new(app: &str, service: &str, slot: u32, serial: u64) -> Result<Self, TaskIdError> {
         let is_name = |name: &str, extra: &[u8]| {
             (1..=NAME_LENGTH_MAX).contains(&name.len())
@@ -49,25 +55,28 @@ impl TaskId {
         }
     }
 
+    /// Returns the name of the task's app.
     pub fn app(&self) -> &str {
         &self.app
     }
 
+    /// Returns the name of the task's service.
     pub fn service(&self) -> &str {
         &self.service
     }
 
-    /// Which of the service's replicas it is.
+    /// Returns the number of the replica that this task runs, counting from 1. A one-off task has the slot 0.
     pub fn slot(&self) -> u32 {
         self.slot
     }
 
-    /// True for a task of `service run`. It is no replica.
+    /// Returns whether `service run` has started this task. Such a task is not a replica.
     pub fn is_one_off(&self) -> bool {
         self.slot == 0
     }
 
-    /// Which task of the slot it is: an update replaces a task by one with a higher number.
+    /// Returns the task's sequence number within its slot. An update replaces a task with a task that has a higher
+    /// number.
     pub fn serial(&self) -> u64 {
         self.serial
     }
@@ -83,16 +92,21 @@ impl FromStr for TaskId {
     type Err = TaskIdError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        // The name of a service may contain dots.
-        let parse = || {
-            let (app, rest) = text.split_once('.')?;
-            let mut parts = rest.rsplitn(3, '.');
-            let (serial, slot, service) = (parts.next()?, parts.next()?, parts.next()?);
-            Self::new(app, service, slot.parse().ok()?, serial.parse().ok()?).ok()
-        };
-        let id = parse().filter(|id| id.to_string() == text);
-        id.ok_or_else(|| TaskIdError { text: text.chars().take(2 * NAME_LENGTH_MAX).collect() })
+        match parse_task_id(text) {
+            // Numbers such as `01` and `+1` parse too, but each id must have only one spelling.
+            Some(id) if id.to_string() == text => Ok(id),
+            _ => Err(TaskIdError { text: text.chars().take(2 * NAME_LENGTH_MAX).collect() }),
+        }
     }
+}
+
+fn parse_task_id(text: &str) -> Option<TaskId> {
+    let (app, rest) = text.split_once('.')?;
+
+    // The name of a service may contain dots, so the numbers are split off from the right.
+    let (rest, serial) = rest.rsplit_once('.')?;
+    let (service, slot) = rest.rsplit_once('.')?;
+    TaskId::new(app, service, slot.parse().ok()?, serial.parse().ok()?).ok()
 }
 
 impl TryFrom<String> for TaskId {
@@ -109,149 +123,177 @@ impl From<TaskId> for String {
     }
 }
 
+/// Everything that a runtime needs to start one task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskSpec {
+    /// The app, service, slot and serial number of the task.
     pub id: TaskId,
+    /// The cluster that the task belongs to.
     pub cluster: ClusterId,
+    /// The revision of the app for which the task is started.
     pub revision: Revision,
+    /// The hash of the task's settings, which shows whether a later revision can keep the task.
     #[serde(default)]
     pub fingerprint: Fingerprint,
-    /// Its service. [`Self::environment`] replaces the variables in it.
+    /// The specification of the task's service. [`Self::environment`] replaces the environment variables in it.
     pub service: ServiceSpec,
     /// The app's volumes that the service mounts, by key.
     #[serde(default)]
     pub volumes: BTreeMap<String, VolumeSpec>,
-    /// Those of them that the file does not name. Their key is their name.
+    /// The anonymous volumes among [`Self::volumes`], whose key is also their name.
     #[serde(default)]
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
     /// The app's networks that the service joins, by key.
     #[serde(default)]
     pub networks: BTreeMap<String, NetworkSpec>,
-    /// Where the paths of the project folder, the inline configs and the pins of nested mounts are on this
-    /// machine, by the target of their mount.
+    /// The local source paths of the mounts that the agent has prepared, by the mount's target: project files,
+    /// inline configs and pinned nested mounts.
     #[serde(default)]
     pub carried: BTreeMap<String, PathBuf>,
-    /// Environment variables. For a container, they include the values of secrets.
+    /// The environment variables of the task. For a container, they include the values of secrets.
     #[serde(default)]
     pub environment: BTreeMap<String, String>,
     /// For a process, the file in memory with the environment variables whose values are secrets, as a JSON
     /// object. They are kept apart because this specification is written to disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_variables: Option<PathBuf>,
-    /// The folder with the service's secrets: one file for each, named as the secret, with its final mode and
-    /// owner.
+    /// The directory with the service's secrets. Each secret has one file, with its final mode and owner.
     #[serde(default)]
     pub secrets: Option<PathBuf>,
-    /// A folder with a `config.json` of the Docker client, whose logins are used to pull the image.
+    /// A directory with a Docker `config.json` whose logins are used to pull the image.
     #[serde(default)]
     pub registry_logins: Option<PathBuf>,
-    /// Names that the task finds at fixed addresses, such as other services at the gateway.
+    /// The host names that resolve to fixed addresses in the task, such as other services behind the gateway.
     #[serde(default)]
     pub hosts: BTreeMap<String, IpAddr>,
-    /// The file that says until when its member may run it, if its data fails over.
+    /// The file that says when the member's lease expires, and the task must stop. `None` unless the task's data
+    /// has automatic failover.
     #[serde(default)]
     pub lease: Option<PathBuf>,
 }
 
+/// The state of one task, as its runtime reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
+    /// The app, service, slot and serial number of the task.
     pub id: TaskId,
+    /// The revision of the app for which the task was started.
     pub revision: Revision,
+    /// The hash of the settings with which the task was started.
     #[serde(default)]
     pub fingerprint: Fingerprint,
+    /// Whether the task is starting, running or has exited.
     pub phase: TaskPhase,
-    /// Whether it is ready, as its health check says; without one, whether its port accepts.
+    /// Whether the task is ready, according to its health check or else to whether its port accepts connections.
     #[serde(default)]
     pub health: Health,
-    /// Where the gateway reaches it, by the port that the service names. A container is also reached on
+    /// The address at which the gateway reaches each of the service's ports. A container also has an entry for
     /// [`crate::gateway::EVERY_PORT`].
     #[serde(default)]
     pub addresses: BTreeMap<u16, SocketAddr>,
-    /// Whether it is known to listen on a port.
+    /// Whether the task is known to listen on a port.
     #[serde(default)]
     pub is_listening: bool,
-    /// How often it was started again after it had ended.
+    /// The number of times that the task was restarted after it had exited.
     #[serde(default)]
     pub restarts: u32,
+    /// When the task's process started. `None` if it has not started.
     #[serde(default)]
     pub started_at: Option<Timestamp>,
+    /// The anonymous volumes that the task mounts, by name.
     #[serde(default)]
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
-    /// The file of a container's network namespace. Each start makes another.
+    /// The path of a container's network namespace file. Each start creates a new namespace.
     #[serde(skip)]
     pub namespace: Option<PathBuf>,
 }
 
+/// The stage of a task's lifecycle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "name", rename_all = "snake_case")]
 pub enum TaskPhase {
-    /// It is recorded, and its program does not run yet.
+    /// The task is recorded, but its process is not running yet.
     Starting,
+    /// The task's process is running.
     Running,
-    /// Its program ended, and the runtime starts it again after a pause.
+    /// The task's process has exited, and the runtime will restart it after a delay.
     Restarting {
+        /// How the process last exited.
         exit: TaskExit,
     },
-    /// Its program ended, and the runtime does not start it again.
+    /// The task's process has exited, and the runtime will not restart it.
     Exited {
+        /// How the process exited.
         exit: TaskExit,
     },
 }
 
+/// The details of how a task's process has exited.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TaskExit {
-    /// Its exit status; 128 and the signal's number after a signal. None if it never started, or if nobody
-    /// saw it end.
+    /// The exit status, which is 128 plus the signal's number after a signal. `None` if the process never started,
+    /// or if its exit was not observed.
     #[serde(default)]
     pub code: Option<i32>,
-    /// Why it could not start, or that it ran out of memory.
+    /// Why the task could not start, or a note that it ran out of memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// True if its status 0 followed `docker stop`, and so does not say that its work is done.
+    /// Whether the task exited with status 0 after `docker stop`. Such a status does not mean that its work is
+    /// done.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped: bool,
     /// Whether the kernel's OOM killer has caused this exit. It is false if the task survived the kill of a child process.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_out_of_memory: bool,
+    /// When the process exited, if that is known.
     #[serde(default)]
     pub at: Option<Timestamp>,
 }
 
-/// What the health check of a task says. Without a check, the task is healthy as soon as its port accepts
-/// connections, or as it runs if it has no port.
+/// The result of a task's health check. Without a check, a task is healthy as soon as its port accepts connections,
+/// or as soon as it runs if it has no port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Health {
-    /// It has not succeeded yet.
+    /// The check has not succeeded yet.
     #[default]
     Starting,
+    /// The check succeeds, so the task is ready for traffic.
     Healthy,
-    /// It failed too often.
+    /// The check has failed too many times.
     Unhealthy,
 }
 
+/// One line of a task's output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLine {
+    /// When the task wrote the line.
     pub at: Timestamp,
+    /// Whether the line went to standard output or to standard error.
     pub stream: LogStream,
-    /// The line without its end.
+    /// The text of the line, without the line ending.
     pub text: String,
 }
 
+/// The output stream that a [`LogLine`] was written to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LogStream {
+    /// Standard output.
     Stdout,
+    /// Standard error.
     Stderr,
 }
 
+/// The selection of the log lines to read from a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogQuery {
+    /// The time before which lines are skipped. `None` means from the beginning.
     pub since: Option<Timestamp>,
-    /// Only this many of the last lines.
+    /// The maximum number of lines to return from the end of the log. `None` means all.
     pub tail: Option<usize>,
-    /// Whether to wait for new lines until the task is removed or ends for good.
+    /// Whether to keep waiting for new lines until the task is removed or exits for good.
     pub follow: bool,
 }
 

@@ -1,16 +1,18 @@
-//! Reads text as people save it (byte order marks, UTF-16, Windows line ends), and tokens with invisible
-//! characters at their ends.
+//! Tolerant decoding of text that users have saved or pasted: byte order marks, UTF-16, Windows line endings, and
+//! tokens with quotes or invisible characters around them.
 
 use std::borrow::Cow;
 
+/// Why bytes cannot be decoded as text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TextEncodingError {
-    /// UTF-16 that is cut off or has half a character.
+    /// The text is UTF-16, but is truncated or has an unpaired surrogate.
     #[error("it is damaged UTF-16: save it as UTF-8")]
     Utf16,
-    /// UTF-32, which nobody uses on purpose.
+    /// The text is UTF-32, which is not supported.
     #[error("it is UTF-32: save it as UTF-8")]
     Utf32,
+    /// The text is neither UTF-16 nor valid UTF-8.
     #[error("line {line} is not UTF-8: save it as UTF-8")]
     Other {
         /// The line of the first invalid byte.
@@ -18,7 +20,11 @@ pub enum TextEncodingError {
     },
 }
 
-/// Decodes `bytes`: UTF-8 or UTF-16, with or without a byte order mark.
+/// Decodes `bytes` as UTF-8 or UTF-16, with or without a byte order mark.
+///
+/// # Errors
+///
+/// Fails if the bytes are UTF-32, or are invalid in the detected encoding.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
     match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextEncodingError::Utf32),
@@ -32,7 +38,11 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
     }
 }
 
-/// Like [`decode`], with Windows line ends changed to line feeds: for files where they have no meaning.
+/// Decodes `bytes` like [`decode`], and converts Windows line endings to line feeds.
+///
+/// # Errors
+///
+/// Fails if the bytes are UTF-32, or are invalid in the detected encoding.
 pub fn decode_lines(bytes: &[u8]) -> Result<Cow<'_, str>, TextEncodingError> {
     let text = decode(bytes)?;
     if text.contains("\r\n") { Ok(Cow::Owned(text.replace("\r\n", "\n"))) } else { Ok(text) }
@@ -55,7 +65,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, TextEnc
     characters.collect::<Result<String, _>>().map(Cow::Owned).map_err(|_| TextEncodingError::Utf16)
 }
 
-/// Whether a character is blank or invisible: nobody types it on purpose at the end of a token.
+/// Returns whether `character` is whitespace or invisible. Nobody puts such a character around a token on purpose.
 pub fn is_invisible(character: char) -> bool {
     character.is_whitespace()
         || character.is_control()
@@ -66,12 +76,13 @@ pub fn is_invisible(character: char) -> bool {
             | '\u{feff}' | '\u{ffa0}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e0fff}')
 }
 
-/// A secret without the line end and invisible characters around it. Blanks stay: a password may have them.
+/// Trims line endings and invisible characters from both ends of a secret. Spaces and tabs are kept, because a
+/// password may contain them.
 pub fn without_marks(text: &str) -> &str {
     text.trim_matches(|character| is_invisible(character) && !matches!(character, ' ' | '\t'))
 }
 
-/// Pairs of quotes that people, shells and word processors put around a value.
+/// The pairs of quotes that users, shells and word processors put around a value.
 const QUOTES: [(char, char); 7] = [
     ('"', '"'),
     ('\'', '\''),
@@ -82,27 +93,50 @@ const QUOTES: [(char, char); 7] = [
     ('\u{ab}', '\u{bb}'),
 ];
 
+/// Returns whether `text` is enclosed in a matching pair of quotes, including typographic quotes.
 pub fn is_quoted(text: &str) -> bool {
     QUOTES.iter().any(|(opening, closing)| {
         text.strip_prefix(*opening).is_some_and(|rest| rest.ends_with(*closing))
     })
 }
 
-/// Why a text is not a token. It does not repeat the token. Positions count characters, starting at 1.
+/// Why a string is not a valid access token. The error does not reveal the token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
+    /// Nothing is left after the quotes and invisible characters have been trimmed.
     #[error("it is empty")]
     Empty,
+    /// The string has the form `NAME=VALUE`, as in an environment file.
     #[error("it starts with a variable name and `=`: give only the value")]
     Assignment,
+    /// The string has more words than are allowed.
     #[error("it contains a blank or a line end (character {position})")]
-    Whitespace { position: usize },
+    Whitespace {
+        /// The position of the whitespace, in characters starting at 1.
+        position: usize,
+    },
+    /// The string contains an invisible character.
     #[error("it contains an invisible character (U+{code:04X}, character {position})")]
-    Invisible { code: u32, position: usize },
+    Invisible {
+        /// The Unicode code point of the character.
+        code: u32,
+        /// The position of the character, starting at 1.
+        position: usize,
+    },
+    /// The string contains a quote.
     #[error("it contains a quote (character {position})")]
-    Quote { position: usize },
+    Quote {
+        /// The position of the quote, in characters starting at 1.
+        position: usize,
+    },
+    /// The string contains a character outside ASCII.
     #[error("it contains U+{code:04X}, which no token has (character {position})")]
-    NotAscii { code: u32, position: usize },
+    NotAscii {
+        /// The Unicode code point of the character.
+        code: u32,
+        /// The position of the character, starting at 1.
+        position: usize,
+    },
 }
 
 /// Returns a token as its issuer wrote it, without quotes and invisible characters around it. The token may
@@ -129,16 +163,17 @@ pub fn token(text: &str, words: usize) -> Result<&str, TokenError> {
     Ok(token)
 }
 
-/// Whether a text is `NAME=VALUE`, as in an environment file.
+/// Returns whether `text` has the form `NAME=VALUE`, as in an environment file.
 fn is_assignment(text: &str) -> bool {
     let Some((name, value)) = text.split_once('=') else { return false };
     let name = name.strip_prefix("export ").unwrap_or(name);
-    let is_of_name = |byte: u8| byte.is_ascii_uppercase() || byte.is_ascii_digit() || byte == b'_';
+    let is_name_byte =
+        |byte: u8| byte.is_ascii_uppercase() || byte.is_ascii_digit() || byte == b'_';
     // Base64 may end with `=`, so nothing or another `=` after the name does not count.
-    !name.is_empty() && name.bytes().all(is_of_name) && !value.trim_matches('=').is_empty()
+    !name.is_empty() && name.bytes().all(is_name_byte) && !value.trim_matches('=').is_empty()
 }
 
-/// Reports the first character that no token contains.
+/// Checks that `token` has at most `words` words, and only characters that can occur in a token.
 fn check_characters(token: &str, words: usize) -> Result<(), TokenError> {
     let mut word_count = 1;
     let mut is_blank = false;

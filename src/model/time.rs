@@ -1,4 +1,4 @@
-//! Time as an argument: wall-clock time for records, monotonic time for waiting, and pauses between attempts.
+//! Time as a plain value: wall-clock time for records, monotonic time for timers, and the delays between retries.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -6,49 +6,54 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Wall-clock time in milliseconds since 1970 (UTC). RFC 3339 in readable formats.
+/// A wall-clock time, in milliseconds since 1970 (UTC). Human-readable formats serialise it as RFC 3339.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp(u64);
 
 impl Timestamp {
+    /// Creates a timestamp from the milliseconds since the Unix epoch.
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis)
     }
 
+    /// Returns the milliseconds since the Unix epoch.
     pub const fn as_millis(self) -> u64 {
         self.0
     }
 
+    /// Returns the time that is `duration` later, saturating on overflow.
     pub fn after(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(millis(duration)))
     }
 
+    /// Returns the time that is `duration` earlier, but not before the Unix epoch.
     pub fn before(self, duration: Duration) -> Self {
         Self(self.0.saturating_sub(millis(duration)))
     }
 
-    /// Time since `earlier`; zero when that is in the future.
+    /// Returns the time that has passed since `earlier`, or zero if `earlier` is later than this time.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// `2026-12-29 14:04:05`, in UTC.
+    /// Formats the time in UTC, as in `2026-12-29 14:04:05`.
     pub fn date_and_time(self) -> String {
         self.to_string().chars().take(19).collect::<String>().replace('T', " ")
     }
 
-    /// `20261229-140405`, in UTC: a part of a name.
+    /// Formats the time in UTC for use in a name, as in `20261229-140405`.
     pub fn compact(self) -> String {
         self.date_and_time().replace(['-', ':'], "").replace(' ', "-")
     }
 
-    /// `14:04:05 UTC`, with the date unless that is the one of `now`.
+    /// Formats the time as in `14:04:05 UTC`. The date is included if it differs from the date of `now`.
     pub fn time_of_day(self, now: Self) -> String {
-        let (text, today) = (self.date_and_time(), now.date_and_time());
+        let text = self.date_and_time();
+        let today = now.date_and_time();
         format!("{} UTC", text.strip_prefix(&today[..11]).unwrap_or(&text))
     }
 
-    /// Like [`Self::time_of_day`], without the seconds: `14:04 UTC`.
+    /// Formats the time like [`Self::time_of_day`] but without the seconds, as in `14:04 UTC`.
     pub fn minute_of_day(self, now: Self) -> String {
         let time = self.time_of_day(now);
         let minute = time.rsplit_once(':').map_or(time.as_str(), |(minute, _)| minute);
@@ -56,6 +61,7 @@ impl Timestamp {
     }
 }
 
+/// Converts `duration` to whole milliseconds, saturating at `u64::MAX`.
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -98,22 +104,25 @@ impl<'de> Deserialize<'de> for Timestamp {
     }
 }
 
-/// Monotonic time since a fixed start (of the process, or of a simulation).
+/// A monotonic time, measured from a fixed start such as the start of the process or of a simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Moment(Duration);
 
 impl Moment {
+    /// The moment at which the clock started.
     pub const START: Self = Self(Duration::ZERO);
 
+    /// Returns the moment that is `elapsed` after the start of the clock.
     pub const fn at(elapsed: Duration) -> Self {
         Self(elapsed)
     }
 
+    /// Returns the time from the start of the clock to this moment.
     pub const fn elapsed(self) -> Duration {
         self.0
     }
 
-    /// Time since `earlier`; zero when that is in the future.
+    /// Returns the time that has passed since `earlier`, or zero if `earlier` is later than this moment.
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
@@ -135,13 +144,14 @@ impl Sub for Moment {
     }
 }
 
-/// The pause after `failures` failed attempts: `least`, doubled with each failure, up to `most`.
+/// Returns the exponential backoff after `failures` failed attempts: `least`, doubled for each failure, up to
+/// `most`.
 pub fn backoff(least: Duration, most: Duration, failures: u32) -> Duration {
     least.saturating_mul(1 << failures.min(16)).min(most)
 }
 
-/// Varies a pause by up to a quarter, so that machines do not act at the same moment. `jitter` is a random
-/// number in 0.0..1.0.
+/// Varies `pause` by up to a quarter in either direction, so that machines do not act at the same moment. `jitter`
+/// is a random number in `0.0..1.0`.
 pub fn with_jitter(pause: Duration, jitter: f64) -> Duration {
     pause.mul_f64(0.75 + jitter.clamp(0.0, 1.0) / 2.0)
 }

@@ -1,32 +1,37 @@
-//! Which version this program is, and which others it works with (`docs/compatibility.md`).
+//! The version of this binary, and its compatibility with other versions (`docs/compatibility.md`).
 
 use crate::field_path::FieldChange;
 
-/// The release, as a semantic version.
+/// The semantic version of this release of raptor.
 pub const BUILD: &str = env!("CARGO_PKG_VERSION");
 
-/// Grows with each release that can write something which the one before cannot read.
+/// The protocol version. It increases with each release that can write something which the previous release cannot
+/// read.
 pub const PROTOCOL: u32 = 1;
 
-/// The oldest protocol that this program still speaks.
+/// The oldest protocol version that this binary still supports.
 pub const PROTOCOL_MIN: u32 = 1;
 
-/// A key or a word in the document that older programs cannot read.
+/// A key or a string value in the document that older versions of raptor cannot read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Addition {
-    /// The first protocol that has it.
+    /// The first protocol version that understands the addition.
     pub protocol: u32,
-    /// The top-level key of the document below which it appears.
+    /// The top-level key of the document below which the addition appears.
     pub section: &'static str,
+    /// The new key or string value.
     pub word: &'static str,
 }
 
-/// All since [`PROTOCOL_MIN`]. No agent writes one of them before every full member has its protocol.
+/// All additions since [`PROTOCOL_MIN`]. No agent writes an addition before every full member supports its
+/// protocol.
 pub const ADDITIONS: &[Addition] = &[];
 
 impl Addition {
-    /// It also looks into revisions, which are JSON in a string. A text of the user that equals the word
-    /// counts too, which only delays that change until the upgrade is over.
+    /// Returns whether `change` would write this addition to the document.
+    ///
+    /// This also searches revisions, which are JSON inside a string. A user's own text that equals the word matches
+    /// too, which only delays that change until the upgrade is over.
     pub fn is_in(&self, change: &FieldChange) -> bool {
         let FieldChange::Set { path, value } = change else { return false };
         if path.keys().first().is_some_and(|section| section != self.section) {
@@ -38,7 +43,7 @@ impl Addition {
     }
 }
 
-/// Compares semantic versions. A text that is none is neither newer nor older than another.
+/// Returns whether `version` is a later semantic version than `other`. Returns `false` if either cannot be parsed.
 pub fn is_newer(version: &str, other: &str) -> bool {
     match (semver::Version::parse(version), semver::Version::parse(other)) {
         (Ok(version), Ok(other)) => version.cmp_precedence(&other).is_gt(),
@@ -46,6 +51,7 @@ pub fn is_newer(version: &str, other: &str) -> bool {
     }
 }
 
+/// Returns whether `text` is a valid semantic version.
 pub fn is_version(text: &str) -> bool {
     semver::Version::parse(text).is_ok()
 }

@@ -17,7 +17,7 @@ use crate::time::Timestamp;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DataRecord {
-    /// The keys are those of [`crate::DataOwnership::volumes`].
+    /// The ownership history of each volume. The keys are those of [`crate::DataOwnership::volumes`].
     pub histories: BTreeMap<String, VolumeHistory>,
     /// When the app was last removed. This tells successive apps of the same name apart.
     pub app_removed_at: Option<Timestamp>,
@@ -32,9 +32,10 @@ pub struct DataRecord {
     pub restored_forks: BTreeMap<String, RestoredFork>,
 }
 
-/// Records that a user has replaced the data of a volume with a fork.
+/// The record that a user has replaced the data of a volume with a fork.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredFork {
+    /// The name of the fork that was restored.
     pub name: String,
     /// The id of the generation that was current at the time.
     pub generation: String,
@@ -43,19 +44,22 @@ pub struct RestoredFork {
 /// A volume that a user has asked `service rm --volumes` to delete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingDeletion {
+    /// The name of the volume on its member.
     pub name: String,
+    /// The member that has the volume.
     pub node: NodeId,
     /// True for a Docker volume, and false for a directory that raptor manages.
     pub is_container: bool,
 }
 
-/// What one member stores of a removed app. The removal records it, and the member keeps it up to date.
+/// The snapshots that one member keeps of a removed app. The removal records them, and the member keeps the record
+/// up to date.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeptSnapshots {
-    /// Whether it has named snapshots or forks.
+    /// Whether the member has named snapshots or forks.
     pub has_named: bool,
-    /// The members whose volumes it has copies of.
+    /// The owners whose volumes the member has snapshots of.
     pub owners: BTreeSet<NodeId>,
 }
 
@@ -69,6 +73,7 @@ where
     Ok(entries_of(&Value::deserialize(deserializer)?))
 }
 
+/// Returns the well-formed entries of a JSON object. Any other JSON value gives an empty map.
 fn entries_of<K: std::str::FromStr + Ord, V: DeserializeOwned>(map: &Value) -> BTreeMap<K, V> {
     let entries = map.as_object().into_iter().flatten();
     entries
@@ -96,7 +101,8 @@ impl DataRecord {
         }
     }
 
-    /// Whether the volume `key` continues from the fork `name`. A recovery may have discarded the restore.
+    /// Returns whether the current data of the volume `key` descends from the fork `name`. That is no longer true
+    /// if a recovery has discarded the restore.
     pub fn continues_fork(&self, key: &str, name: &str) -> bool {
         let Some(restored) = self.restored_forks.get(key) else { return false };
         let Some(history) = self.histories.get(key) else { return false };
@@ -106,12 +112,12 @@ impl DataRecord {
             && history.includes(generation)
     }
 
-    /// The generations of all volumes.
+    /// Returns the generations of all volumes of the app.
     pub fn generations(&self) -> impl Iterator<Item = &Generation> {
         self.histories.values().flat_map(|history| history.generations.values())
     }
 
-    /// Whether the volume `key` already existed when the app was last removed.
+    /// Returns whether the volume `key` already existed when the app was last removed.
     pub fn is_inherited(&self, key: &str) -> bool {
         let Some(history) = self.histories.get(key) else { return false };
         let first_epoch = history.first_epoch();
@@ -122,29 +128,31 @@ impl DataRecord {
     }
 }
 
-/// The owners of one volume. The keys of both maps are [`Generation::id`]s.
+/// The history of the owners of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeHistory {
+    /// Every period of ownership, by its [`Generation::id`].
     pub generations: BTreeMap<String, Generation>,
-    /// A malformed check is ignored, which only causes a new comparison.
+    /// The checks of former owners for lost writes, by the [`Generation::id`] of the checked files. A malformed
+    /// check is ignored, which only causes a new comparison.
     #[serde(deserialize_with = "readable_entries")]
     pub checks: BTreeMap<String, ForkCheck>,
 }
 
 impl VolumeHistory {
-    /// The generation that services use: the highest epoch, and then the highest id. Clocks play no
-    /// part, so a member that was cut off cannot win the volume back with a later write.
+    /// Returns the generation that services use: the one with the highest epoch, and then the highest id. Clocks
+    /// play no part, so a member that was cut off cannot win the volume back with a later write.
     pub fn current(&self) -> Option<&Generation> {
         self.generations.values().max_by_key(|generation| generation.epoch)
     }
 
-    /// The member that has the current data. `None` if the volume has [ended](DataOrigin::Ended).
+    /// Returns the member that has the current data, or `None` if the volume has [ended](DataOrigin::Ended).
     pub fn owner(&self) -> Option<NodeId> {
         self.current().filter(|current| !current.is_end()).map(|current| current.owner)
     }
 
-    /// The first epoch of the present volume. Earlier epochs belong to a deleted volume of the same name.
+    /// Returns the first epoch of the present volume. Earlier epochs belong to a deleted volume of the same name.
     pub fn first_epoch(&self) -> u64 {
         self.generations
             .values()
@@ -154,18 +162,18 @@ impl VolumeHistory {
             .unwrap_or(0)
     }
 
-    /// Whether `node` owns the volume or has ever owned it.
+    /// Returns whether `node` owns the volume or has ever owned it.
     pub fn has_been_on(&self, node: NodeId) -> bool {
         self.generations.values().any(|generation| generation.owner == node)
     }
 
-    /// The generation that wrote the files which `node` has, or had last.
+    /// Returns the latest generation that `node` owned, which wrote the files that `node` has or had last.
     pub fn last_on(&self, node: NodeId) -> Option<&Generation> {
         let own = self.generations.values().filter(|generation| generation.owner == node);
         own.max_by_key(|generation| generation.epoch)
     }
 
-    /// The current generation and the generations that its data descends from, newest first.
+    /// Returns the current generation and the generations that its data descends from, newest first.
     pub fn lineage(&self) -> impl Iterator<Item = &Generation> {
         std::iter::successors(self.current(), |child| {
             let parent = self.generations.get(child.origin.parent()?)?;
@@ -174,7 +182,8 @@ impl VolumeHistory {
         })
     }
 
-    /// The hashes of earlier states of the current data. Files with such a hash hold no other writes.
+    /// Returns the content hashes of earlier states of the current data. Files with such a hash hold no writes that
+    /// the current data lacks.
     pub fn earlier_contents(&self) -> impl Iterator<Item = &String> {
         self.lineage().filter_map(|generation| match &generation.origin {
             DataOrigin::Move { content, .. } | DataOrigin::Snapshot { content, .. } => {
@@ -187,14 +196,14 @@ impl VolumeHistory {
         })
     }
 
-    /// Whether the current data includes every write that was made during `generation`.
+    /// Returns whether the current data includes every write that was made during `generation`.
     pub fn includes(&self, generation: &Generation) -> bool {
         self.current() == Some(generation)
             || self.lineage().any(|later| later.continues(generation))
     }
 
-    /// The check of the files of `generation`, unless a later recovery has gone back behind the data
-    /// that they were compared with.
+    /// Returns the check of the files of `generation` for lost writes. Returns `None` if there is no check, or if a
+    /// later recovery has gone back to older data than the files were compared with.
     pub fn check(&self, generation: &Generation) -> Option<&ForkCheck> {
         let check = self.checks.get(&generation.id())?;
         self.lineage().any(|later| later.id() == check.compared_with).then_some(check)
@@ -204,31 +213,36 @@ impl VolumeHistory {
 /// A period during which one member owns a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Generation {
-    /// Greater than the epoch of every generation that its writer knew.
+    /// A counter that is greater than the epoch of every generation that the writer of this entry knew.
     pub epoch: u64,
+    /// The member that has the volume during this period.
     pub owner: NodeId,
     /// The member whose failover lease this generation ends, if any.
     pub previous_owner: Option<NodeId>,
+    /// The data with which the owner started.
     pub origin: DataOrigin,
-    /// [`DataRecord::app_removed_at`] when the generation began.
+    /// The value of [`DataRecord::app_removed_at`] when the generation began.
     pub app_removed_at: Option<Timestamp>,
 }
 
 impl Generation {
+    /// Returns the generation's id, which is `EPOCH-OWNER`.
     pub fn id(&self) -> String {
         Self::id_of(self.epoch, self.owner)
     }
 
-    /// `EPOCH-OWNER`. A snapshot records both, so it identifies the generation in which it was taken.
+    /// Formats the id `EPOCH-OWNER`. A snapshot records both parts, so it identifies the generation in which it was
+    /// taken.
     pub fn id_of(epoch: u64, owner: NodeId) -> String {
         format!("{epoch}-{}", owner.short())
     }
 
+    /// Returns whether this entry marks the [end](DataOrigin::Ended) of the volume.
     pub fn is_end(&self) -> bool {
         matches!(self.origin, DataOrigin::Ended { .. })
     }
 
-    /// Whether this generation accounts for all writes of `earlier`.
+    /// Returns whether this generation directly follows `earlier` and accounts for all its writes.
     pub fn continues(&self, earlier: &Self) -> bool {
         match &self.origin {
             DataOrigin::SameVolume { parent }
@@ -240,28 +254,51 @@ impl Generation {
     }
 }
 
-/// The data with which a [`Generation`] started. `parent` is the id of the generation that wrote that
-/// data, and `content` is its [`crate::snapshot::SnapshotVolume::content`].
+/// The data with which a [`Generation`] started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum DataOrigin {
     /// An empty volume, or whatever the owner had under that name.
     Unrelated,
     /// The very same files: the owner stays, or both members use one Docker engine.
-    SameVolume { parent: String },
+    SameVolume {
+        /// The id of the generation that wrote the files.
+        parent: String,
+    },
     /// A copy that was made after the previous owner had stopped its tasks.
-    Move { parent: String, content: String },
+    Move {
+        /// The id of the generation that wrote the copied data.
+        parent: String,
+        /// The [content hash](crate::snapshot::SnapshotVolume::content) of the copy.
+        content: String,
+    },
     /// A snapshot. The writes that followed the snapshot are missing.
-    Snapshot { parent: String, content: String, taken_at: Timestamp, current_at: Timestamp },
+    Snapshot {
+        /// The id of the generation in which the snapshot was taken.
+        parent: String,
+        /// The [content hash](crate::snapshot::SnapshotVolume::content) of the snapshot.
+        content: String,
+        /// When the snapshot was taken.
+        taken_at: Timestamp,
+        /// The last time at which the volume was known to be unchanged since the snapshot.
+        current_at: Timestamp,
+    },
     /// The volume has no owner any more: a user has deleted it, or another app has adopted it. The
     /// history stays, because former owners may still have outdated files.
-    Ended { parent: String },
+    Ended {
+        /// The id of the volume's last generation.
+        parent: String,
+    },
     /// A new volume with the name of a volume that has [ended](Self::Ended). Whatever it starts with, the
     /// writes of the old volume do not count as missing.
-    Recreated { parent: String },
+    Recreated {
+        /// The id of the generation that ended the old volume.
+        parent: String,
+    },
 }
 
 impl DataOrigin {
+    /// Returns the id of the generation that this origin follows, or `None` for [`Self::Unrelated`].
     pub fn parent(&self) -> Option<&String> {
         match self {
             Self::Unrelated => None,
@@ -274,13 +311,13 @@ impl DataOrigin {
     }
 }
 
-/// Records that the files of a former owner hide no writes: they were saved as a fork, were identical
+/// The record that the files of a former owner contain no lost writes: they were saved as a fork, were identical
 /// to an earlier state of the current data, were deleted by a user, or did not exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForkCheck {
     /// The id of the generation that was current at the time.
     pub compared_with: String,
-    /// False if the files did not exist. A snapshot may then be the only trace of their writes.
+    /// Whether the former owner still had the files. If not, a snapshot may be the only trace of their writes.
     pub had_files: bool,
     /// True if the fork lacks some paths, which therefore exist only in the old volume.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

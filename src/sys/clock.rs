@@ -1,4 +1,4 @@
-//! Clocks and randomness. No other module below the command line reads them.
+//! Clocks and randomness. All crates below the command line get them from this module.
 
 use std::io;
 use std::time::{Duration, SystemTime};
@@ -11,10 +11,12 @@ use tokio::time::Instant;
 use crate::os::clock_change_timer;
 use crate::simulation;
 
-/// Some time services correct the clock in small steps every few seconds.
+/// The smallest change of the wall clock that counts as a jump. Some time services correct the clock in smaller
+/// steps every few seconds.
 const JUMP_MIN: Duration = Duration::from_secs(2);
 
-/// Monotonic time since its creation. It is the clock of tokio's timers, so tests can pause both.
+/// A monotonic clock that measures the time since its creation. It uses tokio's clock, so tests that pause tokio's
+/// timers pause this clock too.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     start: Instant,
@@ -27,20 +29,23 @@ impl Default for Clock {
 }
 
 impl Clock {
+    /// Creates a clock whose [`Moment::START`] is now.
     pub fn start() -> Self {
         Self { start: Instant::now() }
     }
 
+    /// Returns the current time, relative to the creation of this clock.
     pub fn now(&self) -> Moment {
         Moment::at(self.start.elapsed())
     }
 
-    /// The time of `moment`, for a timer.
+    /// Converts `moment` to an instant that a tokio timer can wait for.
     pub fn instant(&self, moment: Moment) -> Instant {
         self.start + moment.elapsed()
     }
 }
 
+/// Returns the current wall-clock time, or the simulated time in a simulation.
 pub fn wall_clock() -> Timestamp {
     if let Some(kernel) = simulation::current() {
         return kernel.wall_clock();
@@ -48,31 +53,49 @@ pub fn wall_clock() -> Timestamp {
     SystemTime::now().into()
 }
 
-/// Notices when the wall clock jumps. It is the only sign that all virtual machines give when they resume
+/// A detector of jumps of the wall clock. A jump is the only sign that all virtual machines give when they resume
 /// from a snapshot.
 #[derive(Debug)]
 pub struct ClockWatch {
-    /// A timer, which is read like a pipe.
+    /// A timer that becomes readable when the clock is set. It is read like a pipe.
     changes: Receiver,
-    last: (Instant, SystemTime),
+    last: ClockReading,
+}
+
+/// The values of the monotonic clock and the wall clock at the same moment.
+#[derive(Debug)]
+struct ClockReading {
+    monotonic: Instant,
+    wall: SystemTime,
+}
+
+impl ClockReading {
+    fn now() -> Self {
+        Self { monotonic: Instant::now(), wall: SystemTime::now() }
+    }
 }
 
 impl ClockWatch {
-    /// Needs a tokio runtime.
+    /// Starts to watch the wall clock. This must be called inside a tokio runtime.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the timer cannot be created, which is always the case on systems other than Linux.
     pub fn open() -> io::Result<Self> {
         let changes = Receiver::from_owned_fd_unchecked(clock_change_timer()?)?;
-        Ok(Self { changes, last: (Instant::now(), SystemTime::now()) })
+        Ok(Self { changes, last: ClockReading::now() })
     }
 
-    /// Waits for the next jump, and returns its size. May be dropped.
+    /// Waits for the next jump in either direction, and returns its size. This method is cancel safe.
     pub async fn jumped(&mut self) -> Duration {
         while self.changes.readable().await.is_ok() {
             // A change is reported as the error `ECANCELED`.
             let _ = self.changes.try_read(&mut [0; 8]);
-            let (instant, wall) =
-                std::mem::replace(&mut self.last, (Instant::now(), SystemTime::now()));
-            let expected = wall + (self.last.0 - instant);
-            let jump = self.last.1.duration_since(expected).unwrap_or_else(|back| back.duration());
+
+            let previous = std::mem::replace(&mut self.last, ClockReading::now());
+            let expected = previous.wall + (self.last.monotonic - previous.monotonic);
+            let jump =
+                self.last.wall.duration_since(expected).unwrap_or_else(|back| back.duration());
             if jump >= JUMP_MIN {
                 return jump;
             }
@@ -86,6 +109,11 @@ impl ClockWatch {
 #[error("the operating system returned no randomness: {0}")]
 pub struct RandomError(getrandom::Error);
 
+/// Returns `N` cryptographically secure random bytes, or reproducible bytes in a simulation.
+///
+/// # Errors
+///
+/// Fails if the operating system provides no randomness.
 pub fn random<const N: usize>() -> Result<[u8; N], RandomError> {
     let mut bytes = [0u8; N];
     if let Some(kernel) = simulation::current() {
@@ -96,7 +124,11 @@ pub fn random<const N: usize>() -> Result<[u8; N], RandomError> {
     Ok(bytes)
 }
 
-/// A new random id for a secret's value: sixteen lower-case letters and digits.
+/// Returns a new random id for a secret's value: 16 lower-case letters and digits.
+///
+/// # Errors
+///
+/// Fails if the operating system provides no randomness.
 pub fn value_id() -> Result<String, RandomError> {
     Ok(BASE32_NOPAD.encode(&random::<10>()?).to_ascii_lowercase())
 }
@@ -111,7 +143,7 @@ mod tests {
 
     use super::*;
 
-    /// A test must not set this computer's clock, so a pipe stands in for the timer.
+    /// A test must not set the host's clock, so a pipe stands in for the timer.
     #[tokio::test]
     async fn jumps_of_the_wall_clock_are_noticed_in_both_directions() {
         let mut watch = ClockWatch::open().unwrap();
@@ -123,7 +155,7 @@ mod tests {
         (kernel, watch.changes) = pipe().unwrap();
         let hour = Duration::from_secs(3600);
         for before in [SystemTime::now() - hour, SystemTime::now() + hour] {
-            watch.last.1 = before;
+            watch.last.wall = before;
             kernel.write_all(&[0; 8]).await.unwrap();
             assert!(watch.jumped().await > hour / 2);
         }

@@ -6,13 +6,14 @@ use std::path::Path;
 
 use crate::{os, simulation};
 
+/// The size and the free space of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskSpace {
     /// The bytes that an unprivileged user may still write.
     pub free_bytes: u64,
-    /// Zero if the file system does not report a size.
+    /// The size of the file system. Zero if the file system does not report a size.
     pub total_bytes: u64,
-    /// How many more files fit. `None` if the file system does not count its files.
+    /// The number of files that can still be created. `None` if the file system has no such limit.
     pub free_files: Option<u64>,
 }
 
@@ -30,7 +31,7 @@ pub fn space(path: &Path) -> Option<DiskSpace> {
     })
 }
 
-/// What [`flush`] makes durable.
+/// The extent of the data that [`flush`] makes durable.
 #[derive(Debug, Clone, Copy)]
 pub enum Flush {
     /// The file's content, as with `fdatasync`.

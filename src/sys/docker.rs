@@ -1,8 +1,10 @@
-//! The one way to Docker. [`DockerClient`] runs the client program, which knows the user's contexts, logins
-//! and flags; its [`Engine`] answers through the socket in one millisecond instead of 25
+//! The only way in which raptor talks to Docker.
+//!
+//! [`DockerClient`] runs the `docker` command, which knows the user's contexts, logins and flags. [`Engine`] sends
+//! HTTP requests to the daemon's socket, which takes one millisecond instead of 25
 //! (`docs/decisions/0002-docker-through-its-cli.md`).
 //!
-//! Calls of the client have limits for time and output. Dropping one kills the client.
+//! Calls of the client have a timeout and a limit on their output. Dropping a call kills the `docker` process.
 
 use std::fmt;
 use std::io::{self, PipeReader, PipeWriter};
@@ -33,31 +35,55 @@ use crate::files::SocketPath;
 use crate::process::{last_bytes, last_lines};
 use crate::wait::announced;
 
-/// The label with the home of the agent that started a container.
+/// The container label whose value is the home directory of the agent that started the container.
 pub const HOME_LABEL: &str = "raptor.home";
 
+/// Why a Docker command or a request to the Docker engine has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DockerError {
+    /// The engine is not running, or the connection to it broke.
     #[error("the Docker engine does not answer: {message}")]
-    EngineUnreachable { message: String },
+    EngineUnreachable {
+        /// The underlying error message.
+        message: String,
+    },
+    /// The current user may not use the engine's socket.
     #[error("this user has no access to the Docker engine: {message}")]
-    EngineDenied { message: String },
+    EngineDenied {
+        /// The underlying error message.
+        message: String,
+    },
+    /// The engine runs, but raptor cannot run tasks on it.
     #[error(transparent)]
     Unsupported(#[from] UnsupportedEngine),
     /// The image is missing and cannot be pulled or built.
     #[error("cannot get the image {image}: {message}")]
-    ImageUnavailable { image: String, message: String },
+    ImageUnavailable {
+        /// The reference of the image.
+        image: String,
+        /// Docker's error message.
+        message: String,
+    },
+    /// Another container already has the requested name.
     #[error("the container's name is already in use by something else")]
     NameTaken,
-    /// The engine answered a request on its socket with an error.
+    /// The engine has responded to a request on its socket with an error status.
     #[error("`docker: {request}` failed with status {}: {message}", status.as_u16())]
-    Refused { request: String, status: hyper::StatusCode, message: String },
-    /// What can happen to any program: it is missing, hangs or fails.
+    Refused {
+        /// A short description of the request.
+        request: String,
+        /// The HTTP status of the response.
+        status: hyper::StatusCode,
+        /// The engine's error message.
+        message: String,
+    },
+    /// A failure that any external command can have: it is missing, hangs or exits with an error.
     #[error(transparent)]
     System(#[from] SystemError),
 }
 
 impl DockerError {
+    /// Returns whether the error means that no usable engine exists, as opposed to one failed operation.
     pub fn has_no_engine(&self) -> bool {
         matches!(
             self,
@@ -68,7 +94,7 @@ impl DockerError {
         )
     }
 
-    /// Docker's own words, if it understood the request and did not do it.
+    /// Returns Docker's own error message if Docker understood the request but did not carry it out.
     pub fn refusal(&self) -> Option<&str> {
         match self {
             Self::ImageUnavailable { message, .. }
@@ -78,6 +104,7 @@ impl DockerError {
         }
     }
 
+    /// Returns one sentence of advice for the user on how to fix the error.
     pub fn hint(&self) -> String {
         match self {
             Self::EngineUnreachable { .. } => {
@@ -96,7 +123,7 @@ impl DockerError {
             }
             Self::Unsupported(reason) => reason.remedy().to_owned(),
             Self::NameTaken => "remove or rename that container".to_owned(),
-            // The command is named by its first words only, and nobody could repeat it.
+            // The error has only the first words of the command, so the user cannot be told to repeat it.
             Self::Refused { .. } | Self::System(SystemError::Command { .. }) => {
                 "the log of the Docker engine may say more".to_owned()
             }
@@ -105,19 +132,22 @@ impl DockerError {
     }
 }
 
-/// A `docker run` on a busy computer takes some seconds; after this time the engine hangs.
-const TIMEOUT: Duration = Duration::from_secs(120);
-/// An answer about a thousand containers has about 8 MB.
-const ANSWER_SIZE_MAX: usize = 64 * 1024 * 1024;
-/// Most output to read line by line.
+/// The default timeout of a command. A `docker run` on a busy host takes a few seconds, so after this time the
+/// engine is assumed to hang.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+/// The maximum size of a command's output, in bytes. The description of a thousand containers has about 8 MB.
+const OUTPUT_SIZE_MAX: usize = 64 * 1024 * 1024;
+/// The maximum number of bytes that [`DockerClient::lines_until`] reads.
 const LINES_SIZE_MAX: u64 = 64 * 1024;
 
+/// A wrapper around the `docker` command, or around a compatible command such as `podman`.
 #[derive(Debug)]
 pub struct DockerClient {
     program: String,
     engine: OnceCell<Engine>,
 }
 
+/// The arguments, environment, input and timeout for one run of the `docker` command.
 pub struct DockerCommand<'a> {
     arguments: &'a [&'a str],
     environment: &'a [(String, String)],
@@ -126,18 +156,22 @@ pub struct DockerCommand<'a> {
 }
 
 impl<'a> DockerCommand<'a> {
+    /// Creates a call with no extra environment, no input and a timeout of two minutes.
     pub fn new(arguments: &'a [&'a str]) -> Self {
-        Self { arguments, environment: &[], input: &[], timeout: TIMEOUT }
+        Self { arguments, environment: &[], input: &[], timeout: COMMAND_TIMEOUT }
     }
 
+    /// Sets the environment variables to add to the command's environment.
     pub fn environment(self, variables: &'a [(String, String)]) -> Self {
         Self { environment: variables, ..self }
     }
 
+    /// Sets the bytes to write to the command's standard input.
     pub fn input(self, input: &'a [u8]) -> Self {
         Self { input, ..self }
     }
 
+    /// Sets the time after which the command is killed.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -149,36 +183,54 @@ struct DockerOutput {
     stderr: Vec<u8>,
 }
 
-/// What a slow call waits for.
-const ANSWER: &str = "Docker to answer";
+/// The words that complete "waiting for" when a call is slow.
+const WAITING_FOR: &str = "Docker to answer";
 
 impl DockerClient {
+    /// Creates a client that runs the executable `program`. Nothing is run yet.
     pub fn new(program: &str) -> Self {
         Self { program: program.to_owned(), engine: OnceCell::new() }
     }
 
+    /// Returns the name or path of the executable that this client runs.
     pub fn program(&self) -> &str {
         &self.program
     }
 
-    /// The socket of the engine that the client program uses. An engine on another computer is an error.
+    /// Returns the engine that the `docker` command uses, for direct requests. The result is cached.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command is missing, or if the engine has no socket on this host.
     pub async fn engine(&self) -> Result<&Engine, DockerError> {
         self.engine.get_or_try_init(|| Engine::find(self)).await
     }
 
-    /// The address of the engine in the current context: `unix:///var/run/docker.sock`.
+    /// Returns the engine's address in the current Docker context, such as `unix:///var/run/docker.sock`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `docker context inspect` fails, as it does with Podman 4.
     pub async fn endpoint(&self) -> Result<String, DockerError> {
         self.text(&["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]).await
     }
 
-    /// The standard output of a command, without the last line break.
+    /// Runs a command, and returns its standard output without trailing line breaks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command cannot be started, times out or exits with an error.
     pub async fn text(&self, arguments: &[&str]) -> Result<String, DockerError> {
         let stdout = self.run(DockerCommand::new(arguments)).await?;
         Ok(String::from_utf8_lossy(&stdout).trim_end_matches('\n').to_owned())
     }
 
-    /// Runs a call for a person who watches: without a time limit, in the terminal's process group, and
-    /// with its progress going to `stderr`.
+    /// Runs a command that the user watches: without a timeout, in the terminal's process group, and with its
+    /// progress going to `stderr`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command cannot be started or waited for. An unsuccessful exit status is not an error.
     pub async fn run_in_foreground(
         &self,
         call: DockerCommand<'_>,
@@ -187,20 +239,28 @@ impl DockerClient {
         let child = self.command(&call).stdout(Stdio::null()).stderr(stderr).spawn();
         let mut child = child.map_err(|source| self.failed(source))?;
         if let Some(mut stdin) = child.stdin.take() {
-            // A client that ended without reading its input reports the reason itself.
+            // If the client exits without reading its input, it reports the reason itself.
             let _ = stdin.write_all(call.input).await;
         }
         child.wait().await.map_err(|source| self.failed(source))
     }
 
-    /// Runs a call and returns its standard output.
+    /// Runs a command, and returns its standard output.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command cannot be started, times out, prints too much or exits with an error.
     pub async fn run(&self, call: DockerCommand<'_>) -> Result<Vec<u8>, DockerError> {
         let command = self.command_text(&call);
         let DockerOutput { status, stdout, stderr } = self.call(call).await?;
         if status == Some(0) { Ok(stdout) } else { Err(classify(command, status, &stderr)) }
     }
 
-    /// Runs a call and passes each line of its standard output on as soon as it is there.
+    /// Runs a command, and calls `on_line` for each line of its standard output as soon as the line arrives.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command cannot be started, times out, prints invalid UTF-8 or exits with an error.
     pub async fn run_with_lines(
         &self,
         call: DockerCommand<'_>,
@@ -210,8 +270,10 @@ impl DockerClient {
         let after = call.timeout;
         let work = async {
             let mut child = self.start(&call, Stdio::piped())?;
-            let (output, errors) = (child.stdout.take(), child.stderr.take());
-            let read = async {
+            let output = child.stdout.take();
+            let errors = child.stderr.take();
+
+            let forward_lines = async {
                 let Some(output) = output else { return Ok(()) };
                 let mut lines = BufReader::new(output).lines();
                 while let Some(line) = lines.next_line().await? {
@@ -219,8 +281,9 @@ impl DockerClient {
                 }
                 Ok(())
             };
-            let read = async { tokio::try_join!(read, last_bytes(errors)) };
+            let read = async { tokio::try_join!(forward_lines, last_bytes(errors)) };
             let (read, status) = tokio::join!(read, child.wait());
+
             let ((), stderr) = read.map_err(|source| self.failed(source))?;
             let status = status.map_err(|source| self.failed(source))?.code();
             if status == Some(0) { Ok(()) } else { Err(classify(command.clone(), status, &stderr)) }
@@ -231,7 +294,11 @@ impl DockerClient {
             .map_err(|_| SystemError::TimedOut { what, after })?
     }
 
-    /// Runs a call whose standard input and output `work` uses, on a thread of its own.
+    /// Runs a command, while `work` writes its standard input and reads its standard output on a separate thread.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command cannot be started, times out or exits with an error, or if `work` fails.
     pub async fn run_piped<T: Send + 'static>(
         &self,
         call: DockerCommand<'_>,
@@ -239,35 +306,46 @@ impl DockerClient {
     ) -> Result<T, DockerError> {
         let command = self.command_text(&call);
         let fail = |source| self.failed(source);
-        let (output, its_output) = io::pipe().map_err(fail)?;
-        let (its_input, input) = io::pipe().map_err(fail)?;
+        let (output, child_stdout) = io::pipe().map_err(fail)?;
+        let (child_stdin, input) = io::pipe().map_err(fail)?;
         let mut child = Command::new(&self.program)
             .args(call.arguments)
-            .stdin(its_input)
-            .stdout(its_output)
+            .stdin(child_stdin)
+            .stdout(child_stdout)
             .stderr(Stdio::piped())
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
             .map_err(fail)?;
         let errors = child.stderr.take();
+
         let work = crate::task::spawn_blocking(move || work(input, output));
         let finish = async { tokio::join!(last_bytes(errors), child.wait(), work) };
-        let (what, after) = (format!("`{command}`"), call.timeout);
+        let what = format!("`{command}`");
+        let after = call.timeout;
         let finished = tokio::time::timeout(after, finish).await;
-        let (stderr, status, worked) =
+        let (stderr, status, joined) =
             finished.map_err(|_| SystemError::TimedOut { what, after })?;
-        let (stderr, status) = (stderr.map_err(fail)?, status.map_err(fail)?.code());
-        let worked = worked.map_err(io::Error::other).and_then(|worked| worked);
-        let is_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
-        // When either end fails, the other one only mentions that the pipe broke.
-        if status != Some(0) && !worked.as_ref().err().is_some_and(is_full) {
+
+        let stderr = stderr.map_err(fail)?;
+        let status = status.map_err(fail)?.code();
+        let result = joined.unwrap_or_else(|error| Err(io::Error::other(error)));
+
+        // When either side fails, the other side only reports a broken pipe. So the command's error is preferred,
+        // unless `work` has filled the disk.
+        let is_disk_full =
+            result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+        if status != Some(0) && !is_disk_full {
             return Err(classify(command, status, &stderr));
         }
-        Ok(worked.map_err(|source| SystemError::io("use the archive of", &self.program, source))?)
+        Ok(result.map_err(|source| SystemError::io("use the archive of", &self.program, source))?)
     }
 
-    /// Runs a call and returns the last lines of both its outputs.
+    /// Runs a command, and returns the last lines of its standard output followed by its standard error.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command cannot be started, times out or exits with an error.
     pub async fn run_merged(&self, call: DockerCommand<'_>) -> Result<String, DockerError> {
         let command = self.command_text(&call);
         let DockerOutput { status, mut stdout, stderr } = self.call(call).await?;
@@ -278,8 +356,12 @@ impl DockerClient {
         Ok(last_lines(&stdout))
     }
 
-    /// Returns the lines that a call prints before the line `last`, and ends the call. None if it never
-    /// prints `last`.
+    /// Runs a command until it prints the line `last`, kills it, and returns the output before that line. Returns
+    /// `None` if the output ends without that line.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command cannot be started or times out.
     pub async fn lines_until(
         &self,
         call: DockerCommand<'_>,
@@ -306,7 +388,11 @@ impl DockerClient {
         Ok(lines.map_err(|_| SystemError::TimedOut { what, after })?)
     }
 
-    /// The JSON list that a call prints. Missing objects are left out.
+    /// Runs an `inspect` command, and parses the JSON array that it prints. Objects that do not exist are omitted.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command fails for another reason than a missing object, or if its output cannot be parsed.
     pub async fn inspect<T: DeserializeOwned>(
         &self,
         call: DockerCommand<'_>,
@@ -321,41 +407,58 @@ impl DockerClient {
         parse_json(command, &stdout)
     }
 
+    /// Returns the engine's version for use in a message, or "of an unknown version" if it reports none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `docker version` fails, for example because the engine is not running.
     pub async fn engine_version(&self) -> Result<String, DockerError> {
         let version = self.query("version").await?;
         let text = version.pointer("/Server/Version").and_then(Value::as_str);
         Ok(text.unwrap_or("of an unknown version").to_owned())
     }
 
-    /// The engine's id; podman has none, so the host's name is used.
+    /// Returns the engine's id. Podman has no id, so its host name is returned instead.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `docker info` fails, for example because the engine is not running.
     pub async fn engine_id(&self) -> Result<String, DockerError> {
         let info = self.query("info").await?;
         let id = info.get("ID").or_else(|| info.pointer("/host/hostname")).and_then(Value::as_str);
         Ok(id.unwrap_or_default().to_owned())
     }
 
+    /// Runs `docker COMMAND` with JSON output, such as `info` or `version`, and parses the output.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command fails, or if its output is not JSON.
     pub async fn query(&self, command: &str) -> Result<Value, DockerError> {
         let arguments = [command, "--format", "{{json .}}"];
         let call = DockerCommand::new(&arguments);
         let command = self.command_text(&call);
-        let answer = self.run(call).await?;
-        parse_json(command, &answer)
+        let output = self.run(call).await?;
+        parse_json(command, &output)
     }
 
+    /// Returns the executable and the first two arguments, to name the command in messages.
     fn command_text(&self, call: &DockerCommand<'_>) -> String {
         let words = call.arguments.iter().take(2).copied();
         [self.program.as_str()].into_iter().chain(words).collect::<Vec<_>>().join(" ")
     }
 
+    /// Runs a command to its exit within its timeout. An unsuccessful exit status is not an error here.
     async fn call(&self, call: DockerCommand<'_>) -> Result<DockerOutput, DockerError> {
         let what = format!("`{}`", self.command_text(&call));
         let after = call.timeout;
-        match tokio::time::timeout(after, announced(ANSWER, self.finish(call))).await {
-            Ok(answer) => answer,
+        match tokio::time::timeout(after, announced(WAITING_FOR, self.finish(call))).await {
+            Ok(output) => output,
             Err(_) => Err(SystemError::TimedOut { what, after }.into()),
         }
     }
 
+    /// Converts an I/O error from starting or talking to the `docker` process.
     fn failed(&self, source: io::Error) -> DockerError {
         SystemError::cannot_run(&self.program, source).into()
     }
@@ -374,37 +477,40 @@ impl DockerClient {
         self.command(call)
             .stdout(Stdio::piped())
             .stderr(stderr)
-            // With a process group of its own: raptor handles Ctrl-C, not each client.
+            // In its own process group, the client does not get the terminal's Ctrl-C, which raptor handles itself.
             .process_group(0)
             .spawn()
             .map_err(|source| self.failed(source))
     }
 
+    /// Starts a command, feeds its input, and collects its output and exit status, without a timeout.
     async fn finish(&self, call: DockerCommand<'_>) -> Result<DockerOutput, DockerError> {
         let fail = |source| self.failed(source);
         let mut child = self.start(&call, Stdio::piped())?;
-        let (input, output, errors) =
-            (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let input = child.stdin.take();
+        let output = child.stdout.take();
+        let errors = child.stderr.take();
+
         let feed = async {
             if let Some(mut input) = input {
-                // A client that ended without reading its input reports the reason itself.
+                // If the client exits without reading its input, it reports the reason itself.
                 let _ = input.write_all(call.input).await;
             }
         };
-        let read = async { tokio::try_join!(first_bytes(output), last_bytes(errors)) };
+        let read = async { tokio::try_join!(read_bounded(output), last_bytes(errors)) };
         let ((), read, status) = tokio::join!(feed, read, child.wait());
         let (stdout, stderr) = read.map_err(fail)?;
         Ok(DockerOutput { status: status.map_err(fail)?.code(), stdout, stderr })
     }
 }
 
-/// The output of `source`, up to [`ANSWER_SIZE_MAX`].
-async fn first_bytes(source: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
+/// Reads `source` to its end. Fails if it has more than [`OUTPUT_SIZE_MAX`] bytes.
+async fn read_bounded(source: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if let Some(source) = source {
-        source.take(ANSWER_SIZE_MAX as u64 + 1).read_to_end(&mut bytes).await?;
+        source.take(OUTPUT_SIZE_MAX as u64 + 1).read_to_end(&mut bytes).await?;
     }
-    if bytes.len() > ANSWER_SIZE_MAX {
+    if bytes.len() > OUTPUT_SIZE_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the answer is too large"));
     }
     Ok(bytes)
@@ -415,7 +521,8 @@ fn parse_json<T: DeserializeOwned>(command: String, json: &[u8]) -> Result<T, Do
         .map_err(|source| SystemError::UnreadableOutput { command, source }.into())
 }
 
-/// Finds the cause in the client's message. The texts are those of Docker 20.10 to 28 and podman 4 and 5.
+/// Converts the error output of a failed command to a specific error. The phrases are those of Docker 20.10 to 28,
+/// and of Podman 4 and 5.
 fn classify(command: String, status: Option<i32>, stderr: &[u8]) -> DockerError {
     let message = last_lines(stderr);
     let mentions = |phrases: &[&str]| mentions(stderr, phrases);
@@ -440,39 +547,43 @@ fn classify(command: String, status: Option<i32>, stderr: &[u8]) -> DockerError 
     }
 }
 
+/// Returns whether `stderr` contains any of the lower-case `phrases`, ignoring case.
 fn mentions(stderr: &[u8], phrases: &[&str]) -> bool {
     let text = String::from_utf8_lossy(stderr).to_ascii_lowercase();
     phrases.iter().any(|phrase| text.contains(phrase))
 }
 
-/// An engine that takes longer hangs.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The description of a container has some kilobytes.
-const ENGINE_ANSWER_SIZE_MAX: usize = 16 * 1024 * 1024;
+/// The time after which an engine that has not responded is assumed to hang.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum size of a buffered response body, in bytes. The description of a container has a few kilobytes.
+const RESPONSE_SIZE_MAX: usize = 16 * 1024 * 1024;
 
-/// Where the service of Podman listens if it runs as root.
+/// The path of Podman's socket when Podman runs as root.
 pub const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
 
-/// Where engines listen if no client program knows: Docker and podman.
+/// The default sockets of Docker and Podman, which are tried if the client does not know the engine's address.
 const SOCKETS: [&str; 2] = ["/var/run/docker.sock", PODMAN_SOCKET];
 
-/// An engine on this computer.
+/// A container engine on this host, reached through the HTTP API on its Unix socket.
 #[derive(Debug, Clone)]
 pub struct Engine {
     socket: PathBuf,
 }
 
+/// An HTTP response from an [`Engine`], whose body has not been read yet.
 pub struct Answer {
     response: Response<Incoming>,
 }
 
+/// The JSON body of an error response.
 #[derive(Deserialize)]
-struct Refusal {
+struct ErrorBody {
     message: String,
 }
 
 impl Engine {
-    /// An engine on another computer is refused: its containers' addresses are not reachable from here.
+    /// Finds the socket of the engine that `client` uses. An engine on another host is rejected, because the
+    /// addresses of its containers are unreachable from here.
     async fn find(client: &DockerClient) -> Result<Self, DockerError> {
         // A missing client means that there is no engine to use, whatever `DOCKER_HOST` says.
         let binary = Path::new(&client.program);
@@ -498,7 +609,7 @@ impl Engine {
         Ok(Self { socket: PathBuf::from(socket) })
     }
 
-    /// Asks the engine for its kind and its settings.
+    /// Asks the engine whether it is Docker or Podman, and for the settings that affect tasks.
     ///
     /// # Errors
     ///
@@ -508,20 +619,26 @@ impl Engine {
         Ok(EngineProfile::from_info(&info)?)
     }
 
-    /// Its address for `DOCKER_HOST`.
+    /// Returns the engine's address in the format of `DOCKER_HOST`.
     pub fn host(&self) -> String {
         format!("unix://{}", self.socket.display())
     }
 
-    /// When it started. Its API does not say, but it writes its process id beside its socket then. With
-    /// systemd, the socket is as old as the boot.
+    /// Returns when the engine started, or `None` if that cannot be determined.
+    ///
+    /// The API does not report this time, so it is taken from the pid file beside the socket. The socket's own time
+    /// is not enough, because systemd creates the socket at boot.
     pub fn started_at(&self) -> Option<Timestamp> {
         let files = [self.socket.with_extension("pid"), self.socket.clone()];
         let times = files.iter().filter_map(|file| file.metadata().ok()?.modified().ok());
         times.max().map(Timestamp::from)
     }
 
-    /// Sends a request. The path has its query, encoded.
+    /// Sends a request, and waits for the headers of the response. `path` includes the percent-encoded query.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is unreachable or does not respond in time. An HTTP error status is not an error here.
     pub async fn call(
         &self,
         method: Method,
@@ -529,10 +646,15 @@ impl Engine {
         body: Option<&Value>,
     ) -> Result<Answer, DockerError> {
         let sent = self.send(method.clone(), path, body, None);
-        self.answer_within(ANSWER_TIMEOUT, &method, path, sent).await
+        self.response_within(RESPONSE_TIMEOUT, &method, path, sent).await
     }
 
-    /// Asks for something that the engine asks a registry for. `login` is the header `X-Registry-Auth`.
+    /// Sends a `GET` request for which the engine must contact a registry. `login` is the value of the header
+    /// `X-Registry-Auth`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is unreachable, or does not respond within the timeout `after`.
     pub async fn call_with_login(
         &self,
         after: Duration,
@@ -540,10 +662,14 @@ impl Engine {
         login: Option<&str>,
     ) -> Result<Answer, DockerError> {
         let sent = self.send(Method::GET, path, None, login);
-        self.answer_within(after, &Method::GET, path, sent).await
+        self.response_within(after, &Method::GET, path, sent).await
     }
 
-    /// Like [`Self::call`], for what may take `work` longer.
+    /// Sends a request like [`Self::call`], but extends the timeout by `work` for a slow operation.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is unreachable or does not respond in time.
     pub async fn call_within(
         &self,
         work: Duration,
@@ -551,10 +677,10 @@ impl Engine {
         path: &str,
     ) -> Result<Answer, DockerError> {
         let sent = self.send(method.clone(), path, None, None);
-        self.answer_within(ANSWER_TIMEOUT + work, &method, path, sent).await
+        self.response_within(RESPONSE_TIMEOUT + work, &method, path, sent).await
     }
 
-    async fn answer_within(
+    async fn response_within(
         &self,
         after: Duration,
         method: &Method,
@@ -562,10 +688,10 @@ impl Engine {
         sent: impl Future<Output = io::Result<Response<Incoming>>>,
     ) -> Result<Answer, DockerError> {
         let what = format!("{method} {}", path.split('?').next().unwrap_or_default());
-        let answer = timeout(after, announced(ANSWER, sent))
+        let response = timeout(after, announced(WAITING_FOR, sent))
             .await
             .map_err(|_| SystemError::TimedOut { what, after })?;
-        Ok(Answer { response: answer.map_err(|error| self.unreachable(&error))? })
+        Ok(Answer { response: response.map_err(|error| self.unreachable(&error))? })
     }
 
     async fn send(
@@ -579,7 +705,7 @@ impl Engine {
         let stream = UnixStream::connect(short.as_path()).await?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        // It ends with the answer's body.
+        // This task finishes when the body of the response has been read or dropped.
         tokio::spawn(connection);
         let request = Request::builder()
             .method(method)
@@ -604,28 +730,37 @@ impl Engine {
         }
     }
 
-    /// The JSON at `path`; none if the object does not exist.
+    /// Fetches and parses the JSON at `path`. Returns `None` if the object does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is unreachable, responds with another error than 404, or sends unexpected JSON.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, DockerError> {
-        let answer = self.call(Method::GET, path, None).await?;
-        if answer.status() == StatusCode::NOT_FOUND {
+        let response = self.call(Method::GET, path, None).await?;
+        if response.status() == StatusCode::NOT_FOUND {
             return Ok(None);
         }
-        answer.json(path).await.map(Some)
+        response.json(path).await.map(Some)
     }
 }
 
 impl Answer {
+    /// Returns the HTTP status of the response.
     pub fn status(&self) -> StatusCode {
         self.response.status()
     }
 
-    /// The next bytes of the body; none at its end. A connection that breaks before is an error.
+    /// Returns the next bytes of the body, or `None` at its end.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection breaks before the body is complete.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, DockerError> {
         while let Some(frame) = self.response.body_mut().frame().await {
             let frame = frame.map_err(|error| DockerError::EngineUnreachable {
                 message: format!("its answer broke off: {error}"),
             })?;
-            // Trailers hold nothing.
+            // Other frames are trailers, which are not needed.
             if let Ok(data) = frame.into_data() {
                 return Ok(Some(data));
             }
@@ -637,7 +772,7 @@ impl Answer {
         let mut body = Vec::new();
         while let Some(chunk) = self.chunk().await? {
             body.extend_from_slice(&chunk);
-            if body.len() > ENGINE_ANSWER_SIZE_MAX {
+            if body.len() > RESPONSE_SIZE_MAX {
                 let source = io::Error::new(io::ErrorKind::InvalidData, "it is too large");
                 return Err(SystemError::io("read the answer of", "docker", source).into());
             }
@@ -645,24 +780,35 @@ impl Answer {
         Ok(body)
     }
 
-    /// Checks that the engine did what it was asked for, and returns the body. `what` names the request in
-    /// errors.
+    /// Checks that the request has succeeded, and returns the body. `what` names the request in errors.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`DockerError::Refused`] if the status is an error. Also fails if the body is incomplete, too
+    /// large or too slow.
     pub async fn done(self, what: impl fmt::Display) -> Result<Vec<u8>, DockerError> {
-        let (request, status) = (what.to_string(), self.status());
-        let Ok(body) = timeout(ANSWER_TIMEOUT, self.body()).await else {
-            return Err(SystemError::TimedOut { what: request, after: ANSWER_TIMEOUT }.into());
+        let request = what.to_string();
+        let status = self.status();
+        let Ok(body) = timeout(RESPONSE_TIMEOUT, self.body()).await else {
+            return Err(SystemError::TimedOut { what: request, after: RESPONSE_TIMEOUT }.into());
         };
         let body = body?;
         if status.is_success() || status == StatusCode::NOT_MODIFIED {
             return Ok(body);
         }
+
         let message = match serde_json::from_slice(&body) {
-            Ok(Refusal { message }) => message,
+            Ok(ErrorBody { message }) => message,
             Err(_) => String::from_utf8_lossy(&body).into_owned(),
         };
         Err(DockerError::Refused { request, status, message })
     }
 
+    /// Checks that the request has succeeded, and parses the body as JSON. `path` names the request in errors.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`Self::done`] fails, or if the body is not the expected JSON.
     pub async fn json<T: DeserializeOwned>(self, path: &str) -> Result<T, DockerError> {
         let request = path.split('?').next().unwrap_or_default().to_owned();
         let body = self.done(&request).await?;
@@ -670,7 +816,7 @@ impl Answer {
     }
 }
 
-/// `text` as a part of a path or a query: all but the unreserved characters of RFC 3986 are encoded.
+/// Percent-encodes `text` for use in a path or a query. Only the unreserved characters of RFC 3986 are kept.
 pub fn encode(text: &str) -> String {
     const RESERVED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -750,10 +896,10 @@ mod tests {
         assert_eq!(shell.run(reading).await.unwrap(), b"in\nk\n");
     }
 
-    /// Asks an engine that sends `response` and closes the connection.
+    /// Sends a request to a fake engine that writes `response` and closes the connection.
     async fn get_from(response: &str) -> Result<Option<Value>, DockerError> {
-        let folder = tempfile::tempdir().unwrap();
-        let engine = Engine { socket: folder.path().join("docker.sock") };
+        let directory = tempfile::tempdir().unwrap();
+        let engine = Engine { socket: directory.path().join("docker.sock") };
         let listener = UnixListener::bind(&engine.socket).unwrap();
         let serve = async {
             let (mut stream, _) = listener.accept().await.unwrap();

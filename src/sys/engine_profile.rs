@@ -2,12 +2,14 @@
 
 use serde_json::Value;
 
-/// The default is Docker with its default settings.
+/// The properties of a container engine that affect how tasks must be run. The default describes Docker with its
+/// default settings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools)] // They are independent of each other.
 pub struct EngineProfile {
+    /// Whether the engine is Podman instead of Docker.
     pub is_podman: bool,
-    /// Whether containers can only read files that are labelled for them.
+    /// Whether `SELinux` is in use, so that containers can read only files that are labelled for them.
     pub uses_selinux: bool,
     /// Whether systemd stops the containers at a shutdown, because the engine leaves them running.
     pub systemd_stops_containers: bool,
@@ -18,20 +20,25 @@ pub struct EngineProfile {
 /// An engine, or a setting of an engine, with which raptor cannot run tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnsupportedEngine {
+    /// The engine runs without root.
     #[error("a rootless engine is not supported, because the gateway cannot reach its containers")]
     Rootless,
+    /// The engine is Docker Desktop, which runs containers inside a virtual machine.
     #[error("Docker Desktop is not supported, because the gateway cannot reach its containers")]
     Desktop,
+    /// The engine has `userns-remap` enabled.
     #[error("userns-remap is not supported, because it shifts the owners of secrets and volumes")]
     UserRemapping,
+    /// Neither Docker's nor Podman's socket exists.
     #[error("the container engine has no socket")]
     NoSocket,
+    /// Podman is installed without its `docker` command.
     #[error("Podman is installed, but the command `docker` is missing")]
     NoClient,
 }
 
 impl UnsupportedEngine {
-    /// What the operator can do about it.
+    /// Returns advice for the operator on how to get a supported engine.
     pub fn remedy(self) -> &'static str {
         match self {
             Self::Rootless | Self::Desktop | Self::UserRemapping => {
@@ -46,7 +53,7 @@ impl UnsupportedEngine {
 }
 
 impl EngineProfile {
-    /// Reads the response to `GET /info`.
+    /// Derives the profile from the engine's response to `GET /info`.
     ///
     /// # Errors
     ///
@@ -81,7 +88,7 @@ impl EngineProfile {
     }
 }
 
-/// Compares the major and minor number of a version such as `6.1.0-18-amd64`.
+/// Returns whether the major and minor number of a version such as `6.1.0-18-amd64` are at least `minimum`.
 fn is_at_least(version: &Value, minimum: [u32; 2]) -> bool {
     let parts = version.as_str().unwrap_or_default().split(['.', '-']);
     parts.map_while(|part| part.parse::<u32>().ok()).ge(minimum)

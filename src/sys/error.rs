@@ -1,4 +1,4 @@
-//! Failures of programs and files on this computer.
+//! The errors of external commands and files on this host.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,37 +6,69 @@ use std::time::Duration;
 
 use crate::files::FileError;
 
+/// A failure of an external command or of a file operation on this host.
 #[derive(Debug, thiserror::Error)]
 pub enum SystemError {
+    /// An executable is not installed.
     #[error("cannot find the program {program:?}")]
-    ProgramMissing { program: String },
+    ProgramMissing {
+        /// The name or path of the executable.
+        program: String,
+    },
     /// The disk or a quota is full.
     #[error("no space left on the disk: {message}")]
-    NoSpace { message: String },
+    NoSpace {
+        /// The underlying error message.
+        message: String,
+    },
+    /// An operation did not finish within its timeout.
     #[error("{what} took longer than {} s", after.as_secs_f64())]
-    TimedOut { what: String, after: Duration },
+    TimedOut {
+        /// A description of the operation.
+        what: String,
+        /// The timeout that was exceeded.
+        after: Duration,
+    },
+    /// A command has exited with an error, or was killed by a signal.
     #[error(
         "`{command}` failed with {}: {stderr}",
         exit_code.map_or("a signal".to_owned(), |code| format!("status {code}"))
     )]
     Command {
+        /// The command line, which may be shortened.
         command: String,
-        /// None after a signal.
+        /// The exit status, or `None` if a signal has killed the process.
         exit_code: Option<i32>,
-        /// Its last lines.
+        /// The last lines of the command's standard error.
         stderr: String,
     },
+    /// A command has printed something other than the expected JSON.
     #[error("cannot read the output of `{command}`")]
-    UnreadableOutput { command: String, source: serde_json::Error },
+    UnreadableOutput {
+        /// The command line, which may be shortened.
+        command: String,
+        /// The parser's error.
+        source: serde_json::Error,
+    },
     /// A process survived `SIGKILL`.
     #[error("its process {pid} cannot be killed")]
-    DoesNotEnd { pid: i32 },
-    /// `action` is a verb: `write`.
+    DoesNotEnd {
+        /// The id of the process.
+        pid: i32,
+    },
+    /// A file operation has failed.
     #[error("cannot {action} {path:?}")]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
+    Io {
+        /// The operation as a verb, such as `write`.
+        action: &'static str,
+        /// The file or directory that the operation was applied to.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
 }
 
-/// Whether an error that has become text, such as one of another program or member, is about a full disk.
+/// Returns whether an error message, such as one from another process or member, says that a disk is full.
 pub fn mentions_full_disk(error: &str) -> bool {
     let error = error.to_ascii_lowercase();
     error.contains("no space left") || error.contains("disk quota exceeded")
@@ -49,7 +81,7 @@ impl From<FileError> for SystemError {
 }
 
 impl SystemError {
-    /// A full disk becomes [`Self::NoSpace`].
+    /// Wraps the I/O error from performing `action` on `path`. A full disk becomes [`Self::NoSpace`].
     pub fn io(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         let path = path.into();
         match source.kind() {
@@ -60,6 +92,7 @@ impl SystemError {
         }
     }
 
+    /// Wraps the I/O error from running `program`. A missing executable becomes [`Self::ProgramMissing`].
     pub fn cannot_run(program: &str, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::NotFound => Self::ProgramMissing { program: program.to_owned() },
@@ -67,7 +100,7 @@ impl SystemError {
         }
     }
 
-    /// What to do next, in one sentence. Callers that know an alternative append it.
+    /// Returns one sentence of advice for the user. Callers that know an alternative append it.
     pub fn hint(&self) -> String {
         match self {
             Self::ProgramMissing { program } => format!("install {program}"),

@@ -1,4 +1,4 @@
-//! Locks between processes (flock(2)). The kernel releases them when the process ends.
+//! Exclusive locks between processes, with `flock(2)`. The kernel releases a lock when its process exits.
 
 use std::fs::{File, TryLockError};
 use std::io::{Read, Write};
@@ -9,28 +9,41 @@ use crate::files::{FileError, create_folder, open_or_create};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A lock, held until it is dropped or the process ends.
+/// An exclusive lock on a file or directory, which is held until this value is dropped or the process exits.
 #[derive(Debug)]
 pub struct FileLock {
     file: File,
 }
 
+/// Why a [`FileLock`] could not be acquired.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     /// Another agent has the lock.
     #[error("an agent (process {holder}) already runs on {}", folder.display())]
-    Held { folder: PathBuf, holder: String },
+    Held {
+        /// The directory that contains the lock file.
+        folder: PathBuf,
+        /// The process id of the other agent, as read from the lock file.
+        holder: String,
+    },
+    /// The file could not be opened, locked, read or written.
     #[error("cannot lock {}", path.display())]
     Io {
+        /// The path of the lock.
         path: PathBuf,
+        /// The error of the operating system.
         #[source]
         source: std::io::Error,
     },
 }
 
 impl FileLock {
-    /// Locks the file at `path` and writes this process's id into it. A file that another process has locked
-    /// stays unchanged.
+    /// Locks the file at `path` without waiting, and writes the id of this process into it.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`LockError::Held`] if another process has the lock, in which case the file is unchanged. Also
+    /// fails if the file cannot be opened or written.
     pub fn acquire(path: &Path) -> Result<Self, LockError> {
         let failed = |source| LockError::Io { path: path.to_owned(), source };
         let mut file = open_or_create(path).map_err(failed)?;
@@ -44,12 +57,17 @@ impl FileLock {
             }
             Err(TryLockError::Error(source)) => return Err(failed(source)),
         }
+
         file.set_len(0).map_err(failed)?;
         writeln!(file, "{}", std::process::id()).map_err(failed)?;
         Ok(Self { file })
     }
 
-    /// Waits until the lock at `path` is free, without blocking the thread.
+    /// Waits for the lock on the file at `path`, without blocking the thread. A missing file is created.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be opened or locked.
     pub async fn wait(path: &Path) -> Result<Self, FileError> {
         let file = open_or_create(path).map_err(FileError::new("open", path))?;
         Self::wait_for_open_file(file, path).await
@@ -80,28 +98,37 @@ impl FileLock {
 }
 
 impl Drop for FileLock {
-    /// Closing the file is not enough: a child process that is being started has a copy of it until it runs
-    /// its own program.
+    /// Unlocks the file explicitly. Closing the file is not enough, because a child process that is being started
+    /// has a copy of the descriptor until it calls `exec`.
     fn drop(&mut self) {
         // If unlocking fails, closing the file still releases the lock.
         let _ = self.file.unlock();
     }
 }
 
-/// Blocks until the lock at `path` is free. Only for locks that are held briefly.
+/// Blocks the thread until it gets the lock on the file at `path`. Use this only for locks that are held briefly.
+///
+/// # Errors
+///
+/// Fails if the file cannot be opened or locked.
 pub fn wait(path: &Path) -> Result<FileLock, FileError> {
     let file = open_or_create(path).map_err(FileError::new("open", path))?;
     file.lock().map_err(FileError::new("lock", path))?;
     Ok(FileLock { file })
 }
 
-/// Like [`wait`], but locks the folder at `path`, which is created if it is missing. It creates no lock file.
+/// Blocks like [`wait`], but locks the directory at `path` itself, so no lock file is needed. A missing directory
+/// is created.
+///
+/// # Errors
+///
+/// Fails if the directory cannot be created, opened or locked.
 pub fn wait_for_folder(path: &Path) -> Result<FileLock, LockError> {
     let failed = |source| LockError::Io { path: path.to_owned(), source };
     create_folder(path).map_err(|error| failed(std::io::Error::other(error)))?;
-    let folder = File::open(path).map_err(failed)?;
-    folder.lock().map_err(failed)?;
-    Ok(FileLock { file: folder })
+    let directory = File::open(path).map_err(failed)?;
+    directory.lock().map_err(failed)?;
+    Ok(FileLock { file: directory })
 }
 
 #[cfg(test)]
@@ -121,8 +148,8 @@ mod tests {
 
     #[test]
     fn second_lock_attempt_names_the_process_that_holds_the_lock() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("agent.lock");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("agent.lock");
         let first = FileLock::acquire(&path).unwrap();
         let error = FileLock::acquire(&path).unwrap_err();
         assert!(error.to_string().contains(&std::process::id().to_string()), "{error}");
@@ -132,8 +159,8 @@ mod tests {
 
     #[test]
     fn released_lock_is_free_even_if_a_child_process_has_the_file_open() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("agent.lock");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("agent.lock");
         let lock = FileLock::acquire(&path).unwrap();
         let shared = lock.file.try_clone().unwrap();
         let mut sleep = std::process::Command::new("sleep");

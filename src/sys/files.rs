@@ -1,5 +1,5 @@
-//! Files that only their owner may read and that are never half-written; logs; the paths of the running
-//! program and of unix sockets.
+//! File helpers: private files and directories, atomic writes, hashing, log rotation, and the paths of the running
+//! binary and of Unix sockets.
 
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
@@ -13,31 +13,33 @@ use ring::digest::{Context, SHA256};
 use crate::disk::{Flush, flush};
 use crate::{os, simulation};
 
+/// An I/O error, together with the operation and the path that caused it.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {path}")]
 pub struct FileError {
-    /// The operation: `read`, `write`, ...
+    /// The operation as a verb, such as `read` or `write`.
     pub action: &'static str,
+    /// The file or directory that the operation was applied to.
     pub path: PathBuf,
+    /// The error of the operating system.
     #[source]
     pub source: io::Error,
 }
 
 impl FileError {
+    /// Returns a function for `map_err` that adds `action` and `path` to an I/O error.
     pub fn new(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self { action, path, source }
     }
-
-    pub fn is_disk_full(&self) -> bool {
-        matches!(
-            self.source.kind(),
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge
-        )
-    }
 }
 
-/// Creates a folder and its parents with mode 0700. New folders belong to the owner of the folder above.
+/// Creates a directory and its missing parents with mode 0700. If this process is root, each new directory is given
+/// to the owner of its parent.
+///
+/// # Errors
+///
+/// Fails if a directory cannot be created. An existing directory is not an error.
 pub fn create_folder(path: &Path) -> Result<(), FileError> {
     let missing: Vec<&Path> = path.ancestors().take_while(|path| !path.exists()).collect();
     DirBuilder::new()
@@ -75,54 +77,64 @@ pub fn subdirectories(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// The home of the user for that of a `local` machine, which is in its `machines/CLUSTER/NAME`. Otherwise
-/// `home` itself.
+/// Returns the user's own raptor home if `home` belongs to a `local` machine, whose home is `machines/CLUSTER/NAME`
+/// inside the user's home. Otherwise returns `home` itself.
 pub fn outermost_home(home: &Path) -> &Path {
     let is_machines = |path: &&Path| path.file_name().is_some_and(|name| name == "machines");
     home.ancestors().nth(2).filter(is_machines).and_then(Path::parent).unwrap_or(home)
 }
 
-/// Gives a new file or folder that root created to the owner of its parent folder, who could not use it
-/// otherwise. If that fails, it stays root's.
+/// Gives a file or directory that root has just created to the owner of its parent directory, who could not use it
+/// otherwise. Does nothing unless this process is root, and ignores failures.
 pub fn give_to_owner(path: &Path) {
     if !rustix::process::geteuid().is_root() {
         return;
     }
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    if let Ok(owner) = fs::metadata(folder.unwrap_or(Path::new(".")))
+    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
+    if let Ok(owner) = fs::metadata(directory.unwrap_or(Path::new(".")))
         && owner.uid() != 0
     {
         let _ = lchown(path, Some(owner.uid()), Some(owner.gid()));
     }
 }
 
-/// Replaces a file so that a crash leaves the old or the new content, never a mixture: writes a temporary
-/// file (mode 0600), syncs it, renames it, syncs the folder. The file keeps its owner; a new one belongs to
-/// the owner of the folder. After an error the old content stays. Of several writers at once, the last to
-/// finish wins.
+/// Replaces the file at `path` atomically and durably: a crash leaves either the old or the new content.
+///
+/// This writes a temporary file with mode 0600, syncs it, renames it, and syncs the directory. An existing file
+/// keeps its owner, and a new file belongs to the owner of the directory. Of several concurrent writers, the last
+/// to finish wins.
+///
+/// # Errors
+///
+/// Fails if any of these steps fails, for example because the disk is full. The old content stays unless only the
+/// final sync has failed.
 pub fn write_atomic(path: &Path, content: &[u8]) -> Result<(), FileError> {
     static WRITES: AtomicU64 = AtomicU64::new(0);
-    let folder = path.parent().unwrap_or(Path::new("."));
+    let directory = path.parent().unwrap_or(Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let number = WRITES.fetch_add(1, Ordering::Relaxed);
-    let temporary = folder.join(format!(".{name}.{}-{number}.new", std::process::id()));
+    let temporary = directory.join(format!(".{name}.{}-{number}.new", std::process::id()));
     let before = fs::symlink_metadata(path).ok().filter(|found| found.uid() != 0);
 
     // The error names the destination, because the temporary file is gone when a user reads it.
     let created = write_new(&temporary, content).map_err(FileError::new("write", path));
     let written = created.and_then(|file| {
-        keep_owner(&file, folder, before.as_ref());
+        keep_owner(&file, directory, before.as_ref());
         fs::rename(&temporary, path).map_err(FileError::new("replace", path))?;
-        sync_folder(folder)
+        sync_folder(directory)
     });
     if written.is_err() {
-        // Only a leftover; the caller gets the original error.
+        // The temporary file is only a leftover, so the caller gets the original error.
         let _ = fs::remove_file(&temporary);
     }
     written
 }
 
-/// Opens a file for reading and writing. A new one is empty and has mode 0600.
+/// Opens a file for reading and writing, without truncating it. A missing file is created with mode 0600.
+///
+/// # Errors
+///
+/// Fails if the directory does not exist, or if permission is denied.
 pub fn open_or_create(path: &Path) -> io::Result<File> {
     let is_new = !path.exists();
     let mut options = OpenOptions::new();
@@ -134,8 +146,9 @@ pub fn open_or_create(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
+/// Creates a file with mode 0600, writes `content`, and syncs the file.
 fn write_new(path: &Path, content: &[u8]) -> io::Result<File> {
-    // A process with the same id may have left a file. A link at this place is not followed.
+    // An earlier process with the same id may have left a file. `create_new` does not follow a link at this path.
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(content)?;
@@ -143,28 +156,37 @@ fn write_new(path: &Path, content: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// Gives root's new file to the owner of the file `before`, or else to the owner of `folder`.
-fn keep_owner(file: &File, folder: &Path, before: Option<&Metadata>) {
+/// If this process is root, gives `file` to the owner in the metadata `before`, or else to the owner of
+/// `directory`.
+fn keep_owner(file: &File, directory: &Path, before: Option<&Metadata>) {
     if !rustix::process::geteuid().is_root() {
         return;
     }
-    let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-    let owner = before.cloned().or_else(|| fs::metadata(folder).ok());
+    let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
+    let owner = before.cloned().or_else(|| fs::metadata(directory).ok());
     if let Some(owner) = owner.filter(|owner| owner.uid() != 0) {
         // Some file systems do not store owners; that is fine.
         let _ = fchown(file, Some(owner.uid()), Some(owner.gid()));
     }
 }
 
-/// Waits until a folder's entries are on disk.
-pub fn sync_folder(folder: &Path) -> Result<(), FileError> {
-    let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-    File::open(folder)
+/// Waits until the entries of a directory are on disk, which makes a preceding creation or rename durable.
+///
+/// # Errors
+///
+/// Fails if the directory cannot be opened or synced.
+pub fn sync_folder(directory: &Path) -> Result<(), FileError> {
+    let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
+    File::open(directory)
         .and_then(|handle| flush(&handle, Flush::File))
-        .map_err(FileError::new("write folder", folder))
+        .map_err(FileError::new("write folder", directory))
 }
 
-/// Reads a file of at most `size_max` bytes. A longer one is an error of kind `FileTooLarge`.
+/// Reads a whole file of at most `size_max` bytes.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read. A longer file gives an error of the kind `FileTooLarge`.
 pub fn read_bounded(path: &Path, size_max: u64) -> Result<Vec<u8>, FileError> {
     use std::io::Read;
     let fail = || FileError::new("read", path);
@@ -172,23 +194,31 @@ pub fn read_bounded(path: &Path, size_max: u64) -> Result<Vec<u8>, FileError> {
     let mut content = Vec::new();
     file.take(size_max.saturating_add(1)).read_to_end(&mut content).map_err(fail())?;
     if u64::try_from(content.len()).unwrap_or(u64::MAX) > size_max {
-        let why = format!("longer than {size_max} bytes");
-        return Err(fail()(io::Error::new(io::ErrorKind::FileTooLarge, why)));
+        let message = format!("longer than {size_max} bytes");
+        return Err(fail()(io::Error::new(io::ErrorKind::FileTooLarge, message)));
     }
     Ok(content)
 }
 
-/// The SHA-256 of all that `reader` returns, in hexadecimal.
+/// Returns the SHA-256 of everything that `reader` yields, in hexadecimal.
+///
+/// # Errors
+///
+/// Fails if reading fails.
 pub fn sha256(reader: impl Read) -> io::Result<String> {
     sha256_of_copy(reader, |_| Ok(()))
 }
 
-/// The same, while `write` gets all these bytes.
+/// Passes everything that `reader` yields to `write`, and returns the SHA-256 of those bytes in hexadecimal.
+///
+/// # Errors
+///
+/// Fails if reading fails, or if `write` fails.
 pub fn sha256_of_copy(
     mut reader: impl Read,
     mut write: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<String> {
-    // Programs and images pass here. Without instructions for SHA, `ring` is faster than `sha2`.
+    // Whole binaries and images are hashed here. On CPUs without SHA instructions, `ring` is faster than `sha2`.
     let mut hash = Context::new(&SHA256);
     let mut buffer = vec![0; 64 * 1024];
     loop {
@@ -204,7 +234,8 @@ pub fn sha256_of_copy(
     }
 }
 
-/// The same text for all paths that lead to one file or folder of one computer: `BOOT:DEVICE:INODE`.
+/// Returns the id `BOOT:DEVICE:INODE`, which is equal for all paths that lead to the same file or directory on the
+/// same host. Returns `None` if `path` is inaccessible.
 pub fn file_id(path: &Path) -> Option<String> {
     let metadata = fs::metadata(path).ok()?;
     if let Some(kernel) = simulation::current() {
@@ -213,38 +244,54 @@ pub fn file_id(path: &Path) -> Option<String> {
     Some(format!("{}:{}:{}", crate::process::boot_id(), metadata.dev(), metadata.ino()))
 }
 
-/// The log is rotated at this size, in bytes.
+/// The size in bytes above which a log file is rotated.
 pub const LOG_SIZE_MAX: u64 = 4 * 1024 * 1024;
 
-/// Renames a large log to `PATH.1`.
+/// Renames the log at `path` to `PATH.1` if it is larger than [`LOG_SIZE_MAX`].
+///
+/// # Errors
+///
+/// Fails if the file cannot be renamed. A missing log is not an error.
 pub fn rotate_log(path: &Path) -> io::Result<()> {
-    rotated(path).map_or(Ok(()), |rotated| fs::rename(path, rotated))
+    let Some(target) = rotation_target(path) else { return Ok(()) };
+    fs::rename(path, target)
 }
 
-/// `PATH.1`, if the log is large enough to be moved there.
-fn rotated(path: &Path) -> Option<PathBuf> {
-    let is_large = fs::metadata(path).is_ok_and(|metadata| metadata.len() > LOG_SIZE_MAX);
-    let mut rotated = path.as_os_str().to_owned();
-    rotated.push(".1");
-    is_large.then(|| rotated.into())
+/// Returns `PATH.1` if the log is large enough to be rotated, or else `None`.
+fn rotation_target(path: &Path) -> Option<PathBuf> {
+    if fs::metadata(path).ok()?.len() <= LOG_SIZE_MAX {
+        return None;
+    }
+
+    let mut target = path.as_os_str().to_owned();
+    target.push(".1");
+    Some(target.into())
 }
 
-/// Moves a large log to `PATH.1` while it is in use. It copies the content and empties the file, because the
-/// agent has it open for appending.
+/// Rotates a log that is in use, if it is larger than [`LOG_SIZE_MAX`]. This copies the content to `PATH.1` and
+/// truncates the file, because the agent has the file open for appending.
+///
+/// # Errors
+///
+/// Fails if the file cannot be copied or truncated.
 pub fn shorten_log(path: &Path) -> io::Result<()> {
-    let Some(rotated) = rotated(path) else { return Ok(()) };
-    fs::copy(path, rotated)?;
+    let Some(target) = rotation_target(path) else { return Ok(()) };
+    fs::copy(path, target)?;
     fs::OpenOptions::new().write(true).open(path)?.set_len(0)
 }
 
-/// Starts this program again. The link also works after its file was replaced or removed.
+/// The path with which this process can execute its own binary. It works even after the file was replaced or
+/// removed.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
 
-/// In the arguments of [`OWN_PROGRAM`] in a terminal request, the agent replaces this word with its home.
+/// A placeholder in the arguments of [`OWN_PROGRAM`] in a terminal request, which the agent replaces with its home
+/// directory.
 pub const OWN_HOME: &str = "{home}";
 
-/// Tells builds of raptor apart without reading all of the program: the first page of an ELF file has the
-/// linker's build id and the sizes of the segments. Empty if it cannot be read.
+/// Returns an id that distinguishes builds of raptor, or an empty string if the binary cannot be read.
+///
+/// The id is a hash of only the first page of the ELF file, which has the linker's build id and the sizes of the
+/// segments.
 pub fn build_id() -> &'static str {
     static ID: std::sync::OnceLock<String> = std::sync::OnceLock::new();
     ID.get_or_init(|| {
@@ -252,37 +299,49 @@ pub fn build_id() -> &'static str {
     })
 }
 
-/// The file to which the link `program` leads, for systemd: it cannot follow [`OWN_PROGRAM`]. After an
-/// upgrade this is the new program.
+/// Resolves a link such as [`OWN_PROGRAM`] to the path of the installed binary, for systemd, which cannot follow
+/// that link. After an upgrade, the path leads to the new binary.
+///
+/// # Errors
+///
+/// Fails if `program` is not a readable symbolic link.
 pub fn installed_program(program: &Path) -> io::Result<PathBuf> {
     let path = std::fs::read_link(program)?;
     let text = path.to_string_lossy();
     Ok(text.strip_suffix(" (deleted)").map_or_else(|| path.clone(), PathBuf::from))
 }
 
-/// Longest path that is used unchanged, in bytes.
+/// The maximum length in bytes of a socket path that is used unchanged.
 const PATH_LENGTH_MAX: usize = 100;
 
-/// A path that fits into a socket address: 108 bytes on Linux, 104 on macOS (`sun_path`, unix(7)). A longer
-/// one goes through another name of its folder, so it is valid as long as this value exists.
+/// A path to a Unix socket that fits into a socket address, which has 108 bytes on Linux and 104 on macOS
+/// (`sun_path` in unix(7)). A longer path is replaced with an alias of its directory, which is valid only while
+/// this value exists.
 #[derive(Debug)]
 pub struct SocketPath {
     path: PathBuf,
-    _folder: Option<os::PathGuard>,
+    _alias: Option<os::PathGuard>,
 }
 
 impl SocketPath {
+    /// Wraps `path`, and shortens it if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the path is too long and no alias for its directory can be made, for example because the directory
+    /// does not exist.
     pub fn new(path: &Path) -> io::Result<Self> {
-        let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
-            return Ok(Self { path: path.to_owned(), _folder: None });
+        let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
+            return Ok(Self { path: path.to_owned(), _alias: None });
         };
         if path.as_os_str().len() <= PATH_LENGTH_MAX {
-            return Ok(Self { path: path.to_owned(), _folder: None });
+            return Ok(Self { path: path.to_owned(), _alias: None });
         }
-        let (folder, guard) = os::short_path(folder)?;
-        Ok(Self { path: folder.join(name), _folder: Some(guard) })
+        let (directory, guard) = os::short_path(directory)?;
+        Ok(Self { path: directory.join(name), _alias: Some(guard) })
     }
 
+    /// Returns the path to bind or connect to.
     pub fn as_path(&self) -> &Path {
         &self.path
     }
@@ -301,8 +360,8 @@ mod tests {
 
     #[test]
     fn created_files_and_folders_are_accessible_only_to_their_owner() {
-        let folder = tempfile::tempdir().unwrap();
-        let inner = folder.path().join("a/b");
+        let directory = tempfile::tempdir().unwrap();
+        let inner = directory.path().join("a/b");
         create_folder(&inner).unwrap();
         create_folder(&inner).unwrap();
         let file = inner.join("f");
@@ -315,8 +374,8 @@ mod tests {
 
     #[test]
     fn threads_can_replace_one_file_at_once() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = &folder.path().join("f");
+        let directory = tempfile::tempdir().unwrap();
+        let file = &directory.path().join("f");
         std::thread::scope(|scope| {
             for byte in 0..8 {
                 scope.spawn(move || {
@@ -328,22 +387,22 @@ mod tests {
                 });
             }
         });
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 
     #[test]
     fn files_that_root_writes_get_the_owner_of_their_folder() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let owner = |path: &Path| fs::metadata(path).unwrap().uid();
-        let own = owner(folder.path());
+        let own = owner(directory.path());
         let users = if rustix::process::geteuid().is_root() { 1234 } else { own };
-        std::os::unix::fs::chown(folder.path(), Some(users), None).unwrap();
-        let inner = folder.path().join("a/b");
+        std::os::unix::fs::chown(directory.path(), Some(users), None).unwrap();
+        let inner = directory.path().join("a/b");
         create_folder(&inner).unwrap();
         write_atomic(&inner.join("new"), b"1").unwrap();
         open_or_create(&inner.join("lock")).unwrap();
         for path in ["a", "a/b", "a/b/new", "a/b/lock"] {
-            assert_eq!(owner(&folder.path().join(path)), users, "{path}");
+            assert_eq!(owner(&directory.path().join(path)), users, "{path}");
         }
         if users != own {
             std::os::unix::fs::chown(inner.join("new"), Some(77), None).unwrap();
@@ -354,18 +413,18 @@ mod tests {
 
     #[test]
     fn failed_write_names_the_file_and_leaves_no_temporary_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = folder.path().join("taken");
+        let directory = tempfile::tempdir().unwrap();
+        let target = directory.path().join("taken");
         create_folder(&target.join("not empty")).unwrap();
         let error = write_atomic(&target, b"x").unwrap_err();
         assert!(error.to_string().ends_with("taken"), "{error}");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 
     #[test]
     fn file_over_the_length_limit_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("f");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("f");
         write_atomic(&file, b"12345").unwrap();
         assert_eq!(read_bounded(&file, 5).unwrap(), b"12345");
         assert!(read_bounded(&file, 4).is_err());
@@ -373,8 +432,8 @@ mod tests {
 
     #[test]
     fn large_log_file_is_rotated() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("agent.log");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("agent.log");
         rotate_log(&path).unwrap();
         fs::write(&path, vec![b'x'; 100]).unwrap();
         rotate_log(&path).unwrap();
@@ -386,13 +445,13 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"on");
         fs::write(&path, vec![b'x'; 4 * 1024 * 1024 + 1]).unwrap();
         rotate_log(&path).unwrap();
-        assert!(!path.exists() && folder.path().join("agent.log.1").exists());
+        assert!(!path.exists() && directory.path().join("agent.log.1").exists());
     }
 
     #[test]
     fn unix_socket_with_a_too_long_path_is_reachable() {
-        let folder = tempfile::tempdir().unwrap();
-        let deep = folder.path().join("a".repeat(80)).join("b".repeat(80));
+        let directory = tempfile::tempdir().unwrap();
+        let deep = directory.path().join("a".repeat(80)).join("b".repeat(80));
         std::fs::create_dir_all(&deep).unwrap();
         let path = deep.join("agent.sock");
         assert!(UnixListener::bind(&path).is_err(), "the path is not long enough for this test");

@@ -1,7 +1,7 @@
-//! Pauses a container through the kernel's freezer, of control groups v1 or v2.
+//! Pauses a container through the kernel's cgroup freezer, with cgroup v1 or v2.
 //!
-//! `docker pause` does the same, but if an `exec` starts at that moment, the engine keeps the container's
-//! lock while it waits for the frozen process. Then `docker unpause` hangs for ever (seen with Docker 20.10).
+//! `docker pause` does the same, but if an `exec` starts at that moment, the engine keeps the container's lock
+//! while it waits for the frozen process. Then `docker unpause` hangs for ever (seen with Docker 20.10).
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -10,64 +10,71 @@ use serde::{Deserialize, Serialize};
 
 const ROOT: &str = "/sys/fs/cgroup";
 
-/// Rootless engines under systemd have theirs six folders down.
+/// How many levels of cgroups are searched. Rootless engines under systemd put their containers six levels down.
 const DEPTH_MAX: usize = 8;
 
-/// The folder of a control group.
+/// The freezer of one container, identified by the directory of its cgroup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Freezer(PathBuf);
 
 impl Freezer {
-    /// Engines name a container's group after its full id: `ID`, or `docker-ID.scope`.
+    /// Finds the cgroup of the container with the full id `id`. Engines name the cgroup `ID` or `docker-ID.scope`.
     pub fn of_container(id: &str) -> Option<Self> {
-        let v1 = Path::new(ROOT).join("freezer");
-        let mut level = vec![if v1.exists() { v1 } else { ROOT.into() }];
-        let is_it = |folder: &&PathBuf| {
-            let name = folder.file_name().unwrap_or_default().to_string_lossy();
-            // Podman's monitor has a group of its own.
+        let is_container = |directory: &&PathBuf| {
+            let name = directory.file_name().unwrap_or_default().to_string_lossy();
+            // Podman's monitor process has a separate cgroup, whose name also contains the id.
             name.contains(id) && !name.contains("conmon")
         };
+
+        let v1 = Path::new(ROOT).join("freezer");
+        let mut level = vec![if v1.exists() { v1 } else { ROOT.into() }];
         for _ in 0..DEPTH_MAX {
             let entries = level.iter().flat_map(fs::read_dir).flatten().flatten();
-            let folders = entries.filter(|entry| entry.file_type().is_ok_and(|it| it.is_dir()));
-            level = folders.map(|entry| entry.path()).collect();
-            if let Some(found) = level.iter().find(is_it) {
+            let directories =
+                entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+            level = directories.map(|entry| entry.path()).collect();
+            if let Some(found) = level.iter().find(is_container) {
                 return Some(Self(found.clone()));
             }
         }
         None
     }
 
-    /// Only begins to freeze. With v1, processes that have just started need another call.
+    /// Starts to freeze or thaw the container, without waiting for the result. With cgroup v1, processes that have
+    /// just started need another call.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cgroup is gone, or if this process may not write to it.
     pub fn set_frozen(&self, is_frozen: bool) -> io::Result<()> {
-        let (v1, v2) = if is_frozen { ("FROZEN", "1") } else { ("THAWED", "0") };
-        let state = self.0.join("freezer.state");
-        if state.exists() {
-            fs::write(state, v1)
+        let v1_state = self.0.join("freezer.state");
+        if v1_state.exists() {
+            fs::write(v1_state, if is_frozen { "FROZEN" } else { "THAWED" })
         } else {
-            fs::write(self.0.join("cgroup.freeze"), v2)
+            fs::write(self.0.join("cgroup.freeze"), if is_frozen { "1" } else { "0" })
         }
     }
 
-    /// True when all its processes have come to a halt.
+    /// Returns whether all processes of the container have come to a halt.
     pub fn is_frozen(&self) -> bool {
         let has = |file: &str, wanted: &str| {
             fs::read_to_string(self.0.join(file))
-                .is_ok_and(|text| text.lines().any(|it| it == wanted))
+                .is_ok_and(|text| text.lines().any(|line| line == wanted))
         };
         has("freezer.state", "FROZEN") || has("cgroup.events", "frozen 1")
     }
 
-    /// True while the freezer of v1 waits for a process. It may do so for ever; that of v2 does not.
+    /// Returns whether the freezer of cgroup v1 is still waiting for a process. Unlike the freezer of v2, it may
+    /// wait for ever.
     pub fn may_be_stuck(&self) -> bool {
         self.0.join("freezer.state").exists() && !self.is_frozen()
     }
 
-    /// The ids of its processes, including those in nested groups.
+    /// Returns the ids of the container's processes, including those in nested cgroups.
     ///
     /// # Errors
     ///
-    /// Fails if a group cannot be read, for example because its container has exited.
+    /// Fails if a cgroup cannot be read, for example because the container has exited.
     pub fn processes(&self) -> io::Result<Vec<i32>> {
         let mut processes = Vec::new();
         let mut groups = vec![self.0.clone()];
@@ -85,7 +92,7 @@ impl Freezer {
         Ok(processes)
     }
 
-    /// True after its container has ended.
+    /// Returns whether the cgroup no longer exists, because the container has exited.
     pub fn is_gone(&self) -> bool {
         !self.0.exists()
     }

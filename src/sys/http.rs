@@ -1,4 +1,4 @@
-//! Shared code of all HTTP clients.
+//! The TLS and URL handling that all HTTP clients of raptor share.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,15 +11,26 @@ use rustls::pki_types::pem::PemObject;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Creates a client that follows no redirects, since one could send credentials elsewhere. It uses Mozilla's
-/// root certificates, which are part of this program: a new machine has none. With `stays_here`, it uses no
-/// proxy.
-pub fn client(stays_here: bool) -> Result<ClientBuilder, rustls::Error> {
+/// Returns a builder for an HTTP client. With `bypass_proxy`, the client ignores the proxy settings of the
+/// environment.
+///
+/// The client follows no redirects, because a redirect could send credentials elsewhere. It trusts Mozilla's root
+/// certificates, which are built into the binary because a new machine may have none.
+///
+/// # Errors
+///
+/// Fails if rustls rejects the TLS configuration.
+pub fn client(bypass_proxy: bool) -> Result<ClientBuilder, rustls::Error> {
     let builder = client_that_trusts("")?;
-    Ok(if stays_here { builder.no_proxy() } else { builder })
+    Ok(if bypass_proxy { builder.no_proxy() } else { builder })
 }
 
-/// Creates such a client that also trusts a root certificate in PEM format. An empty text is none.
+/// Returns a builder like [`client`] that also trusts the root certificates in the PEM text `root`, which may be
+/// empty.
+///
+/// # Errors
+///
+/// Fails if `root` contains a certificate that rustls rejects.
 pub fn client_that_trusts(root: &str) -> Result<ClientBuilder, rustls::Error> {
     let mut roots = rustls::RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
     for root in CertificateDer::pem_slice_iter(root.as_bytes()).flatten() {
@@ -37,11 +48,13 @@ pub fn client_that_trusts(root: &str) -> Result<ClientBuilder, rustls::Error> {
         .redirect(Policy::none()))
 }
 
-/// Why a text is not a URL that [`client`] can call. The message never repeats the text, which may be a secret.
+/// Why a string is not a URL that [`client`] can call. The message never repeats the string, which may be a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum UrlError {
+    /// The URL is malformed. The value is the parser's message.
     #[error("{0}")]
     Syntax(String),
+    /// The scheme is neither `http` nor `https`.
     #[error("it does not begin with https:// or http://")]
     Scheme,
 }
@@ -59,6 +72,7 @@ pub fn parse_url(text: &str) -> Result<Url, UrlError> {
     Url::parse(text).map_err(|error| UrlError::Syntax(error.to_string()))
 }
 
+/// Returns whether the host of `url` is `localhost` or a loopback address.
 pub fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
@@ -74,11 +88,13 @@ pub fn is_loopback_host(host: &str) -> bool {
     ["127.0.0.1", "localhost", "[::1]"].iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
+/// Returns the host of `url`, followed by `:PORT` unless the port is the scheme's default, as in a `Host` header.
 pub fn host_of(url: &Url) -> String {
     let host = url.host_str().unwrap_or_default();
     url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))
 }
 
+/// Returns the real wall-clock time in seconds since 1970, even in a simulation.
 pub fn unix_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }

@@ -1,7 +1,8 @@
-//! A file in memory that says until when some tasks may run. A boot removes it.
+//! The lease file, which says until when the tasks of a volume with automatic failover may run. It is kept in
+//! memory, so a reboot removes it.
 //!
-//! The time is that since the boot, in milliseconds, as eight bytes. It counts only while a process has
-//! locked the file, and so promises to end the tasks then.
+//! The file contains the expiry as eight bytes: the milliseconds since boot. The lease counts only while a process
+//! holds a lock on the file, which is its promise to kill the tasks at the expiry.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -17,7 +18,7 @@ use rustix::time::clock_gettime;
 use crate::os::CLOCK_BOOTTIME;
 use crate::simulation;
 
-/// The same in all processes. It goes on while the computer sleeps.
+/// Returns the time since boot, which is the same in all processes and keeps advancing while the host is suspended.
 pub fn uptime() -> Moment {
     if let Some(kernel) = simulation::current() {
         return kernel.uptime();
@@ -25,19 +26,28 @@ pub fn uptime() -> Moment {
     Moment::at(Duration::try_from(clock_gettime(CLOCK_BOOTTIME)).unwrap_or(Duration::MAX))
 }
 
-/// None if there is no such file. After a boot, another user may have made one of its name.
+/// Opens the lease file for reading. Returns `None` if the file is missing or belongs to another user, who may have
+/// created a file of that name after a reboot.
 pub fn open(path: &Path) -> Option<File> {
-    File::open(path).ok().filter(|it| it.metadata().is_ok_and(|it| it.uid() == geteuid().as_raw()))
+    let file = File::open(path).ok()?;
+    if file.metadata().ok()?.uid() != geteuid().as_raw() {
+        return None;
+    }
+    Some(file)
 }
 
-/// Long past if the file cannot be read.
+/// Returns when the lease expires, as an [`uptime`]. An unreadable file counts as long expired.
 pub fn expiry(file: &File) -> Moment {
     let mut bytes = [0; 8];
     let read = file.read_exact_at(&mut bytes, 0).map(|()| u64::from_le_bytes(bytes));
     Moment::at(Duration::from_millis(read.unwrap_or_default()))
 }
 
-/// A file that exists stays the same file, so that its lock stays.
+/// Sets the expiry of the lease. An existing file is overwritten in place, so that the lock on it is kept.
+///
+/// # Errors
+///
+/// Fails if the file cannot be created or written.
 pub fn write(path: &Path, expiry: Moment) -> io::Result<()> {
     let bytes = millis(expiry.elapsed()).to_le_bytes();
     match File::options().write(true).open(path) {
@@ -49,14 +59,15 @@ pub fn write(path: &Path, expiry: Moment) -> io::Result<()> {
     }
 }
 
+/// Returns whether a process holds the lock on the lease file, and so will kill the tasks when the lease expires.
 pub fn is_enforced(file: &File) -> bool {
-    let tried = file.try_lock_shared();
-    // A child that is being started has a copy of the file.
+    let attempt = file.try_lock_shared();
+    // Closing the file would not release the lock while a child that is being started has a copy of the descriptor.
     let _ = file.unlock();
-    matches!(tried, Err(TryLockError::WouldBlock))
+    matches!(attempt, Err(TryLockError::WouldBlock))
 }
 
-/// Whether a task may start.
+/// Returns whether the lease is enforced and has not expired, so that a task may start.
 pub fn is_held(path: &Path) -> bool {
     open(path).is_some_and(|file| is_enforced(&file) && uptime() < expiry(&file))
 }
@@ -67,8 +78,8 @@ mod tests {
 
     #[test]
     fn lease_is_held_until_its_expiry_and_only_while_somebody_enforces_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("lease");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lease");
         write(&path, Moment::at(Duration::MAX)).unwrap();
         assert!(!is_held(&path));
         let fence = open(&path).unwrap();

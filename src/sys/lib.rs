@@ -1,7 +1,8 @@
-//! What raptor needs from the operating system and from other programs: files, locks, clocks, process
-//! groups, `/proc`, the Docker client, HTTP and retries.
+//! The interface of raptor to the operating system and to external tools: files, locks, clocks, process groups,
+//! `/proc`, Docker, HTTP and retries.
 //!
-//! It must not know about clusters, members or services, and it makes no decisions for its callers.
+//! This crate knows nothing about clusters, members or services, and makes no decisions for its callers. Clocks,
+//! randomness and disk flushes go through [`simulation`], so that tests can replace them.
 
 pub mod async_fs;
 pub mod clock;

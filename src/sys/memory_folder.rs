@@ -1,5 +1,5 @@
-//! A private folder that is in memory, behind a link on the disk. The link gives it the same path after a
-//! boot.
+//! A private directory in memory (tmpfs) for secrets, behind a symbolic link on disk. The link gives the directory
+//! the same path after a reboot.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -12,58 +12,86 @@ use crate::{clock, simulation};
 
 const PREFIX: &str = "raptor-secrets-";
 
-pub fn is_tmpfs(folder: &Path) -> bool {
+/// Returns whether `directory` is on a tmpfs, and so is kept only in memory.
+pub fn is_tmpfs(directory: &Path) -> bool {
     /// `TMPFS_MAGIC` of statfs(2).
     const TMPFS: i128 = 0x0102_1994;
-    rustix::fs::statfs(folder).is_ok_and(|found| i128::from(found.f_type) == TMPFS)
+    rustix::fs::statfs(directory).is_ok_and(|found| i128::from(found.f_type) == TMPFS)
 }
 
-/// The folder behind `link`, unless a boot has removed it. Another user may have made one of its name since.
+/// Returns the directory behind `link`. Returns `None` if a reboot has removed the directory, even if another user
+/// has since created a directory of that name.
 pub fn find(link: &Path) -> Option<PathBuf> {
-    let folder = fs::read_link(link).ok()?;
-    let found = fs::symlink_metadata(&folder).ok()?;
-    let is_named = folder.file_name()?.to_string_lossy().starts_with(PREFIX);
-    (is_named && found.is_dir() && found.uid() == geteuid().as_raw()).then_some(folder)
+    let directory = fs::read_link(link).ok()?;
+    let found = fs::symlink_metadata(&directory).ok()?;
+    let is_named = directory.file_name()?.to_string_lossy().starts_with(PREFIX);
+    if !is_named || !found.is_dir() || found.uid() != geteuid().as_raw() {
+        return None;
+    }
+    Some(directory)
 }
 
-/// Makes `link` lead to a folder. On a system without a tmpfs, such as macOS, it is beside the link.
+/// Makes `link` lead to a directory in memory, unless it already does. On a system without a tmpfs, such as macOS,
+/// the directory is created beside the link.
+///
+/// # Errors
+///
+/// Fails if no directory can be created, or if the link cannot be written.
 pub fn create(link: &Path) -> io::Result<()> {
     if find(link).is_some() {
         return Ok(());
     }
+
     let name =
         format!("{PREFIX}{:016x}", u64::from_le_bytes(clock::random().map_err(io::Error::other)?));
-    // In a container, `/run` is on the disk and `/dev` in memory. `/dev/shm` comes last: after a boot any
-    // user can take the old name there, containers share it, and systemd cleans it at a logout.
-    let of_unit = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from);
-    let of_user = format!("/run/user/{}", geteuid().as_raw());
-    let usual = ["/run", &of_user, "/dev", "/dev/shm"];
-    let in_memory = of_unit.into_iter().chain(usual.map(PathBuf::from)).filter(|it| is_tmpfs(it));
-    let mut places: Vec<PathBuf> = in_memory.collect();
+    let mut parents = tmpfs_directories();
     // A simulated machine must not share files with other runs, whose random names are the same.
-    if places.is_empty() || simulation::current().is_some() {
-        places = Vec::from_iter(link.parent().map(Path::to_owned));
+    if parents.is_empty() || simulation::current().is_some() {
+        parents = Vec::from_iter(link.parent().map(Path::to_owned));
     }
-    let mut error = io::Error::from(io::ErrorKind::NotFound);
-    for folder in places.into_iter().map(|place| place.join(&name)) {
-        // Tasks of other users pass through it to their own folders.
-        let open = |()| fs::set_permissions(&folder, Permissions::from_mode(0o711));
-        match DirBuilder::new().mode(0o700).create(&folder).and_then(open) {
+
+    let mut last_error = io::Error::from(io::ErrorKind::NotFound);
+    for parent in parents {
+        let directory = parent.join(&name);
+        match create_traversable(&directory) {
             Ok(()) => {
-                label_for_containers(&folder);
+                label_for_containers(&directory);
                 let _ = fs::remove_file(link);
-                return symlink(folder, link);
+                return symlink(directory, link);
             }
-            Err(last) => error = last,
+            Err(error) => last_error = error,
         }
     }
-    Err(error)
+    Err(last_error)
 }
 
-/// Deletes the folder with all that is in it. What cannot be deleted goes at the next boot.
+/// Returns the usual runtime directories that are in memory on this system, best first.
+fn tmpfs_directories() -> Vec<PathBuf> {
+    let mut candidates = Vec::new();
+    if let Some(unit_directory) = std::env::var_os("RUNTIME_DIRECTORY") {
+        candidates.push(PathBuf::from(unit_directory));
+    }
+
+    // In a container, `/run` is on disk and `/dev` is in memory. `/dev/shm` comes last: after a reboot any user can
+    // take the old name there, containers share it, and systemd cleans it at a logout.
+    let user_directory = format!("/run/user/{}", geteuid().as_raw());
+    candidates.extend(["/run", &user_directory, "/dev", "/dev/shm"].map(PathBuf::from));
+
+    candidates.retain(|candidate| is_tmpfs(candidate));
+    candidates
+}
+
+/// Creates a directory that other users can pass through but not list. Tasks that run as other users need that to
+/// reach their own subdirectories.
+fn create_traversable(directory: &Path) -> io::Result<()> {
+    DirBuilder::new().mode(0o700).create(directory)?;
+    fs::set_permissions(directory, Permissions::from_mode(0o711))
+}
+
+/// Deletes `link` and the directory behind it. Failures are ignored, because the next reboot removes what is left.
 pub fn remove(link: &Path) {
-    if let Some(folder) = find(link) {
-        let _ = fs::remove_dir_all(folder);
+    if let Some(directory) = find(link) {
+        let _ = fs::remove_dir_all(directory);
     }
     let _ = fs::remove_file(link);
 }
@@ -100,10 +128,10 @@ mod tests {
             fs::remove_dir_all(find(&link).unwrap()).unwrap();
         }
         create(&link).unwrap();
-        let folder = find(&link).unwrap();
-        let is_open_to_all = folder.parent().unwrap().metadata().unwrap().mode() & 0o002 != 0;
-        assert!(!is_open_to_all || !geteuid().is_root(), "{}", folder.display());
+        let directory = find(&link).unwrap();
+        let is_open_to_all = directory.parent().unwrap().metadata().unwrap().mode() & 0o002 != 0;
+        assert!(!is_open_to_all || !geteuid().is_root(), "{}", directory.display());
         remove(&link);
-        assert!(!folder.exists());
+        assert!(!directory.exists());
     }
 }

@@ -11,7 +11,7 @@ pub struct MountTable {
 
 #[derive(Debug, Clone)]
 struct MountEntry {
-    /// Identifies the file system, as `MAJOR:MINOR`.
+    /// The device of the file system, as `MAJOR:MINOR`.
     device: String,
     /// The mounted directory, as a path within its file system.
     root: PathBuf,
@@ -29,7 +29,7 @@ pub(crate) struct CgroupMount<'a> {
     pub(crate) is_v2: bool,
     /// The cgroup that appears at the mount point.
     root: &'a Path,
-    /// With cgroup v1, these include the hierarchy's controllers.
+    /// The options of the file system. With cgroup v1, they include the hierarchy's controllers.
     super_options: &'a str,
 }
 
@@ -50,13 +50,13 @@ impl CgroupMount<'_> {
 }
 
 impl MountTable {
-    /// Returns an empty table on a system without `/proc`.
+    /// Reads the mounts of this process. Returns an empty table on a system without `/proc`.
     pub fn read() -> Self {
         let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
         Self::parse(&String::from_utf8_lossy(&table))
     }
 
-    /// Ignores malformed lines.
+    /// Parses the content of a `mountinfo` file, and ignores malformed lines.
     pub fn parse(text: &str) -> Self {
         let mut entries = Vec::new();
         for line in text.lines() {
@@ -80,6 +80,7 @@ impl MountTable {
         Self { entries }
     }
 
+    /// Returns the path of every mount, in the order of the table.
     pub fn mount_points(self) -> impl Iterator<Item = PathBuf> {
         self.entries.into_iter().map(|entry| entry.mount_point)
     }
@@ -94,7 +95,7 @@ impl MountTable {
         })
     }
 
-    /// The mount points of the writable file systems below the real path `directory`.
+    /// Returns the mount points of the writable file systems below the real path `directory`.
     pub fn writable_below(&self, directory: &Path) -> Vec<PathBuf> {
         let writable = self.entries_below(directory).filter(|entry| entry.is_writable);
         writable.map(|entry| entry.mount_point.clone()).collect()
@@ -124,7 +125,8 @@ impl MountTable {
         })
     }
 
-    /// `directory` is a path within the file system `device`.
+    /// Returns every path at which `directory`, or a part of it, is mounted. `directory` is a path within the file
+    /// system `device`.
     fn paths_of(&self, device: &str, directory: &Path) -> Vec<PathBuf> {
         let mut paths = Vec::new();
         for entry in self.entries.iter().filter(|entry| entry.device == device) {
@@ -138,6 +140,7 @@ impl MountTable {
     }
 }
 
+/// Decodes the octal escapes with which the kernel writes whitespace and backslashes in paths.
 fn unescape(field: &str) -> PathBuf {
     let text = field.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n");
     text.replace("\\134", "\\").into()

@@ -1,4 +1,4 @@
-//! The calls that only Linux has. `os/portable.rs` has the same names for other systems.
+//! The system calls that only Linux has. On other systems, `os/portable.rs` provides the same names.
 
 #[cfg(target_os = "linux")]
 mod linux;

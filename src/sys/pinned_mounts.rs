@@ -18,11 +18,11 @@ use serde::{Deserialize, Serialize};
 use crate::os;
 use crate::untrusted_files::{locate_below, path_of};
 
-/// Contains the pins of all members on this host. It is outside their homes, so that deleting a home never
-/// descends into a pinned directory. `uninstall.sh` knows this layout too.
+/// The directory with the pins of all members on this host. It is outside their homes, so that deleting a home
+/// never descends into a pinned directory. `uninstall.sh` knows this layout too.
 pub const PINS_DIRECTORY: &str = "/run/raptor-mounts";
 
-/// The pins appear under this name when all of them are mounted. Until then the engine cannot start the
+/// The subdirectory in which the pins appear once all of them are mounted. Until then the engine fails to start the
 /// container, instead of starting it on an empty directory.
 const READY: &str = "ready";
 
@@ -33,7 +33,7 @@ pub struct MountPins {
 }
 
 impl MountPins {
-    /// Names the pins of `task`, which belongs to the agent in `home`.
+    /// Returns a handle for the pins of `task`, which belongs to the agent in `home`. The pins need not exist.
     pub fn of_task(home: &Path, task: &str) -> Self {
         Self { directory: Path::new(PINS_DIRECTORY).join(format!("{}{task}", name_prefix(home))) }
     }
@@ -48,24 +48,26 @@ impl MountPins {
             .collect()
     }
 
+    /// Returns the directory that contains this task's pins.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
+    /// Returns whether the directory of the pins exists.
     pub fn exist(&self) -> bool {
         self.directory.exists()
     }
 
-    /// The path that leads to the source at `index` of [`Self::create`].
+    /// Returns the safe path of the source that was at `index` in the call of [`Self::create`].
     pub fn path(&self, index: usize) -> PathBuf {
         self.directory.join(READY).join(index.to_string())
     }
 
-    /// Pins what is at the real paths `sources` now, and replaces any earlier pins of the task.
+    /// Pins the files that are currently at the real paths `sources`, and replaces any earlier pins of the task.
     ///
     /// # Errors
     ///
-    /// Fails if a source is missing or leads through a link, and if this process may not mount.
+    /// Fails if a source is missing or leads through a link, or if this process may not mount.
     pub fn create(&self, sources: &[PathBuf]) -> io::Result<()> {
         let files =
             sources.iter().map(|source| locate(source)).collect::<io::Result<Vec<File>>>()?;
@@ -109,11 +111,13 @@ impl MountPins {
     }
 }
 
+/// Opens a handle for the absolute path `source`, without following any link.
 fn locate(source: &Path) -> io::Result<File> {
     let located = locate_below(File::open("/")?, source.strip_prefix("/").unwrap_or(source));
     located.map_err(|error| io::Error::other(format!("{}: {error}", source.display())))
 }
 
+/// Returns the prefix that distinguishes the pins of the agent in `home` from those of other agents.
 fn name_prefix(home: &Path) -> String {
     let hash = digest(&SHA256, home.as_os_str().as_bytes());
     format!("{}.", HEXLOWER.encode(&hash.as_ref()[..8]))

@@ -1,5 +1,7 @@
-//! Processes and their groups: reads them from `/proc` (empty on systems other than Linux), ends a program
-//! together with its children, and keeps the end of its standard error for messages.
+//! Processes and process groups.
+//!
+//! This module inspects processes through `/proc`, which finds nothing on systems other than Linux. It also
+//! terminates a child process together with its descendants, and keeps the end of its standard error for messages.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -19,7 +21,7 @@ use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use crate::retry::retry_until;
 use crate::simulation;
 
-/// Changes at each start of the computer (random(4)).
+/// Returns a random id that changes at each boot of the host (random(4)), or an empty string if there is none.
 pub fn boot_id() -> String {
     if let Some(kernel) = simulation::current() {
         return kernel.boot_id();
@@ -33,15 +35,17 @@ pub fn process_id() -> u32 {
     simulation::current().map_or_else(std::process::id, |kernel| kernel.process_id())
 }
 
-/// The needed fields of `/proc/PID/stat` (proc(5)).
+/// The fields of `/proc/PID/stat` that identify a process (proc(5)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessStat {
+    /// The id of the process.
     pub pid: i32,
+    /// The id of the process group.
     pub group: i32,
-    /// Its start, in clock ticks since the computer booted (field 22). Id and start together are unique, even
-    /// after the id was reused.
+    /// When the process started, in clock ticks since boot (field 22). The id and the start time together are
+    /// unique, even after the id was reused.
     pub start_ticks: u64,
-    /// Whether it has ended and its parent has not yet waited for it.
+    /// Whether the process is a zombie: it has exited, but its parent has not waited for it yet.
     pub ended: bool,
 }
 
@@ -52,28 +56,31 @@ impl From<Stat> for ProcessStat {
     }
 }
 
-/// Reads the file of the main thread, which has the same fields. qemu-user invents `/proc/PID/stat` for the
-/// process that it emulates, with a start time that no other process would see.
+/// Reads the `stat` file of the main thread, which has the same fields as `/proc/PID/stat`. The latter is avoided
+/// because qemu-user fakes it for the emulated process, with a start time that no other process would see.
 fn stat(pid: i32) -> Option<Stat> {
     Stat::from_file(format!("/proc/{pid}/task/{pid}/stat")).ok()
 }
 
 impl ProcessStat {
+    /// Reads the state of the process `pid`, or returns `None` if there is no such process.
     pub fn read(pid: i32) -> Option<Self> {
         stat(pid).map(Self::from)
     }
 
-    /// The name of its program, at most 15 bytes.
+    /// Returns the name of the process's executable, truncated to 15 bytes, or `None` if the process is gone.
     pub fn name(&self) -> Option<String> {
         Some(stat(self.pid)?.comm)
     }
 
+    /// Returns whether one of the words of the process's command line equals `argument`.
     pub fn has_argument(&self, argument: &Path) -> bool {
         let words = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         words.split(|byte| *byte == 0).any(|word| word == argument.as_os_str().as_encoded_bytes())
     }
 
-    /// Whether it has one of these sockets open, as far as this user may know.
+    /// Returns whether the process has a socket with one of these `inodes` open. Returns `false` if this user may
+    /// not inspect the process.
     pub fn has_socket(&self, inodes: &[u64]) -> bool {
         if inodes.is_empty() {
             return false;
@@ -85,7 +92,7 @@ impl ProcessStat {
     }
 }
 
-/// The running processes of all users.
+/// Returns the running processes of all users, without zombies.
 pub fn all() -> impl Iterator<Item = ProcessStat> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries
@@ -93,11 +100,13 @@ pub fn all() -> impl Iterator<Item = ProcessStat> {
         .filter(|stat| !stat.ended)
 }
 
+/// Returns the running processes of the process group `group`.
 pub fn group_members(group: i32) -> Vec<ProcessStat> {
     all().filter(|process| process.group == group).collect()
 }
 
-/// The members of these groups and all their descendants, which may have begun groups of their own.
+/// Returns the ids of all processes in these process `groups` and of all their descendants, which may have started
+/// their own groups.
 pub fn families(groups: &[i32]) -> BTreeSet<i32> {
     let all: Vec<Stat> = all().filter_map(|process| stat(process.pid)).collect();
     families_among(&all, groups)
@@ -110,12 +119,13 @@ pub(crate) fn all_stats() -> Vec<Stat> {
     pids.filter_map(|pid| Stat::from_file(format!("/proc/{pid}/stat")).ok()).collect()
 }
 
-/// Like [`families`], for a list of processes that was read before.
+/// Returns the result of [`families`] for the processes in `all`, which were read before.
 pub(crate) fn families_among(all: &[Stat], groups: &[i32]) -> BTreeSet<i32> {
     let mut found = BTreeSet::new();
     loop {
-        let is_new = |it: &&Stat| {
-            !found.contains(&it.pid) && (groups.contains(&it.pgrp) || found.contains(&it.ppid))
+        let is_new = |process: &&Stat| {
+            !found.contains(&process.pid)
+                && (groups.contains(&process.pgrp) || found.contains(&process.ppid))
         };
         let new: Vec<i32> = all.iter().filter(is_new).map(|process| process.pid).collect();
         if new.is_empty() {
@@ -125,15 +135,18 @@ pub(crate) fn families_among(all: &[Stat], groups: &[i32]) -> BTreeSet<i32> {
     }
 }
 
-/// False while it can still run: a signal stops it only when it leaves the kernel.
+/// Returns whether the process `pid` is stopped or has exited. After a stop signal, this stays `false` until the
+/// process leaves the kernel.
 pub fn is_stopped(pid: i32) -> bool {
     stat(pid).is_none_or(|process| matches!(process.state, 'T' | 't' | 'Z' | 'X' | 'x'))
 }
 
+/// Returns whether any running process has `argument` on its command line.
 pub fn runs_with_argument(argument: &Path) -> bool {
     all().any(|process| process.has_argument(argument))
 }
 
+/// Returns the environment variable `name` of the process `pid`, or `None` if it is unset or cannot be read.
 pub fn variable(pid: i32, name: &str) -> Option<OsString> {
     let all = fs::read(format!("/proc/{pid}/environ")).ok()?;
     let mut entries = all.rsplit(|byte| *byte == 0);
@@ -142,20 +155,23 @@ pub fn variable(pid: i32, name: &str) -> Option<OsString> {
     Some(OsStr::from_bytes(value).to_owned())
 }
 
-/// A variable of this process, or of the nearest ancestor that has it: `sudo` passes few of them on.
+/// Returns the environment variable `name` of this process, or else of the nearest ancestor that has it. This
+/// recovers the variables that `sudo` does not pass on.
 pub fn inherited_variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).or_else(|| ancestors().find_map(|process| variable(process.pid, name)))
 }
 
-/// Whether this process descends from a program whose name begins with `name`.
+/// Returns whether this process or one of its ancestors has an executable whose name begins with `name`.
 pub fn descends_from(name: &str) -> bool {
     ancestors().any(|process| process.comm.starts_with(name))
 }
 
-/// Whether there are such sockets, and each is known to be outside the container of the process `init`. The
-/// processes of a container descend from the parent of its first one.
+/// Returns whether `inodes` is not empty, and each of these sockets is known to belong to processes outside a
+/// container.
+///
+/// `init` is the container's first process. All processes of the container descend from the parent of `init`.
 pub fn are_sockets_outside(init: i32, inodes: &[u64]) -> bool {
-    // A container that has just ended has no sockets.
+    // If the container has just exited, there is no shim, and every socket is outside.
     let shim = stat(init).map(|init| init.ppid);
     let is_outside = |inode: &u64| {
         let mut owners = all().filter(|process| process.has_socket(&[*inode])).peekable();
@@ -165,88 +181,107 @@ pub fn are_sockets_outside(init: i32, inodes: &[u64]) -> bool {
     !inodes.is_empty() && inodes.iter().all(is_outside)
 }
 
+/// Returns this process, its parent, and so on.
 fn ancestors() -> impl Iterator<Item = Stat> {
     lineage(Stat::from_file("/proc/self/stat").ok())
 }
 
-/// The process, its parent, and so on.
+/// Returns `process`, its parent, and so on.
 fn lineage(process: Option<Stat>) -> impl Iterator<Item = Stat> {
     const GENERATIONS_MAX: usize = 64;
     std::iter::successors(process, |process| stat(process.ppid)).take(GENERATIONS_MAX)
 }
 
-/// Time between `SIGTERM` and `SIGKILL`.
+/// The time that a process gets to exit between `SIGTERM` and `SIGKILL`.
 pub const GRACE: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long the system may take to kill a group.
+/// The time to wait for a process group to disappear after `SIGKILL`.
 pub const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The id of a process group. It owns nothing, so it can name a group that an earlier process started.
+/// The id of a process group. The value owns nothing, so it can refer to a group that an earlier process has
+/// started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessGroup(Pid);
 
 impl ProcessGroup {
-    /// None for ids up to 1: kill(2) would signal this process's own group, or all processes.
+    /// Returns the group whose leader is `pid`. Returns `None` for ids up to 1, for which kill(2) would signal this
+    /// process's own group or all processes.
     pub fn led_by(pid: i32) -> Option<Self> {
         if pid > 1 { Pid::from_raw(pid).map(Self) } else { None }
     }
 
-    /// The group of a child that was started as a leader; none once it has been waited for.
+    /// Returns the group of a child that was started as a group leader, or `None` once the child has been waited
+    /// for.
     pub fn of(leader: &Child) -> Option<Self> {
         Self::led_by(i32::try_from(leader.id()?).ok()?)
     }
 
+    /// Sends `signal` to all processes of the group, and ignores failures.
     pub fn signal(self, signal: Signal) {
-        // It may have ended already.
+        // The group may already be gone.
         let _ = kill_process_group(self.0, signal);
     }
 
+    /// Returns whether the group has no running processes.
     pub fn is_empty(self) -> bool {
         group_members(self.0.as_raw_nonzero().get()).is_empty()
     }
 
-    /// Sends `signal` and waits at most `timeout` until no process is left. Returns whether none is.
+    /// Sends `signal`, and waits up to `timeout` for all processes to exit. Returns whether they have.
     pub async fn signal_and_wait(self, signal: Signal, timeout: Duration) -> bool {
         self.signal(signal);
         retry_until(timeout, POLL_INTERVAL, || ready(self.is_empty().then_some(()))).await.is_some()
     }
 
-    /// Sends `signal`, gives the leader `grace` to end, and kills the rest.
+    /// Terminates the group: sends `signal`, waits up to `grace` for the leader to exit, and kills all remaining
+    /// processes.
     pub async fn end(self, leader: &mut Child, signal: Signal, grace: Duration) {
         self.signal(signal);
         let _ = tokio::time::timeout(grace, leader.wait()).await;
-        // Even if the leader has ended: its children must end, too.
+        // Even if the leader has exited, its children may still be running.
         self.signal(Signal::KILL);
         let _ = leader.wait().await;
     }
 }
 
-/// A running program that leads its own process group. Dropping it ends the whole group.
+/// A child process that leads its own process group. Dropping this value terminates the whole group, unless the
+/// child has been waited for.
 pub struct GroupLeader {
     child: Child,
-    /// None once the program has ended by itself.
+    /// The group to terminate. `None` once the child has exited.
     group: Option<ProcessGroup>,
 }
 
 impl GroupLeader {
-    /// Starts `command` in a process group of its own: raptor handles Ctrl-C at the terminal.
+    /// Starts `command` in its own process group, so that it does not get the terminal's Ctrl-C, which raptor
+    /// handles itself.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the executable is missing or cannot be started.
     pub fn spawn(command: &mut Command) -> io::Result<Self> {
         let child = command.process_group(0).spawn()?;
         Ok(Self { group: ProcessGroup::of(&child), child })
     }
 
+    /// Takes the child's standard input, output and error. A stream is `None` if it is not piped or was taken
+    /// before.
     pub fn streams(&mut self) -> (Option<ChildStdin>, Option<ChildStdout>, Option<ChildStderr>) {
         (self.child.stdin.take(), self.child.stdout.take(), self.child.stderr.take())
     }
 
-    /// Waits until the program ends. Its children keep running.
+    /// Waits for the child to exit. Its own children keep running.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operating system cannot wait for the child.
     pub async fn wait(&mut self) -> io::Result<ExitStatus> {
         let status = self.child.wait().await?;
         self.group = None;
         Ok(status)
     }
 
-    /// Ends the whole group: `SIGTERM`, then `SIGKILL` after [`GRACE`].
+    /// Terminates the whole group with `SIGTERM`, followed by `SIGKILL` after [`GRACE`].
     pub async fn end(&mut self) {
         let Some(group) = self.group else { return };
         group.end(&mut self.child, Signal::TERM, GRACE).await;
@@ -258,7 +293,7 @@ impl Drop for GroupLeader {
     fn drop(&mut self) {
         let Some(group) = self.group.take() else { return };
         group.signal(Signal::TERM);
-        // A drop cannot wait, so a thread does.
+        // `drop` must not block, so a thread waits for the grace period.
         let _ = thread::Builder::new().name("end of a group".to_owned()).spawn(move || {
             let deadline = Instant::now() + GRACE;
             while Instant::now() < deadline {
@@ -275,14 +310,23 @@ impl Drop for GroupLeader {
 const TAIL_SIZE_MAX: usize = 8 * 1024;
 const TAIL_LINES_MAX: usize = 12;
 
-/// The last [`TAIL_SIZE_MAX`] bytes of `source`.
+/// Reads `source` to its end, and returns the last 8 KiB. A `source` of `None` counts as empty.
+///
+/// # Errors
+///
+/// Fails if reading fails.
 pub async fn last_bytes(source: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     keep_end(source, &mut bytes).await?;
     Ok(bytes)
 }
 
-/// Like [`last_bytes`], but also available before `source` ends.
+/// Reads `source` to its end, and keeps the last 8 KiB in `kept`. Unlike with [`last_bytes`], the bytes are
+/// available even if the future is cancelled.
+///
+/// # Errors
+///
+/// Fails if reading fails.
 pub async fn keep_end(
     source: Option<impl AsyncRead + Unpin>,
     kept: &mut Vec<u8>,
@@ -299,11 +343,13 @@ pub async fn keep_end(
     }
 }
 
+/// Returns whether `line` only refers the user to `--help`.
 fn is_pointer_to_help(line: &str) -> bool {
     (line.starts_with("See '") || line.starts_with("Run '")) && line.contains("--help")
 }
 
-/// The last informative lines, without control characters.
+/// Returns the last twelve informative lines of a command's output, without control characters, for an error
+/// message.
 pub fn last_lines(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let lines: Vec<&str> = text

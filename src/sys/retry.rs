@@ -20,20 +20,24 @@ use tokio::time::{Instant, sleep};
 /// The delay after a failure. It doubles with each consecutive failure, from `first` up to `max`.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
+    /// The delay after the first failure.
     pub first: Duration,
+    /// The upper limit of the delay.
     pub max: Duration,
 }
 
 impl Backoff {
-    /// Starts at one second.
+    /// Returns a backoff that starts at one second and doubles up to `max`.
     pub const fn up_to(max: Duration) -> Self {
         Self { first: Duration::from_secs(1), max }
     }
 
+    /// Returns a backoff that always waits for `delay`.
     pub const fn constant(delay: Duration) -> Self {
         Self { first: delay, max: delay }
     }
 
+    /// Returns the delay after a failure that was preceded by `earlier_failures` consecutive failures.
     pub fn delay(self, earlier_failures: u32) -> Duration {
         backoff(self.first, self.max, earlier_failures)
     }

@@ -1,4 +1,4 @@
-//! Credentials in memory.
+//! A string type for credentials, which keeps them out of logs and wipes them from memory.
 
 use std::fmt;
 
@@ -9,16 +9,17 @@ use zeroize::Zeroizing;
 pub struct SecretString(Zeroizing<String>);
 
 impl SecretString {
+    /// Copies `text` into a new secret string.
     pub fn new(text: &str) -> Self {
         Self(Zeroizing::new(text.to_owned()))
     }
 
-    /// The secret itself. Use it only in headers and signatures.
+    /// Returns the secret text. Use it only in request headers and signatures.
     pub fn reveal(&self) -> &str {
         &self.0
     }
 
-    /// Removes the secret from `text`, in case a provider repeated it.
+    /// Replaces the secret in `text` with `[secret]`, in case a provider has echoed it in an error message.
     pub fn redact(&self, text: &str) -> String {
         if self.0.is_empty() { text.to_owned() } else { text.replace(self.0.as_str(), "[secret]") }
     }

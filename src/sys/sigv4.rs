@@ -1,6 +1,7 @@
-//! Signatures of AWS requests, version 4. Pure: the time is an argument.
+//! Signs requests to AWS with Signature Version 4. The functions are pure: the time is an argument.
 //!
-//! "Signature Version 4 signing process", AWS Identity and Access Management User Guide.
+//! The algorithm is from "Signature Version 4 signing process" in the AWS Identity and Access Management User
+//! Guide.
 
 use data_encoding::HEXLOWER;
 use ring::{digest, hmac};
@@ -9,68 +10,82 @@ use crate::secret_string::SecretString;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 
+/// The credentials of an AWS account, or of a compatible service.
 #[derive(Debug, Clone)]
 pub struct Credentials {
+    /// The public id of the access key.
     pub access_key_id: String,
+    /// The secret access key.
     pub secret: SecretString,
-    /// Only temporary credentials have one.
+    /// The session token, which only temporary credentials have.
     pub session_token: Option<SecretString>,
 }
 
+/// The parts of an HTTP request that its signature covers.
 pub struct SignableRequest<'a> {
+    /// The HTTP method, such as `GET`.
     pub method: &'a str,
+    /// The percent-encoded path of the URL.
     pub path: &'a str,
-    /// Encoded, and sorted by key.
+    /// The percent-encoded query, sorted by key.
     pub query: &'a str,
-    /// Names in lower case, sorted; `host` and `x-amz-date` among them.
+    /// The names and values of the headers to sign. The names must be in lower case and sorted, and must include
+    /// `host` and `x-amz-date`.
     pub headers: &'a [(&'a str, &'a str)],
+    /// The body of the request.
     pub body: &'a [u8],
+    /// The AWS region, such as `us-east-1`.
     pub region: &'a str,
+    /// The AWS service, such as `s3`.
     pub service: &'a str,
-    /// `YYYYMMDDTHHMMSSZ`.
+    /// The time of the request as `YYYYMMDDTHHMMSSZ`, which [`date`] produces.
     pub date: &'a str,
 }
 
-pub fn authorization(credentials: &Credentials, signed: &SignableRequest<'_>) -> String {
-    let names: Vec<&str> = signed.headers.iter().map(|(name, _)| *name).collect();
+/// Returns the value of the `Authorization` header that signs `request`.
+pub fn authorization(credentials: &Credentials, request: &SignableRequest<'_>) -> String {
+    let names: Vec<&str> = request.headers.iter().map(|(name, _)| *name).collect();
     let names = names.join(";");
-    let day = signed.date.get(..8).unwrap_or_default();
-    let scope = format!("{day}/{}/{}/aws4_request", signed.region, signed.service);
+    let day = request.date.get(..8).unwrap_or_default();
+    let scope = format!("{day}/{}/{}/aws4_request", request.region, request.service);
     let to_sign = format!(
         "{ALGORITHM}\n{}\n{scope}\n{}",
-        signed.date,
-        hash(canonical(signed, &names).as_bytes())
+        request.date,
+        hash(canonical_request(request, &names).as_bytes())
     );
+
+    // Each HMAC is the key for the next one, and the last HMAC is the signature.
     let seed = zeroize::Zeroizing::new(format!("AWS4{}", credentials.secret.reveal()));
-    let parts = [day, signed.region, signed.service, "aws4_request", &to_sign];
     let mut key = hmac::Key::new(hmac::HMAC_SHA256, seed.as_bytes());
     let mut signature = String::new();
-    for part in parts {
+    for part in [day, request.region, request.service, "aws4_request", &to_sign] {
         let tag = hmac::sign(&key, part.as_bytes());
         signature = HEXLOWER.encode(tag.as_ref());
         key = hmac::Key::new(hmac::HMAC_SHA256, tag.as_ref());
     }
+
     let id = &credentials.access_key_id;
     format!("{ALGORITHM} Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}")
 }
 
-fn canonical(signed: &SignableRequest<'_>, names: &str) -> String {
+fn canonical_request(request: &SignableRequest<'_>, names: &str) -> String {
     let mut headers = String::new();
-    for (name, value) in signed.headers {
+    for (name, value) in request.headers {
         headers.push_str(name);
         headers.push(':');
         headers.push_str(value.trim());
         headers.push('\n');
     }
-    let SignableRequest { method, path, query, body, .. } = signed;
+    let SignableRequest { method, path, query, body, .. } = request;
     format!("{method}\n{path}\n{query}\n{headers}\n{names}\n{}", hash(body))
 }
 
+/// Returns the SHA-256 of `bytes` in hexadecimal, as AWS expects it for a payload.
 pub fn hash(bytes: &[u8]) -> String {
     HEXLOWER.encode(digest::digest(&digest::SHA256, bytes).as_ref())
 }
 
-/// `YYYYMMDDTHHMMSSZ` for seconds since 1970.
+/// Formats seconds since 1970 as `YYYYMMDDTHHMMSSZ`, for the header `x-amz-date`.
 pub fn date(unix_seconds: u64) -> String {
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(unix_seconds);
     let text = humantime::format_rfc3339_seconds(time).to_string();
@@ -97,7 +112,7 @@ mod tests {
         body: &str,
         service: &str,
     ) -> String {
-        let signed = SignableRequest {
+        let request = SignableRequest {
             method,
             path: "/",
             query,
@@ -107,7 +122,7 @@ mod tests {
             service,
             date: "20150830T123600Z",
         };
-        authorization(&credentials(), &signed)
+        authorization(&credentials(), &request)
     }
 
     const DATE: (&str, &str) = ("x-amz-date", "20150830T123600Z");

@@ -15,28 +15,33 @@ use raptor_model::{Moment, Timestamp};
 
 use crate::disk::DiskSpace;
 
-/// What a process would otherwise ask the operating system.
+/// The services of the operating system that a simulation replaces: clocks, randomness and disks.
 pub trait Kernel: Send + Sync {
+    /// Returns the simulated wall-clock time.
     fn wall_clock(&self) -> Timestamp;
 
-    /// The time since the boot, including suspensions.
+    /// Returns the simulated time since boot, including suspensions.
     fn uptime(&self) -> Moment;
 
+    /// Returns an id that changes at each simulated boot.
     fn boot_id(&self) -> String;
 
+    /// Returns a reproducible id for the simulated process.
     fn process_id(&self) -> u32;
 
     /// Returns a reproducible result for [`crate::files::file_id`]. Real inode numbers differ between runs.
     fn file_id(&self, path: &Path) -> String;
 
+    /// Fills `bytes` from the simulation's seeded random number generator.
     fn fill_random(&self, bytes: &mut [u8]);
 
-    /// How long the next piece of blocking work takes.
+    /// Returns how long the next piece of blocking work takes in simulated time.
     fn disk_latency(&self) -> Duration;
 
+    /// Returns the size and the free space of the simulated disk.
     fn disk_space(&self) -> DiskSpace;
 
-    /// Replaces `fsync`.
+    /// Simulates an `fsync` of `file`.
     ///
     /// # Errors
     ///
@@ -62,7 +67,7 @@ pub fn run_with<T>(kernel: Arc<dyn Kernel>, work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// Returns `None` outside of a simulation.
+/// Returns the simulated kernel of the current thread, or `None` outside a simulation.
 pub(crate) fn current() -> Option<Arc<dyn Kernel>> {
     CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
 }

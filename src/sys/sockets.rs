@@ -1,19 +1,23 @@
-//! The sockets of a network, as `/proc/net/tcp` and `/proc/net/udp` list them (proc(5)).
+//! Lists the sockets of a network namespace from `/proc/net/tcp` and `/proc/net/udp` (proc(5)).
 //!
-//! Not read with procfs, which parses a whole table before it returns the first line: see [`listening`].
+//! The crate procfs is not used, because it parses a whole table before it returns the first line. See
+//! [`listening`] for why that matters.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 
+/// The code of the TCP state `LISTEN` in the tables.
 const LISTEN: &str = "0A";
 
-/// One line of a table.
+/// One socket from a table in `/proc/net`.
 pub struct Socket {
+    /// The local port of the socket.
     pub port: u16,
-    /// Whether only programs of the same machine or container reach it.
+    /// Whether the socket is bound to a loopback address, so that only processes of the same machine or container
+    /// reach it.
     pub is_loopback: bool,
     is_listening: bool,
-    /// What `/proc/PID/fd` has as `socket:[INODE]`.
+    /// The inode, which appears in `/proc/PID/fd` as `socket:[INODE]`.
     inode: u64,
 }
 
@@ -33,32 +37,37 @@ impl Socket {
     }
 }
 
+/// Parses all sockets of a table such as `/proc/net/udp`, and skips malformed lines.
 pub fn all(table: impl BufRead) -> impl Iterator<Item = Socket> {
     let lines = table.lines().skip(1).map_while(Result::ok);
     lines.filter_map(|line| Socket::parse(&line))
 }
 
-/// Those that accept TCP connections. The kernel lists them first. The others can be tens of thousands, which
-/// take a second to read.
+/// Parses the listening sockets of a TCP table, and stops reading after them.
+///
+/// The kernel lists these sockets first. There can be tens of thousands of other sockets, which would take a second
+/// to read.
 pub fn listening(table: impl BufRead) -> impl Iterator<Item = Socket> {
     all(table).take_while(|socket| socket.is_listening)
 }
 
+/// Returns the inodes of the TCP sockets that listen on `port`.
 pub fn tcp_listeners_at(port: u16) -> Vec<u64> {
     inodes_at(port, tables("tcp").flat_map(listening))
 }
 
-/// The inodes of the sockets that are bound to `port`.
+/// Returns the inodes of the UDP sockets that are bound to `port`.
 pub fn udp_sockets_at(port: u16) -> Vec<u64> {
     inodes_at(port, tables("udp").flat_map(all))
 }
 
-/// A socket that is bound to `port`; one beyond loopback if there is any.
+/// Returns a UDP socket that is bound to `port`, preferring a socket that is not limited to loopback.
 pub fn udp_socket_at(port: u16) -> Option<Socket> {
     let bound = tables("udp").flat_map(all).filter(|socket| socket.port == port);
     bound.min_by_key(|socket| socket.is_loopback)
 }
 
+/// Opens the IPv4 and IPv6 tables of `protocol`, as far as they exist.
 fn tables(protocol: &str) -> impl Iterator<Item = BufReader<File>> {
     let files = ["", "6"].map(|version| File::open(format!("/proc/net/{protocol}{version}")));
     files.into_iter().flatten().map(BufReader::new)

@@ -1,4 +1,4 @@
-//! Starts programs as transient units, outside the sandbox and the control group of this process.
+//! Starts commands as transient systemd units, outside the sandbox and the cgroup of this process.
 
 use tokio::process::Command;
 
@@ -11,24 +11,28 @@ pub const ENGINE_UNITS: &str = "docker.service snap.docker.dockerd.service";
 /// stops them with this slice. The engines' default slices start too early to be ordered after the agent.
 pub const TASK_SLICE: &str = "raptor_tasks.slice";
 
-/// Decides when a unit stops at a shutdown. systemd stops units in the reverse of their start order.
+/// The purpose of a unit, which decides when it stops during a shutdown. systemd stops units in the reverse of
+/// their start order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnitRole {
     /// A task or a command. It stops while the agent, the mesh and the gateway still work.
     Workload,
-    /// Stops after the containers and the agent, but before the network.
+    /// The gateway. It stops after the containers and the agent, but before the network.
     Gateway,
-    /// Runs until systemd terminates the remaining processes, because containers can outlive their engine.
+    /// The process that enforces a failover lease. It runs until systemd terminates the remaining processes,
+    /// because containers can outlive their engine.
     Fence,
 }
 
-/// A call of `systemd-run`. It fails if the program cannot be executed, and leaves no unit behind.
+/// A builder for a `systemd-run` command. That command fails if its executable cannot be started, and leaves no
+/// unit behind.
 #[derive(Debug)]
 pub struct SystemdRun {
     options: Vec<String>,
 }
 
 impl SystemdRun {
+    /// Begins the command for a unit named `unit`, with the shutdown order of `role`.
     pub fn new(unit: &str, role: UnitRole) -> Self {
         let options = ["--quiet", "--collect", "--service-type=exec"].map(str::to_owned).to_vec();
         let run = Self { options }.option(&format!("--unit={unit}"));
@@ -43,22 +47,23 @@ impl SystemdRun {
         }
     }
 
+    /// Adds a command-line option of `systemd-run`.
     pub fn option(mut self, option: &str) -> Self {
         self.options.push(option.to_owned());
         self
     }
 
-    /// `setting` is a line of a unit file: `User=root`.
+    /// Adds a property to the unit. `setting` is a line of a unit file, such as `User=root`.
     pub fn property(self, setting: &str) -> Self {
         self.option(&format!("--property={setting}"))
     }
 
-    /// The command line up to the program, which the caller appends.
+    /// Returns the command line, to which the caller appends the executable and its arguments.
     pub fn argv(self) -> Vec<String> {
         [vec![PROGRAM.to_owned()], self.options, vec!["--".to_owned()]].concat()
     }
 
-    /// Like [`Self::argv`].
+    /// Returns the command, to which the caller appends the executable and its arguments.
     pub fn command(self) -> Command {
         let mut command = Command::new(PROGRAM);
         command.args(self.options).arg("--");

@@ -98,6 +98,8 @@ pub struct RuntimeThread {
 }
 
 impl RuntimeThread {
+    /// Starts a thread called `name`, and waits until its runtime is ready.
+    ///
     /// # Errors
     ///
     /// Fails if the operating system cannot create the thread or its event queue.
@@ -131,7 +133,7 @@ impl RuntimeThread {
     }
 }
 
-/// Waits for a thread when it is dropped. A simulation has no thread.
+/// A handle that joins its thread when it is dropped. It is empty in a simulation, which has no threads.
 #[derive(Debug, Default)]
 struct JoinOnDrop(Option<thread::JoinHandle<()>>);
 
@@ -145,6 +147,7 @@ impl Drop for JoinOnDrop {
 
 type AnyOutput = Box<dyn Any + Send>;
 
+/// Waits for `task`, and restores the type of its output.
 async fn join_as<T: 'static>(task: JoinHandle<AnyOutput>) -> Result<T, JoinError> {
     match task.await?.downcast() {
         Ok(output) => Ok(*output),

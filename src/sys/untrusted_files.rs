@@ -15,10 +15,10 @@ use crate::{clock, os};
 
 const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Each level of a removal costs two file descriptors and some stack.
+/// The maximum depth to which a removal recurses. Each level costs two file descriptors and some stack.
 const DEPTH_MAX: usize = 32;
 
-/// As in `path_resolution(7)`.
+/// The maximum number of links that are followed in one path, as in `path_resolution(7)`.
 const LINKS_MAX: usize = 40;
 
 /// A path that must be opened with [`locate_below`].
@@ -30,7 +30,7 @@ pub struct UntrustedPath {
     pub rest: PathBuf,
 }
 
-/// The result of [`resolve`].
+/// A path whose trusted links [`resolve`] has followed, with the directories and links along the way.
 #[derive(Debug)]
 pub struct ResolvedPath {
     /// The absolute path, without `..` and without the links that were followed.
@@ -40,20 +40,24 @@ pub struct ResolvedPath {
     pub traversed: BTreeSet<PathBuf>,
     /// The real path of each link that was followed.
     pub links: Vec<PathBuf>,
-    /// `None` if the path enters no untrusted directory, so that it can be opened as usual.
+    /// The part of the path that a task controls. `None` if the path enters no untrusted directory, so that it can
+    /// be opened as usual.
     pub untrusted: Option<UntrustedPath>,
 }
 
-/// An error of [`locate_below`].
+/// Why [`locate_below`] could not open a path safely.
 #[derive(Debug, thiserror::Error)]
 pub enum LocateError {
+    /// The path component with this name is a symbolic link.
     #[error(
         "{} is a link that a task may have planted; remove it, or use the path that it leads to",
         .0.display()
     )]
     Link(OsString),
+    /// This path is absolute or contains `..`.
     #[error("{} leads out of its directory; write the path without `..`", .0.display())]
     Outside(PathBuf),
+    /// A component of the path is missing or inaccessible.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -184,7 +188,8 @@ pub fn path_of(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-/// Like [`fs::remove_dir_all`], which runs out of file descriptors or overflows the stack in a deep tree.
+/// Removes a directory tree of any depth. [`fs::remove_dir_all`] would run out of file descriptors or overflow the
+/// stack in a deep tree.
 ///
 /// # Errors
 ///
@@ -199,7 +204,8 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
     fs::remove_dir(path)
 }
 
-/// Empties `directory`. Directories that are too deep move to `top` instead. Returns whether any have moved.
+/// Empties `directory`. Directories that are too deep are moved into `top` instead, for a later pass. Returns
+/// whether any directory was moved.
 fn remove_entries(top: &OwnedFd, directory: &OwnedFd, depth: usize) -> io::Result<bool> {
     let mut has_moved = false;
     for entry in Dir::read_from(directory)? {

@@ -1,8 +1,8 @@
 //! Reads how much CPU, memory, disk and network a machine, a container or a process group uses.
 //!
-//! All values come from `/proc` and `/sys`, so reading them starts no program and needs no capability. The
-//! functions block. A value that the kernel does not provide is `None`, which is every value on other systems
-//! than Linux.
+//! All values come from `/proc` and `/sys`, so reading them starts no process and needs no capability. The
+//! functions block. A value that the kernel does not provide is `None`. On systems other than Linux, every value is
+//! `None`.
 
 mod cgroup;
 mod parse;
@@ -20,16 +20,21 @@ use crate::usage::cgroup::Cgroup;
 /// The prefixes of interfaces whose traffic stays on the machine, or also passes another interface.
 const INTERNAL_INTERFACES: [&str; 6] = ["lo", "raptor", "docker", "podman", "br-", "veth"];
 
-/// The values of one consumer at one moment. CPU time and transfers are totals since the consumer started.
+/// The resource usage of a machine, a container or a process group at one moment. CPU time and transfers are totals
+/// since its start.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Counters {
-    /// The sum over all cores.
+    /// The CPU time used, summed over all cores.
     pub cpu_time: Option<Duration>,
+    /// The number of cores that may be used. `None` if there is no limit, or if it is unknown.
     pub cpu_limit_cores: Option<f64>,
-    /// Excludes the page cache that the kernel can reclaim.
+    /// The memory in use, excluding the page cache that the kernel can reclaim.
     pub memory_bytes: Option<u64>,
+    /// The memory that may be used. `None` if there is no limit, or if it is unknown.
     pub memory_limit_bytes: Option<u64>,
+    /// The bytes read from and written to disks.
     pub disk: Option<Transfer>,
+    /// The bytes received and sent over the network.
     pub network: Option<Transfer>,
 }
 
@@ -57,7 +62,8 @@ pub fn oom_kills() -> Option<u64> {
     parse::field(&fs::read_to_string("/proc/vmstat").ok()?, "oom_kill")
 }
 
-/// The kernel's files, with the cgroup hierarchies that were mounted when this value was created.
+/// A reader of the usage counters in `/proc` and `/sys`. It knows the cgroup hierarchies that were mounted when it
+/// was created.
 #[derive(Debug)]
 pub struct KernelFiles {
     /// The directory that contains `proc` and `sys`. Tests replace it with recorded files.
@@ -66,6 +72,7 @@ pub struct KernelFiles {
 }
 
 impl KernelFiles {
+    /// Creates a reader for this system, by looking up where the cgroup hierarchies are mounted.
     pub fn open() -> Self {
         Self::below(Path::new("/"))
     }

@@ -1,4 +1,5 @@
-//! Lets a long wait say what it waits for. Only a command listens; in an agent nothing is said.
+//! Reports slow operations, so that the command line can tell the user what it is waiting for. The agent registers
+//! no listener, so it reports nothing.
 
 use std::pin::pin;
 use std::sync::OnceLock;
@@ -12,25 +13,30 @@ tokio::task_local! {
     static INSIDE_WAIT: bool;
 }
 
-/// From now on, `listener` hears of each wait that lasts longer than `delay`.
+/// Registers `listener` for the whole process. It is called with the description of each [`announced`] wait that
+/// lasts longer than `delay`. Only the first registration has an effect.
 pub fn listen(delay: Duration, listener: Listener) {
     LISTENER.get_or_init(|| (delay, listener));
 }
 
-/// Awaits `work`. `what` completes "waiting for". Of nested waits only the outer one speaks: it knows the
-/// purpose.
+/// Awaits `work`, and tells the listener if that takes long. `what` completes the phrase "waiting for".
+///
+/// Of nested waits, only the outermost is reported, because it knows the purpose best.
 pub fn announced<F: Future>(what: &str, work: F) -> impl Future<Output = F::Output> {
-    // An `async fn` would have room for `work` twice.
+    // An `async fn` would reserve space for `work` twice.
     let work = Box::pin(work);
     async move {
         let is_nested = INSIDE_WAIT.try_with(|is_inside| *is_inside).unwrap_or(false);
-        let Some(&(delay, listener)) = LISTENER.get().filter(|_| !is_nested) else {
-            return work.await;
+        let (delay, listener) = match LISTENER.get() {
+            Some(registered) if !is_nested => *registered,
+            _ => return work.await,
         };
+
         let mut work = pin!(INSIDE_WAIT.scope(true, work));
-        if let Ok(done) = tokio::time::timeout(delay, &mut work).await {
-            return done;
+        if let Ok(output) = tokio::time::timeout(delay, &mut work).await {
+            return output;
         }
+
         listener(what);
         work.await
     }

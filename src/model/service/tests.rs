@@ -1,3 +1,5 @@
+//! Tests of the revision hash, the update order and the detection of local data.
+
 use super::*;
 
 fn volume(name: &str) -> Mount {

@@ -1,4 +1,6 @@
-//! What the command line needs works in another way. What only members need fails.
+//! Replacements for the Linux system calls of [`crate::os`], for other systems such as macOS.
+//!
+//! The calls that the command line needs are implemented differently. The calls that only members need always fail.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -14,116 +16,197 @@ use rustix::time::ClockId;
 
 pub use rustix::fs::fchown;
 
-/// Opens for reading, without waiting for the writer of a pipe.
+/// A substitute for Linux's flag, which opens a file for reading without waiting for the writer of a pipe.
 pub const O_PATH: OFlags = OFlags::NONBLOCK;
-pub const CLOCK_BOOTTIME: ClockId = ClockId::Monotonic;
+pub(crate) const CLOCK_BOOTTIME: ClockId = ClockId::Monotonic;
+/// A substitute for Linux's flag, without any effect.
 pub const MSG_CMSG_CLOEXEC: RecvFlags = RecvFlags::empty();
+/// A substitute for Linux's flag, without any effect.
 pub const MSG_NOSIGNAL: SendFlags = SendFlags::empty();
 
+/// Creates a temporary file that has no name in any directory.
+///
+/// # Errors
+///
+/// Fails if the temporary directory is not writable.
 pub fn anonymous_file() -> io::Result<File> {
     tempfile::tempfile()
 }
 
-/// A link in `/tmp`: the `$TMPDIR` of macOS takes half of a socket's address.
-pub fn short_path(folder: &Path) -> io::Result<(PathBuf, PathGuard)> {
-    let target = folder.canonicalize()?;
+/// Returns a short path that leads to `directory`, and the guard that keeps this path valid. The path is a link in
+/// `/tmp`, because the `$TMPDIR` of macOS would take up half of a socket address.
+pub(crate) fn short_path(directory: &Path) -> io::Result<(PathBuf, PathGuard)> {
+    let target = directory.canonicalize()?;
     let link = |path: &Path| std::os::unix::fs::symlink(&target, path);
     let link = tempfile::Builder::new().prefix("raptor-").make_in("/tmp", link)?.into_temp_path();
     Ok((link.to_path_buf(), link))
 }
 
-pub type PathGuard = tempfile::TempPath;
+pub(crate) type PathGuard = tempfile::TempPath;
 
-/// The caller then copies.
+/// Stands in for `splice(2)`.
+///
+/// # Errors
+///
+/// Always fails with `EINVAL`, which makes the caller copy the data instead.
 pub fn splice(_file: &File, _pipe: impl AsFd, _length: usize) -> Result<usize> {
     Err(Errno::INVAL)
 }
 
+/// Stands in for resizing a pipe.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
 pub fn fcntl_setpipe_size(_pipe: impl AsFd, _bytes: usize) -> Result<usize> {
     Err(Errno::NOSYS)
 }
 
+/// Returns `false`, because it is unknown whether writes to a mapped file update its modification time.
 pub fn times_mapped_writes(_file: impl AsFd) -> bool {
     false
 }
 
+/// Stands in for creating a named pipe or a device node.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
 pub fn mknod(_path: &Path, _kind: rustix::fs::FileType, _device: u64) -> io::Result<()> {
     Err(Errno::NOSYS.into())
 }
 
+/// Stands in for flushing a whole file system.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
 pub fn syncfs(_file: impl AsFd) -> Result<()> {
     Err(Errno::NOSYS)
 }
 
+/// Stands in for setting `TCP_USER_TIMEOUT`.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
 pub fn set_tcp_user_timeout(_socket: impl AsFd, _milliseconds: u32) -> Result<()> {
     Err(Errno::NOSYS)
 }
 
+/// Stands in for creating a named pipe.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
 pub fn mkfifo(_path: &Path) -> Result<()> {
     Err(Errno::NOSYS)
 }
 
+/// Stands in for opening a process descriptor.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
 pub fn pidfd_open(_pid: Pid) -> Result<OwnedFd> {
     Err(Errno::NOSYS)
 }
 
-pub fn clock_change_timer() -> Result<OwnedFd> {
+pub(crate) fn clock_change_timer() -> Result<OwnedFd> {
     Err(Errno::NOSYS)
 }
 
+/// Stands in for entering a network namespace.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
 pub fn enter_network_namespace(_namespace: &File) -> Result<()> {
     Err(Errno::NOSYS)
 }
 
+/// Stands in for switching the user of a thread.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
 pub fn set_thread_user(_user: Uid, _group: Gid, _groups: &[Gid]) -> Result<()> {
     Err(Errno::NOSYS)
 }
 
-pub fn allow_search(_folder: &File, _user: Uid) -> io::Result<()> {
+/// Stands in for adding a user to the ACL of a directory.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
+pub fn allow_search(_directory: &File, _user: Uid) -> io::Result<()> {
     Err(Errno::NOSYS.into())
 }
 
+/// Stands in for dropping all capabilities but those for files.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
 pub fn keep_only_file_capabilities() -> Result<()> {
     Err(Errno::NOSYS)
 }
 
+/// Stands in for dropping all capabilities but those for the network.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
 pub fn keep_only_network_capabilities(_id: u32) -> Result<()> {
     Err(Errno::NOSYS)
 }
 
+/// Returns `false`, because mount points are detected only on Linux.
 pub fn is_mount_point(_directory: impl AsFd, _name: &OsStr) -> bool {
     false
 }
 
-pub fn mount_tmpfs(_target: &Path) -> Result<()> {
+pub(crate) fn mount_tmpfs(_target: &Path) -> Result<()> {
     Err(Errno::NOSYS)
 }
 
-pub fn mount_bind(_source: &Path, _target: &Path) -> Result<()> {
+pub(crate) fn mount_bind(_source: &Path, _target: &Path) -> Result<()> {
     Err(Errno::NOSYS)
 }
 
-pub fn unmount_tree(_target: &Path) -> Result<()> {
+pub(crate) fn unmount_tree(_target: &Path) -> Result<()> {
     Err(Errno::NOSYS)
 }
 
+/// Stands in for requesting a signal when the parent exits.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
 pub fn end_with_parent() -> Result<()> {
     Err(Errno::NOSYS)
 }
 
+/// Returns `false`, because only Linux has capabilities.
 pub fn has_cap_net_admin() -> bool {
     false
 }
 
+/// Stands in for letting a socket bind to a foreign address.
+///
+/// # Errors
+///
+/// Always fails with `ENOSYS`.
 pub fn allow_foreign_address(_socket: &socket2::Socket, _is_ipv6: bool) -> io::Result<()> {
     Err(Errno::NOSYS.into())
 }
 
+/// Returns `None`, because the total memory is read only on Linux.
 pub fn total_memory() -> Option<u64> {
     None
 }
 
-pub fn reopen_for_reading(handle: &File) -> io::Result<File> {
+pub(crate) fn reopen_for_reading(handle: &File) -> io::Result<File> {
     handle.try_clone()
 }
 
@@ -135,8 +218,8 @@ mod tests {
 
     #[test]
     fn socket_in_a_deep_folder_is_reached_through_a_link_that_leaves_no_trace() {
-        let folder = tempfile::tempdir().unwrap();
-        let deep = folder.path().join("a".repeat(120));
+        let directory = tempfile::tempdir().unwrap();
+        let deep = directory.path().join("a".repeat(120));
         std::fs::create_dir(&deep).unwrap();
         let (short, guard) = short_path(&deep).unwrap();
         let _listener = UnixListener::bind(short.join("s")).unwrap();

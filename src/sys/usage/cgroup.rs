@@ -8,13 +8,15 @@ use std::time::Duration;
 use crate::mount_table::CgroupMount;
 use crate::usage::{Counters, KernelFiles, Transfer, parse};
 
-/// cgroup v1 shows a missing memory limit as the largest multiple of the page size below 2^63.
+/// The value from which a memory limit counts as unlimited. cgroup v1 shows a missing limit as the largest multiple
+/// of the page size below 2^63.
 const UNLIMITED_BYTES: u64 = 1 << 62;
 
 /// One cgroup, which has a directory in each hierarchy.
 pub(super) struct Cgroup<'a> {
     files: &'a KernelFiles,
-    /// The file names of the two versions differ, so a file is simply looked for in every directory.
+    /// The cgroup's directory in each hierarchy. The file names of v1 and v2 differ, so a file is simply looked for
+    /// in every directory.
     directories: Vec<PathBuf>,
 }
 
@@ -80,7 +82,7 @@ impl<'a> Cgroup<'a> {
         parse::cpu_limit_cores(&self.read("cpu.cfs_quota_us")?, &self.read("cpu.cfs_period_us")?)
     }
 
-    /// Subtracts the inactive page cache, as `docker stats` does.
+    /// Returns the memory in use without the inactive page cache, as `docker stats` does.
     fn memory_bytes(&self) -> Option<u64> {
         if let Some(charged) = self.number("memory.current") {
             return Some(charged.saturating_sub(self.field("memory.stat", "inactive_file")?));

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::usage::Transfer;
 
-/// `/proc/diskstats` uses this unit for every disk, whatever the size of its sectors.
+/// The unit of `/proc/diskstats`, which is the same for every disk whatever the size of its sectors.
 const SECTOR_BYTES: u64 = 512;
 
 #[derive(Debug, Clone, Copy)]
@@ -57,14 +57,14 @@ pub(super) fn host_memory(text: &str) -> Option<HostMemory> {
     Some(HostMemory { used_bytes: total_bytes.saturating_sub(available_bytes), total_bytes })
 }
 
-/// Sums the disks of `/proc/diskstats` whose names pass `counts`. Returns `None` if there is no such disk.
-pub(super) fn disks(text: &str, counts: impl Fn(&str) -> bool) -> Option<Transfer> {
+/// Sums the disks of `/proc/diskstats` whose names `is_included` accepts. Returns `None` if there is no such disk.
+pub(super) fn disks(text: &str, is_included: impl Fn(&str) -> bool) -> Option<Transfer> {
     Transfer::total(text.lines().filter_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let [_, _, name, _, _, sectors_read, _, _, _, sectors_written, ..] = words[..] else {
             return None;
         };
-        if !counts(name) {
+        if !is_included(name) {
             return None;
         }
 
@@ -75,11 +75,11 @@ pub(super) fn disks(text: &str, counts: impl Fn(&str) -> bool) -> Option<Transfe
     }))
 }
 
-/// Sums the interfaces of `/proc/net/dev` whose names pass `counts`. Returns `None` if there is no such interface.
-pub(super) fn interfaces(text: &str, counts: impl Fn(&str) -> bool) -> Option<Transfer> {
+/// Sums the interfaces of `/proc/net/dev` whose names `is_included` accepts. Returns `None` if there is no such interface.
+pub(super) fn interfaces(text: &str, is_included: impl Fn(&str) -> bool) -> Option<Transfer> {
     Transfer::total(text.lines().filter_map(|line| {
         let (name, columns) = line.split_once(':')?;
-        if !counts(name.trim()) {
+        if !is_included(name.trim()) {
             return None;
         }
 
