@@ -31,8 +31,8 @@ pub struct JobTrigger {
 impl JobTrigger {
     /// Returns a new trigger if a job with `schedule` is due at `now`, or `None` if it is not due or already triggered.
     ///
-    /// `previous` is the job's stored trigger, which the new trigger replaces. `answered` is the [`JobRun::trigger`] of the
-    /// job's last run.
+    /// `previous` is the job's stored trigger, which the new trigger replaces. `answered` is the
+    /// [`JobRun::trigger`] of the job's last run.
     pub fn next_scheduled(
         schedule: &Schedule,
         now: Timestamp,
@@ -91,8 +91,8 @@ pub struct RecordedRun {
     /// A Lamport clock. It is greater than that of every entry which the coordinator knew.
     serial: u64,
     run: JobRun,
-    /// Whether `run` is a retry: it has not finished yet, and the job's last finished run has failed. The entry of a new
-    /// run replaces that of the failed run, so only this flag keeps the job's problem open.
+    /// Whether `run` is a retry: it has not finished yet, and the job's last finished run has failed. The entry of
+    /// a new run replaces that of the failed run, so only this flag keeps the job's problem open.
     #[serde(default)]
     follows_failure: bool,
 }

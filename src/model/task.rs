@@ -242,7 +242,8 @@ pub struct TaskExit {
     /// done.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped: bool,
-    /// Whether the kernel's OOM killer has caused this exit. It is false if the task survived the kill of a child process.
+    /// Whether the kernel's OOM killer has caused this exit. It is false if the task survived the kill of a child
+    /// process.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_out_of_memory: bool,
     /// When the process exited, if that is known.

@@ -78,8 +78,9 @@ pub fn is_loopback(url: &Url) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// Returns whether the `Host` header of a request names the loopback interface. A server on that interface must reject
-/// other names, because a web page could reach it through DNS rebinding. A tunnel may change the port, so any port counts.
+/// Returns whether the `Host` header of a request names the loopback interface. A server on that interface must
+/// reject other names, because a web page could reach it through DNS rebinding. A tunnel may change the port, so
+/// any port counts.
 pub fn is_loopback_host(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.parse::<u16>().is_ok() => name,

@@ -75,7 +75,8 @@ pub(super) fn disks(text: &str, is_included: impl Fn(&str) -> bool) -> Option<Tr
     }))
 }
 
-/// Sums the interfaces of `/proc/net/dev` whose names `is_included` accepts. Returns `None` if there is no such interface.
+/// Sums the interfaces of `/proc/net/dev` whose names `is_included` accepts. Returns `None` if there is no such
+/// interface.
 pub(super) fn interfaces(text: &str, is_included: impl Fn(&str) -> bool) -> Option<Transfer> {
     Transfer::total(text.lines().filter_map(|line| {
         let (name, columns) = line.split_once(':')?;
