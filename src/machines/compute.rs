@@ -1,8 +1,7 @@
-//! Drivers, which create and destroy machines, with their errors and catalogs. Each driver has a file of its
-//! own.
+//! The compute drivers, which create and destroy machines, and the errors and catalogues that they share.
 //!
-//! A driver labels each machine with the id of its request, so that it can be found again after a crash.
-//! `conformance.rs` tests what all drivers must do.
+//! A driver labels each machine with the id of its request, so that the machine can be found again after a crash.
+//! The [`conformance`] suite tests the behaviour that all drivers must have.
 
 pub mod cloud;
 pub mod conformance;
@@ -13,7 +12,7 @@ pub mod local;
 pub mod plugin;
 pub mod pool;
 mod private_file;
-pub mod vagrant;
+pub(crate) mod vagrant;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -42,25 +41,26 @@ use crate::compute::plugin::{PluginCause, PluginDriver, PluginSettings};
 use crate::compute::pool::{PoolDriver, PoolError, PoolSettings};
 use crate::compute::vagrant::{VagrantDriver, VagrantSettings};
 
-pub use cloud::BOOT_TIMEOUT_DEFAULT;
+pub(crate) use cloud::BOOT_TIMEOUT_DEFAULT;
 pub use conformance::{CheckResult, ConformanceOptions};
 pub use local::SupervisorRecord;
 pub use private_file::PrivateFileError;
 
-/// A compute type: creates, finds and destroys machines.
+/// Creates, finds and destroys the machines of one compute type.
 ///
-/// Every future may be dropped at any point. [`Driver::create`] with the same request then continues what
-/// was started.
+/// Every future may be dropped at any point. Calling [`Driver::create`] again with the same request then continues
+/// the interrupted work.
 #[async_trait]
 pub trait Driver: Send + Sync {
+    /// Returns the name of the compute type, which may differ from the name of its driver.
     fn name(&self) -> &str;
 
-    /// Its name for people, with what it has chosen by itself: `vagrant, provider libvirt`.
+    /// Returns the name to show to users, including the driver's own choices, such as `vagrant, provider libvirt`.
     async fn title(&self) -> String {
         self.name().to_owned()
     }
 
-    /// Its error for a `step` that failed: `start the container`.
+    /// Creates an error that says that this compute type could not perform `step`, such as "start the container".
     fn error(
         &self,
         machine: Option<&Name>,
@@ -70,22 +70,26 @@ pub trait Driver: Send + Sync {
         ComputeError::new(self.name(), machine, step, cause)
     }
 
+    /// Checks that this compute type can create machines, for example that its engine or API is reachable.
     async fn check(&self) -> Result<Availability, ComputeError>;
 
-    /// Creates and starts the machine for `spec.request_id`. A second call returns the same machine. After an
-    /// error the driver removes an incomplete machine if it can; else its request id finds it.
+    /// Creates and starts the machine for `spec.request_id`. A second call returns the same machine.
+    ///
+    /// After an error, the driver removes the incomplete machine if it can. Otherwise [`Self::find`] still finds it.
     async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError>;
 
+    /// Returns the machine that was created for `request_id`, or `None` if there is none.
     async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError>;
 
-    /// All machines with this cluster's id, by name.
+    /// Returns all machines that are labelled with `cluster`, sorted by name.
     async fn list(&self, cluster: ClusterId) -> Result<Vec<Machine>, ComputeError>;
 
-    /// Destroys a machine and all its data. A missing machine counts as success. It never touches a machine
-    /// with another request id or cluster. After an error the machine may still exist.
+    /// Destroys a machine and all its data, and succeeds if the machine no longer exists.
+    ///
+    /// A machine with another request id or cluster is never touched. After an error the machine may still exist.
     async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError>;
 
-    /// Reads the data notes on the disk of a machine, even if the machine is stopped or cut off. Returns `None`
+    /// Reads the data notes on the disk of a machine, even if the machine is stopped or unreachable. Returns `None`
     /// if this driver cannot read the disk.
     async fn data_notes(&self, _machine: &Machine) -> Result<Option<Vec<DataNote>>, ComputeError> {
         Ok(None)
@@ -96,57 +100,63 @@ pub trait Driver: Send + Sync {
         Ok(false)
     }
 
-    /// Identifies the account or computer whose machines this compute type sees: equal for members that see
-    /// the same machines, different otherwise. The default is the compute type's name, since all members with
-    /// the cluster's settings use the same account.
+    /// Returns a string that identifies the account or host whose machines this compute type sees. Two members get
+    /// the same string exactly if they see the same machines.
+    ///
+    /// The default is the compute type's name, because all members with the cluster's settings use the same account.
     async fn scope(&self) -> Result<String, ComputeError> {
         Ok(self.name().to_owned())
     }
 
-    /// Known problems that keep its machines from reaching each other or from being reached, one sentence
-    /// each. Called after a machine failed.
+    /// Returns one sentence for each known problem that makes this compute type's machines unreachable, from here or
+    /// from each other. It is called to explain why a machine has failed.
     async fn obstacles(&self) -> Result<Vec<String>, ComputeError> {
         Ok(Vec::new())
     }
 
-    /// The end of what a machine has printed; empty if this driver cannot tell.
+    /// Returns the last lines of a machine's console output, or an empty string if this driver cannot read them.
     async fn console(&self, _machine: &Machine) -> String {
         String::new()
     }
 
-    /// Whether its machines are containers, which have only the rights of [`MachineSpec::needs`].
+    /// Returns whether the machines are containers, which only have the privileges in [`MachineSpec::needs`].
     async fn makes_containers(&self) -> bool {
         false
     }
 
+    /// Returns whether this driver supports [`Self::create_image`].
     fn has_images(&self) -> bool {
         false
     }
 
-    /// Creates an image called `image` from a machine's disk, for new machines. The caller has removed
-    /// everything specific to the machine. False if this driver has no images.
+    /// Saves a machine's disk as an image called `image`, from which new machines can start. Returns `false` if this
+    /// driver does not support images.
+    ///
+    /// The caller must first remove everything from the disk that is specific to the machine.
     async fn create_image(&self, _machine: &Machine, _image: &str) -> Result<bool, ComputeError> {
         Ok(false)
     }
 
-    /// The available regions, sizes and images; none if there is no choice.
+    /// Returns the available regions, sizes and images, or `None` if this driver offers no choice.
     async fn catalog(&self) -> Result<Option<Catalog>, ComputeError> {
         Ok(None)
     }
 }
 
+/// The result of a successful check that a compute type can create machines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Availability {
-    /// A description for people: `Docker 28.2.2, image debian is ready`.
+    /// A line for users that describes the setup, such as `Docker 28.2.2, image debian is ready`.
     pub summary: String,
 }
 
-/// The driver whose machines are processes on this computer.
+/// The name of the driver whose machines are processes on this host.
 pub const LOCAL_DRIVER: &str = "local";
 
-/// The key under which the driver `vagrant` gets the settings of the compute type `docker`.
+/// The key in the settings of the `vagrant` driver under which it receives the settings of the compute type `docker`.
 pub(crate) const DOCKER_SETTINGS_KEY: &str = "docker";
 
+/// The names of all built-in drivers, in alphabetical order.
 pub const DRIVERS: [&str; 10] = [
     "digitalocean",
     "docker",
@@ -160,7 +170,11 @@ pub const DRIVERS: [&str; 10] = [
     "vultr",
 ];
 
-/// Refuses a compute type whose `driver` cannot create machines on `platform`.
+/// Checks that `driver` can create machines when raptor runs on `platform`.
+///
+/// # Errors
+///
+/// Fails for the `local` driver on any platform but Linux.
 pub fn check_platform(
     platform: Platform,
     compute_type: &str,
@@ -172,96 +186,105 @@ pub fn check_platform(
     Err(ComputeError::new(compute_type, None, "create machines", ComputeCause::NeedsLinux))
 }
 
-/// Decrypts secrets of the cluster by name.
+/// A function that looks up a secret of the cluster by name, and returns its decrypted value.
 pub type SecretLookup =
     Arc<dyn Fn(&str) -> Result<Zeroizing<String>, SecretLookupError> + Send + Sync>;
 
-/// Why a [`SecretLookup`] does not return a secret.
+/// The reason why a [`SecretLookup`] cannot return a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretLookupError {
+    /// The caller has no cluster, and therefore no secrets.
     #[error("there is no cluster here that could have a secret {name:?}")]
-    NoCluster { name: String },
+    NoCluster {
+        /// The name of the requested secret.
+        name: String,
+    },
+    /// The secret does not exist, or cannot be decrypted here.
     #[error(transparent)]
     Vault(#[from] VaultError),
 }
 
-/// For callers without a cluster.
+/// Returns a secret lookup that always fails, for callers that have no cluster.
 pub fn no_secrets() -> SecretLookup {
     Arc::new(|name| Err(SecretLookupError::NoCluster { name: name.to_owned() }))
 }
 
-/// Opens the compute type `compute_type`.
+/// Creates the driver for `compute_type`, without starting a process, sending a request or writing a file.
 ///
-/// `settings` is its part of the configuration: `driver` (default: the compute type's own name) and that
-/// driver's settings. `machines` is the folder of `local` machines; next to it are the user's plug-ins
-/// (`drivers`) and Vagrant's machines (`vagrant`). It starts, calls and writes nothing; `secrets` are
-/// decrypted when they are needed.
+/// `settings` is the compute type's part of the configuration: `driver`, which defaults to the compute type's
+/// name, and that driver's settings. `machines` is the directory of `local` machines. Its sibling directories hold
+/// the user's plug-ins (`drivers`) and Vagrant's machines (`vagrant`). `secrets` is only called when a secret is
+/// needed.
+///
+/// # Errors
+///
+/// Fails if the driver is unknown, or if the settings are not valid for it.
 pub fn open_with(
     compute_type: &str,
     settings: &Value,
     machines: &Path,
     secrets: SecretLookup,
 ) -> Result<Box<dyn Driver>, ComputeError> {
-    let refuse = |cause| ComputeError::new(compute_type, None, "read its settings", cause);
-    let wrong = |path: &str, message: &str| {
-        refuse(ComputeCause::Settings { path: path.to_owned(), message: message.to_owned() })
+    let reject = |cause| ComputeError::new(compute_type, None, "read its settings", cause);
+    let invalid_setting = |path: &str, message: &str| {
+        reject(ComputeCause::Settings { path: path.to_owned(), message: message.to_owned() })
     };
     let mut parameters = match settings {
         Value::Null => serde_json::Map::new(),
         Value::Object(parameters) => parameters.clone(),
-        _ => return Err(wrong(".", "expected an object")),
+        _ => return Err(invalid_setting(".", "expected an object")),
     };
     let driver = match parameters.remove("driver") {
         None => compute_type.to_owned(),
         Some(Value::String(driver)) => driver,
-        Some(_) => return Err(wrong("driver", "expected a string")),
+        Some(_) => return Err(invalid_setting("driver", "expected a string")),
     };
     match driver.as_str() {
         LOCAL_DRIVER => {
-            let LocalSettings {} = typed(parameters).map_err(refuse)?;
+            let LocalSettings {} = deserialize_settings(parameters).map_err(reject)?;
             Ok(Box::new(LocalDriver::new(compute_type, machines)))
         }
         "docker" => {
-            let settings: DockerSettings = typed(parameters).map_err(refuse)?;
-            settings.check().map_err(refuse)?;
+            let settings: DockerSettings = deserialize_settings(parameters).map_err(reject)?;
+            settings.check().map_err(reject)?;
             Ok(Box::new(DockerDriver::new(compute_type, settings)))
         }
         "plugin" => {
-            let settings: PluginSettings = typed(parameters).map_err(refuse)?;
-            settings.check().map_err(refuse)?;
-            let own = machines.with_file_name("drivers");
-            Ok(Box::new(PluginDriver::new(compute_type, settings, &own, secrets)))
+            let settings: PluginSettings = deserialize_settings(parameters).map_err(reject)?;
+            settings.check().map_err(reject)?;
+            let home_plugins = machines.with_file_name("drivers");
+            Ok(Box::new(PluginDriver::new(compute_type, settings, &home_plugins, secrets)))
         }
         POOL if compute_type != POOL => {
-            Err(wrong("driver", "only the compute type `pool` can use this driver"))
+            Err(invalid_setting("driver", "only the compute type `pool` can use this driver"))
         }
         POOL => {
-            let settings: PoolSettings = typed(parameters).map_err(refuse)?;
+            let settings: PoolSettings = deserialize_settings(parameters).map_err(reject)?;
             let known_hosts = machines.with_file_name("known_hosts");
             Ok(Box::new(PoolDriver::new(settings.hosts(), known_hosts, secrets)))
         }
         "vagrant" => {
             let docker = parameters.remove(DOCKER_SETTINGS_KEY);
             let docker = docker.and_then(|docker| serde_json::from_value(docker).ok());
-            let own: VagrantSettings = typed(parameters).map_err(refuse)?;
-            let settings = VagrantSettings { docker: docker.unwrap_or_default(), ..own };
-            settings.check().map_err(refuse)?;
+            let settings: VagrantSettings = deserialize_settings(parameters).map_err(reject)?;
+            let settings = VagrantSettings { docker: docker.unwrap_or_default(), ..settings };
+            settings.check().map_err(reject)?;
             let root = machines.with_file_name("vagrant");
             Ok(Box::new(VagrantDriver::new(compute_type, settings, &root)))
         }
         cloud if cloud::DRIVERS.contains(&cloud) => {
-            let settings: CloudSettings = typed(parameters).map_err(refuse)?;
-            settings.check().map_err(refuse)?;
+            let settings: CloudSettings = deserialize_settings(parameters).map_err(reject)?;
+            settings.check().map_err(reject)?;
             match cloud::open(compute_type, cloud, settings, secrets) {
                 Some(opened) => Ok(Box::new(opened)),
-                None => Err(refuse(ComputeCause::UnknownDriver { driver })),
+                None => Err(reject(ComputeCause::UnknownDriver { driver })),
             }
         }
-        _ => Err(refuse(ComputeCause::UnknownDriver { driver })),
+        _ => Err(reject(ComputeCause::UnknownDriver { driver })),
     }
 }
 
-fn typed<T: DeserializeOwned>(
+fn deserialize_settings<T: DeserializeOwned>(
     parameters: serde_json::Map<String, Value>,
 ) -> Result<T, ComputeCause> {
     serde_path_to_error::deserialize(Value::Object(parameters)).map_err(|error| {
@@ -272,48 +295,56 @@ fn typed<T: DeserializeOwned>(
     })
 }
 
+/// The regions, machine sizes and images that a provider offers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Catalog {
-    /// Regions, as `region` takes them.
+    /// The possible values of a compute type's `region` setting.
     pub regions: Vec<CatalogEntry>,
-    /// Sizes, as `size` takes them.
+    /// The possible values of a compute type's `size` setting.
     pub sizes: Vec<MachineSize>,
-    /// Images, as `image` takes them.
+    /// The possible values of a compute type's `image` setting.
     pub images: Vec<CatalogEntry>,
 }
 
+/// A region or an image that a provider offers.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CatalogEntry {
-    /// Its name in the configuration.
+    /// The identifier that selects this region or image in the configuration.
     pub name: String,
+    /// The provider's description for users, which may be empty.
     #[serde(default)]
     pub description: String,
 }
 
+/// A machine size that a provider offers, with its resources and price.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MachineSize {
-    /// Its name in the configuration.
+    /// The identifier that selects this size in the configuration.
     pub name: String,
+    /// The number of virtual CPUs.
     pub processors: u64,
+    /// The amount of memory in megabytes.
     pub memory_mb: u64,
-    /// Disk in GB; 0 if it has none of its own.
+    /// The size of the included disk in gigabytes, or 0 if no disk is included.
     #[serde(default)]
     pub disk_gb: u64,
-    /// Its price, if the provider publishes it.
+    /// The monthly price, or `None` if the provider does not publish it.
     #[serde(default)]
     pub price: Option<Price>,
 }
 
-/// A price for one month, before taxes if the provider says so.
+/// The price of running one machine for a month. It excludes taxes if the provider lists net prices.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Price {
+    /// The amount per month, in units of `currency`.
     pub monthly: f64,
-    /// The currency's code, such as `USD`.
+    /// The code of the currency, such as `USD`.
     pub currency: String,
 }
 
 impl Catalog {
+    /// Sorts regions and images by name, and sizes by price. Sizes without a price come last.
     pub fn sorted(mut self) -> Self {
         self.regions.sort();
         self.images.sort();
@@ -326,22 +357,39 @@ impl Catalog {
     }
 }
 
-/// The step in which a cloud is asked whether a machine exists, before it is asked to create it.
+/// The name of the step that checks whether a machine already exists at a cloud provider, before creating it.
 pub(crate) const LOOK_FIRST: &str = "find it";
 
-/// A step of a driver that failed. The cause is its source.
+/// A failed step inside a driver. The driver adds the names of the compute type and the machine to make a
+/// [`ComputeError`].
+struct FailedStep {
+    /// The step as a phrase that completes "could not ...".
+    step: &'static str,
+    cause: ComputeCause,
+}
+
+impl FailedStep {
+    fn new(step: &'static str, cause: ComputeCause) -> Self {
+        Self { step, cause }
+    }
+}
+
+/// The failure of one step of a driver, displayed as `docker: machine web-1: could not start the container`.
 #[derive(Debug, thiserror::Error)]
 pub struct ComputeError {
+    /// The name of the compute type whose driver has failed.
     pub compute_type: String,
+    /// The affected machine, or `None` if the step did not concern a particular machine.
     pub machine: Option<Name>,
-    /// The step as an infinitive: `start the container`.
+    /// The step as a phrase that completes "could not ...", such as `start the container`.
     pub step: &'static str,
+    /// The underlying reason for the failure.
     #[source]
     pub cause: Box<ComputeCause>,
 }
 
 impl ComputeError {
-    /// `compute_type` could not do `step` for `machine` because of `cause`.
+    /// Creates an error that says that `compute_type` could not perform `step` for `machine`.
     pub fn new(
         compute_type: &str,
         machine: Option<&Name>,
@@ -352,11 +400,12 @@ impl ComputeError {
         Self { compute_type, machine: machine.cloned(), step, cause: Box::new(cause) }
     }
 
+    /// Returns advice for the user on how to fix the problem.
     pub fn hint(&self) -> String {
         self.cause.hint()
     }
 
-    /// False if the step says no more than that a machine was to be created or destroyed.
+    /// Returns whether the step tells the user more than that a machine was to be found, created or destroyed.
     pub(crate) fn is_step_specific(&self) -> bool {
         !matches!(
             self.step,
@@ -375,48 +424,75 @@ impl fmt::Display for ComputeError {
     }
 }
 
+/// The reason why a step of a driver has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ComputeCause {
+    /// The compute type names a driver that does not exist.
     #[error("{driver:?} is not a driver ({})", DRIVERS.join(", "))]
-    UnknownDriver { driver: String },
+    UnknownDriver {
+        /// The name that the compute type gives as its driver.
+        driver: String,
+    },
+    /// A setting of the compute type is invalid.
     #[error("{path}: {message}")]
     Settings {
-        /// The setting's path, `.` for all of them.
+        /// The path of the setting within the compute type, or `.` for the settings as a whole.
         path: String,
+        /// An explanation of what is wrong with the setting.
         message: String,
     },
+    /// A part of the machine request is invalid, or cannot be generated.
     #[error("{what} {why}")]
-    Request { what: &'static str, why: &'static str },
-    /// Something else has the machine's name or folder.
+    Request {
+        /// The subject of the message, such as "the list of authorized keys".
+        what: &'static str,
+        /// The rest of the message, such as "is longer than 64 KiB".
+        why: &'static str,
+    },
+    /// The name or directory that the machine needs already belongs to something else.
     #[error("{holder} is already in use by something else")]
     NameTaken {
-        /// The container's name, or the folder.
+        /// A description of the conflicting container, server or directory.
         holder: String,
     },
-    /// The machine was created and stopped before its sshd answered.
+    /// The machine was created, but stopped before its sshd was ready.
     #[error("it stopped while booting: {console}")]
     DidNotBoot {
-        /// Its last lines.
+        /// The last lines of the machine's console output.
         console: String,
     },
+    /// The container is running, but this host cannot connect to its sshd.
     #[error("the container runs, but this computer cannot reach {address}: {why}")]
     ContainerUnreachable {
+        /// The address to which the connection failed.
         address: IpAddr,
-        /// Known problems of the engine's setup.
+        /// The likely reasons, such as known problems in the setup of the Docker engine.
         why: String,
     },
+    /// Vagrant or its provider has failed, or cannot be used.
     #[error("{problem}")]
-    Vagrant { problem: String, hint: String },
+    Vagrant {
+        /// A description of what went wrong.
+        problem: String,
+        /// Advice for the user on how to fix the problem.
+        hint: String,
+    },
+    /// The `local` driver was used on a platform other than Linux.
     #[error("its machines are processes on this computer, and a Mac cannot be a member")]
     NeedsLinux,
+    /// A request to a cloud provider's API has failed.
     #[error(transparent)]
     Cloud(#[from] CloudCause),
+    /// A call to a driver plug-in has failed.
     #[error(transparent)]
     Plugin(#[from] PluginCause),
+    /// An operation on a spare host of the pool has failed.
     #[error(transparent)]
     Pool(#[from] PoolError),
+    /// A Docker command has failed.
     #[error(transparent)]
     Docker(#[from] DockerError),
+    /// A file operation or a process on this host has failed or timed out.
     #[error(transparent)]
     System(#[from] SystemError),
 }
@@ -436,6 +512,7 @@ impl ComputeCause {
         SystemError::TimedOut { what, after }.into()
     }
 
+    /// Returns advice for the user on how to fix the problem.
     pub fn hint(&self) -> String {
         match self {
             Self::UnknownDriver { .. } => {

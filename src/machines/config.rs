@@ -1,5 +1,5 @@
-//! The configuration. Its layers, their merge, schema and validation, the modules, and the paths in
-//! a home folder.
+//! The configuration: its layers and how they are merged, its schema and validation, the modules, and the
+//! paths in raptor's home directory.
 
 pub mod artefact_store;
 pub mod durations;
@@ -21,7 +21,8 @@ pub use error::{ConfigError, Problem, Severity};
 pub use home::Home;
 pub use identity_file::IdentityFileError;
 pub use load::{LayerName, LoadedConfig};
-pub use module::manifest::{ModuleStep, PlacedFile, Script};
+pub use module::manifest::Script;
+pub(crate) use module::manifest::{ModuleStep, PlacedFile};
 pub use module::{InlineModule, Modules, ProvisioningModule};
 pub use schema::{
     ARTEFACT_BYTES_MAX, ARTEFACTS_MAX, AcceptConfig, Artefact, BackupConfig, BackupTarget,

@@ -1,14 +1,14 @@
-//! What all cloud drivers have in common. Each provider has a file of its own for the rest.
+//! The logic that all cloud drivers share. The API of each provider is in its own submodule.
 //!
-//! A machine gets the id of its request as a tag or label when it is created. So after an unclear answer, the
-//! driver looks for the tag before it tries again. If a provider creates two machines all the same, the older
-//! one stays.
+//! A machine gets the id of its request as a tag or label when it is created. So if the outcome of a request is
+//! unknown, the driver looks for the tag before it tries again. If a provider nevertheless creates two machines,
+//! the older machine is kept.
 
 pub(crate) mod api;
 pub(crate) mod client;
 mod digitalocean;
 pub(crate) mod ec2;
-pub mod error;
+pub(crate) mod error;
 mod hetzner;
 mod linode;
 pub(crate) mod tags;
@@ -41,37 +41,42 @@ use crate::compute::cloud::linode::Linode;
 use crate::compute::cloud::tags::{TagFilter, Tags};
 use crate::compute::cloud::vultr::Vultr;
 use crate::compute::{
-    Availability, Catalog, ComputeCause, ComputeError, Driver, LOOK_FIRST, SecretLookup,
+    Availability, Catalog, ComputeCause, ComputeError, Driver, FailedStep, LOOK_FIRST, SecretLookup,
 };
 
+/// The names of the drivers for cloud providers.
 pub const DRIVERS: [&str; 5] = ["digitalocean", "ec2", "hetzner", "linode", "vultr"];
 
-/// Number of locks: two creations of the same machine request wait for each other.
+/// The number of locks over which machine requests are spread. Operations on the same request share a lock.
 const LOCKS: usize = 64;
 
-/// Most attempts to create a machine when the provider fails and no machine appears.
+/// The maximum number of attempts to create a machine if the provider fails and no machine appears.
 const CREATE_ATTEMPTS_MAX: u32 = 3;
 
+/// The progress of destroying a machine at the provider.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DestroyState {
-    /// The provider was asked, first at this time.
-    Asked(Instant),
-    /// The provider confirmed it, or has not known the machine for long enough.
+    /// The deletion was first requested at this time, and is not confirmed yet.
+    Requested(Instant),
+    /// The provider has confirmed the deletion, or has not known the machine for long enough.
     Certain,
 }
 
-pub struct CloudDriver {
+/// The driver for any cloud provider. It copes with lost responses and with lists that lag behind.
+pub(crate) struct CloudDriver {
     compute_type: String,
     provider: Box<dyn CloudApi>,
     policy: RetryPolicy,
-    /// Requested machines that have not appeared yet, and since when.
+    /// When each machine that has not appeared at the provider yet was last requested.
     requested: Mutex<BTreeMap<RequestId, Instant>>,
-    /// Destroyed machines by id: the provider may still list them for a while.
+    /// The machines that this driver has deleted, keyed by id. The provider may still list them for a while.
     destroyed: Mutex<BTreeMap<String, DestroyState>>,
+    /// The locks that serialise creating and destroying the machine of one request.
     locks: [tokio::sync::Mutex<()>; LOCKS],
 }
 
-pub fn open(
+/// Creates the cloud driver called `driver` for `compute_type`. Returns `None` if there is no such cloud driver.
+pub(super) fn open(
     compute_type: &str,
     driver: &str,
     settings: CloudSettings,
@@ -141,12 +146,12 @@ impl Driver for CloudDriver {
     }
 
     async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError> {
-        let made = self.make(spec).await;
-        made.map_err(|(step, cause)| self.error(Some(&spec.name), step, cause))
+        let result = self.create_machine(spec).await;
+        result.map_err(|FailedStep { step, cause }| self.error(Some(&spec.name), step, cause))
     }
 
     async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError> {
-        let found = self.of_request(request_id).await;
+        let found = self.servers_of_request(request_id).await;
         let fail = |cause: CloudCause| self.error(None, "find a machine", cause.into());
         let found = found.map_err(fail)?;
         Ok(found.iter().find(|server| !self.is_destroyed(server)).map(machine_of))
@@ -155,7 +160,7 @@ impl Driver for CloudDriver {
     async fn list(&self, cluster: ClusterId) -> Result<Vec<Machine>, ComputeError> {
         let found = self.tagged(TagFilter::Cluster(cluster)).await;
         let fail = |cause: CloudCause| self.error(None, "list the machines", cause.into());
-        // Oldest first: of two machines for one request, the older one stays.
+        // The list is sorted by age, so of two machines for one request the older one is reported.
         let mut machines: Vec<Machine> = Vec::new();
         for server in found.map_err(fail)? {
             let is_known = machines.iter().any(|known| known.request_id == server.tags.request_id);
@@ -188,14 +193,17 @@ impl CloudDriver {
         lock(&self.destroyed)
     }
 
-    /// Asks the provider once to destroy a machine. Returns whether that is certain: an unknown machine may
-    /// still appear, and is only gone when it stays unknown.
+    /// Sends one request to delete the machine `id`, and returns whether the deletion is now certain.
+    ///
+    /// A machine that the provider does not know may still appear, so it only counts as deleted if it stays unknown.
     async fn delete(&self, id: &str) -> Result<bool, CloudCause> {
-        let first =
-            *self.destroyed().entry(id.to_owned()).or_insert(DestroyState::Asked(Instant::now()));
+        let first = *self
+            .destroyed()
+            .entry(id.to_owned())
+            .or_insert(DestroyState::Requested(Instant::now()));
         let was_known = self.provider.delete(id).await?;
         let stayed_unknown = match first {
-            DestroyState::Asked(since) => since.elapsed() >= self.policy.settle,
+            DestroyState::Requested(since) => since.elapsed() >= self.policy.settle,
             DestroyState::Certain => true,
         };
         let is_certain = was_known || stayed_unknown;
@@ -205,35 +213,36 @@ impl CloudDriver {
         Ok(is_certain)
     }
 
-    /// Destroys a machine and waits until that is certain.
-    async fn end(&self, id: &str) -> Result<(), CloudCause> {
+    /// Deletes the machine `id`, and repeats the request until the deletion is certain.
+    async fn delete_until_certain(&self, id: &str) -> Result<(), CloudCause> {
         while !self.delete(id).await? {
             tokio::time::sleep(self.policy.poll).await;
         }
         Ok(())
     }
 
-    /// Machines that are not being destroyed. If the end of one is uncertain, it is destroyed first:
-    /// otherwise it could disappear while somebody uses it.
+    /// Returns the servers in `found` that this driver has not started to delete.
+    ///
+    /// An unconfirmed deletion is completed first, because that machine could otherwise disappear while in use.
     async fn without_destroyed(&self, found: Vec<Server>) -> Result<Vec<Server>, CloudCause> {
-        let mut without_destroyed = Vec::new();
+        let mut remaining = Vec::new();
         for server in found {
-            let end = self.destroyed().get(&server.id).copied();
-            match end {
-                None => without_destroyed.push(server),
+            let state = self.destroyed().get(&server.id).copied();
+            match state {
+                None => remaining.push(server),
                 Some(DestroyState::Certain) => {}
-                Some(DestroyState::Asked(_)) => self.end(&server.id).await?,
+                Some(DestroyState::Requested(_)) => self.delete_until_certain(&server.id).await?,
             }
         }
-        Ok(without_destroyed)
+        Ok(remaining)
     }
 
     fn is_destroyed(&self, server: &Server) -> bool {
         self.destroyed().get(&server.id) == Some(&DestroyState::Certain)
     }
 
-    /// The machines of a request, oldest first. If one was requested a moment ago, waits for it to appear.
-    async fn of_request(&self, request_id: RequestId) -> Result<Vec<Server>, CloudCause> {
+    /// Returns the servers of a request, oldest first. If one was requested a moment ago, waits for it to appear.
+    async fn servers_of_request(&self, request_id: RequestId) -> Result<Vec<Server>, CloudCause> {
         loop {
             let found = self.tagged(TagFilter::Request(request_id)).await?;
             let since = self.requested().get(&request_id).copied();
@@ -245,6 +254,7 @@ impl CloudDriver {
         }
     }
 
+    /// Returns the servers that match `filter` and are not being removed, oldest first.
     async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
         let mut found = self.provider.tagged(filter).await?;
         // Do not rely on the provider's filter.
@@ -253,20 +263,22 @@ impl CloudDriver {
         Ok(found)
     }
 
-    async fn make(&self, spec: &MachineSpec) -> Result<Machine, (&'static str, ComputeCause)> {
+    /// Creates the machine for `spec`, or finds the one that exists for its request, and waits until it is running.
+    async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, FailedStep> {
         let _one_at_a_time = self.lock_of(spec.request_id).lock().await;
-        let found = self.of_request(spec.request_id).await;
+        let found = self.servers_of_request(spec.request_id).await;
         let found = match found {
             Ok(found) => self.without_destroyed(found).await,
             Err(cause) => Err(cause),
         };
-        let found = found.map_err(|cause| (LOOK_FIRST, ComputeCause::from(cause)))?;
+        let found =
+            found.map_err(|cause| FailedStep::new(LOOK_FIRST, ComputeCause::from(cause)))?;
         let (id, is_new) = match found.first() {
             Some(server) => (server.id.clone(), false),
             None => (self.request_machine(spec).await?, true),
         };
-        let made = self.until_it_runs(spec, &id).await;
-        let settled = match made {
+        let result = self.wait_until_running(spec, &id).await;
+        let settled = match result {
             Ok(()) => self.remove_duplicates(spec).await,
             Err(cause) => Err(cause),
         };
@@ -276,25 +288,23 @@ impl CloudDriver {
                 Ok(machine_of(&server))
             }
             Err(cause) => {
-                // An older machine belongs to another call and may be in use.
+                // A machine that existed before belongs to another call and may be in use.
                 if is_new {
                     self.abandon(spec, &id).await;
                 }
-                Err(("create it", cause))
+                Err(FailedStep::new("create it", cause))
             }
         }
     }
 
-    /// Requests a machine until there is one, and returns its id.
-    async fn request_machine(
-        &self,
-        spec: &MachineSpec,
-    ) -> Result<String, (&'static str, ComputeCause)> {
+    /// Asks the provider to create a machine, and returns its id. If the outcome is unknown, this looks for the machine
+    /// before it asks again.
+    async fn request_machine(&self, spec: &MachineSpec) -> Result<String, FailedStep> {
         let step = "request it";
-        let request = create_request(spec).map_err(|cause| (step, cause))?;
+        let request = create_request(spec).map_err(|cause| FailedStep::new(step, cause))?;
         let mut last = None;
         for _ in 0..CREATE_ATTEMPTS_MAX {
-            // Before the request, since it may be interrupted at any point.
+            // Record the request before sending it, because this future may be dropped at any point.
             self.requested().insert(spec.request_id, Instant::now());
             let cause = match self.provider.create(&request).await {
                 Ok(id) => return Ok(id),
@@ -302,23 +312,23 @@ impl CloudDriver {
             };
             if !cause.is_uncertain() && !matches!(cause, CloudCause::Taken { .. }) {
                 self.requested().remove(&spec.request_id);
-                return Err((step, cause.into()));
+                return Err(FailedStep::new(step, cause.into()));
             }
             tracing::debug!(request_id = %spec.request_id, %cause, "checking whether it was created");
             self.requested().insert(spec.request_id, Instant::now());
-            let found = self.of_request(spec.request_id).await;
-            let found = found.map_err(|cause| (step, ComputeCause::from(cause)))?;
+            let found = self.servers_of_request(spec.request_id).await;
+            let found = found.map_err(|cause| FailedStep::new(step, ComputeCause::from(cause)))?;
             if let Some(server) = found.iter().find(|server| !self.is_destroyed(server)) {
                 return Ok(server.id.clone());
             }
             last = Some(cause);
         }
         let cause = last.unwrap_or(CloudCause::Lost { what: "does not appear at the provider" });
-        Err((step, cause.into()))
+        Err(FailedStep::new(step, cause.into()))
     }
 
-    /// Waits until a machine runs and has an address.
-    async fn until_it_runs(&self, spec: &MachineSpec, id: &str) -> Result<(), ComputeCause> {
+    /// Waits until the server `id` is running and has an address.
+    async fn wait_until_running(&self, spec: &MachineSpec, id: &str) -> Result<(), ComputeCause> {
         let start = Instant::now();
         let mut was_seen = false;
         loop {
@@ -347,7 +357,7 @@ impl CloudDriver {
         }
     }
 
-    /// Keeps the oldest of several machines for one request, destroys the others, and returns it.
+    /// Destroys all but the oldest server of the request in `spec`, and returns the oldest once it is running.
     async fn remove_duplicates(&self, spec: &MachineSpec) -> Result<Server, ComputeCause> {
         let list = || async {
             let found = self.tagged(TagFilter::Request(spec.request_id)).await?;
@@ -373,32 +383,33 @@ impl CloudDriver {
         };
         for surplus in found {
             tracing::warn!(request_id = %spec.request_id, id = surplus.id, "destroying a duplicate machine");
-            self.end(&surplus.id).await?;
+            self.delete_until_certain(&surplus.id).await?;
         }
         if oldest.state == ServerState::Running && !oldest.addresses.is_empty() {
             return Ok(oldest);
         }
-        // Another machine is older than the one that became ready.
-        self.until_it_runs(spec, &oldest.id).await?;
+        // The oldest server is not the one that has become ready, so wait for it too.
+        self.wait_until_running(spec, &oldest.id).await?;
         let server = self.provider.server(&oldest.id).await?;
         server.ok_or_else(|| CloudCause::Lost { what: "disappeared during creation" }.into())
     }
 
-    /// Destroys a machine that could not be finished. If that fails, its tags identify it later.
+    /// Destroys a machine whose creation has failed. If that fails too, the machine can be found later by its tags.
     async fn abandon(&self, spec: &MachineSpec, id: &str) {
         let is_ours = |server: &Server| {
             server.tags.request_id == spec.request_id && server.tags.cluster == spec.cluster
         };
         match self.provider.server(id).await {
             Ok(Some(server)) if !is_ours(&server) => return,
-            // The id comes from the answer to our own request.
+            // Even if the lookup fails, the id comes from the response to our own request.
             _ => {}
         }
-        if let Err(cause) = self.end(id).await {
+        if let Err(cause) = self.delete_until_certain(id).await {
             tracing::warn!(request_id = %spec.request_id, id, %cause, "could not destroy the machine");
         }
     }
 
+    /// Deletes all servers with the request id and the cluster of `machine`, and waits until they are gone.
     async fn remove(&self, machine: &Machine) -> Result<(), ComputeCause> {
         let _one_at_a_time = self.lock_of(machine.request_id).lock().await;
         let is_ours = |server: &Server| {
@@ -408,10 +419,12 @@ impl CloudDriver {
         let start = Instant::now();
         let mut asked_at: Option<Instant> = None;
         loop {
-            let mut left = self.of_request(machine.request_id).await?;
+            let mut left = self.servers_of_request(machine.request_id).await?;
             if !left.iter().any(|server| server.id == machine.id) {
-                // A list may be outdated.
-                left.extend(self.provider.server(&machine.id).await?);
+                // The provider's list may be outdated, so also look the server up by its id.
+                if let Some(server) = self.provider.server(&machine.id).await? {
+                    left.push(server);
+                }
             }
             left.retain(|server| is_ours(server) && server.state != ServerState::Gone);
             if left.is_empty() {
@@ -440,6 +453,7 @@ impl CloudDriver {
     }
 }
 
+/// Builds the request to the provider for `spec`, including a newly generated SSH host key.
 fn create_request(spec: &MachineSpec) -> Result<CreateRequest<'_>, ComputeCause> {
     let mut seed = Zeroizing::new([0; 32]);
     getrandom::fill(seed.as_mut_slice()).map_err(|_| ComputeCause::Request {
@@ -457,62 +471,69 @@ fn create_request(spec: &MachineSpec) -> Result<CreateRequest<'_>, ComputeCause>
     Ok(CreateRequest { spec, name, tags, user_data: user_data::cloud_config(spec, &key)? })
 }
 
+/// The settings of a compute type whose driver is a cloud provider: `digitalocean`, `ec2`, `hetzner`, `linode` or
+/// `vultr`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-pub struct CloudSettings {
-    /// The API's address, if it is not the provider's own.
+pub(crate) struct CloudSettings {
+    /// The base URL of the provider's API, if you do not want to use the official one. It must begin with `https://`,
+    /// unless it points to a loopback address.
     pub api: Option<String>,
-    /// The cluster's secret with the token, if the environment has none.
+    /// The name of the cluster secret that contains the API token. It is used if the provider's environment variable
+    /// for the token is not set.
     pub token_secret: Option<String>,
-    /// A file of mode 0600 with the token, if there is none in the environment or the secret.
+    /// The path of a file with mode 0600 that contains the API token. It is used if neither the provider's environment
+    /// variable nor `token_secret` is set.
     pub token_file: Option<PathBuf>,
-    /// Where the machines run; `raptor compute catalog` lists the regions.
+    /// The region in which the machines are created. `raptor compute catalog` lists the regions.
     pub region: String,
-    /// Their size; `raptor compute catalog` lists the sizes.
+    /// The provider's name for the size of the machines. `raptor compute catalog` lists the sizes.
     pub size: String,
-    /// Their image: a name, or the provider's id.
+    /// The operating system image of the machines, given by its name or by the provider's id.
     pub image: String,
-    /// Their private network (VPC, subnet).
+    /// The id of the private network (a VPC or a subnet) to which the machines are attached.
     pub network: Option<String>,
-    /// Their firewall or security group.
+    /// The id of the firewall or security group to which the machines are assigned.
     pub firewall: Option<String>,
-    /// Whether they get an IPv6 address.
+    /// Whether the machines get an IPv6 address.
     pub ipv6: bool,
-    /// More tags for them, besides raptor's own.
+    /// The tags that the machines get at the provider, in addition to raptor's own tags.
     pub tags: Vec<String>,
-    /// Milliseconds until a new machine must accept an SSH login.
+    /// The time within which a new machine must accept an SSH login, in milliseconds. The default is 300000 (five
+    /// minutes).
     pub boot_timeout_ms: Option<u64>,
 }
 
-/// Enough for the slowest provider on a bad day.
-pub const BOOT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
+/// The default time that a new machine may take to boot, which is enough for the slowest provider on a bad day.
+pub(crate) const BOOT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 
 impl CloudSettings {
     fn boot_timeout(&self) -> Duration {
         self.boot_timeout_ms.map_or(BOOT_TIMEOUT_DEFAULT, Duration::from_millis)
     }
 
-    /// Refuses invalid settings, and an API address that would transmit the token unencrypted.
+    /// Rejects a malformed region, size or image, and an API URL to which the token would be sent unencrypted.
     pub(crate) fn check(&self) -> Result<(), ComputeCause> {
-        let refuse = |path: &str, message: String| {
+        let reject = |path: &str, message: String| {
             Err(ComputeCause::Settings { path: path.to_owned(), message })
         };
         for (path, value) in
             [("region", &self.region), ("size", &self.size), ("image", &self.image)]
         {
-            let sound = |character: char| !character.is_whitespace() && !character.is_control();
-            if value.is_empty() || !value.chars().all(sound) {
-                return refuse(path, format!("{value:?} is not a valid {path}"));
+            let is_allowed =
+                |character: char| !character.is_whitespace() && !character.is_control();
+            if value.is_empty() || !value.chars().all(is_allowed) {
+                return reject(path, format!("{value:?} is not a valid {path}"));
             }
         }
         let Some(api) = &self.api else { return Ok(()) };
         let Ok(url) = reqwest::Url::parse(api) else {
-            return refuse("api", format!("{api:?} is not a URL"));
+            return reject("api", format!("{api:?} is not a URL"));
         };
         if url.scheme() != "https" && !(url.scheme() == "http" && is_loopback(&url)) {
             let why = "expected https://, to protect the token; http:// is only allowed for this computer";
-            return refuse("api", why.to_owned());
+            return reject("api", why.to_owned());
         }
         Ok(())
     }

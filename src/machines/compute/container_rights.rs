@@ -6,13 +6,15 @@ use raptor_model::{Need, Needs};
 const DROP_SYS_RESOURCE: &str = "--cap-drop=SYS_RESOURCE";
 const TUN_DEVICE: &str = "--device=/dev/net/tun";
 
-/// The mesh's addresses are IPv6. A program reaches its own member's address only if loopback has IPv6 too.
+/// The option that enables IPv6 in a container. The mesh uses IPv6 addresses, and a process can only reach its own
+/// member's address if the loopback interface has IPv6 too.
 const ENABLE_IPV6: &str = "--sysctl=net.ipv6.conf.all.disable_ipv6=0";
 
 /// The options that the mesh's interface needs. They grant no rights outside the container's network.
 const NETWORK: [&str; 3] = ["--cap-add=NET_ADMIN", TUN_DEVICE, ENABLE_IPV6];
 
-/// An engine that is itself in a container often lacks `SYS_RESOURCE`, and so cannot grant `--privileged`.
+/// The options that let a container run containers itself. They replace `--privileged`, which an engine inside a
+/// container often cannot grant because it lacks `SYS_RESOURCE`.
 const NESTING: [&str; 11] = [
     "--cap-add=ALL",
     DROP_SYS_RESOURCE,
@@ -22,14 +24,15 @@ const NESTING: [&str; 11] = [
     "--security-opt=systempaths=unconfined",
     "--device-cgroup-rule=a *:* rwm",
     TUN_DEVICE,
-    // An overlay cannot be on an overlay.
+    // An overlay file system cannot be stacked on another overlay file system.
     "--volume=/var/lib/docker",
-    // The engine must not find the processes of the last boot there.
+    // The inner engine must not find the state of processes from the previous boot.
     "--tmpfs=/run/docker",
     "--tmpfs=/run/containerd",
 ];
 
-pub fn run_arguments(needs: &Needs) -> Vec<&'static str> {
+/// Returns the options of `docker run` that grant the privileges in `needs`.
+pub(super) fn run_arguments(needs: &Needs) -> Vec<&'static str> {
     match (needs.contains(&Need::Nesting), needs.contains(&Need::Network)) {
         (true, true) => [NESTING.as_slice(), &[ENABLE_IPV6]].concat(),
         (true, false) => NESTING.to_vec(),
@@ -38,10 +41,11 @@ pub fn run_arguments(needs: &Needs) -> Vec<&'static str> {
     }
 }
 
-/// The argument that an engine has rejected with `refusal`, if the machine works without that argument.
+/// Returns the option that the engine's error message `refusal` complains about, if the machine also works without
+/// that option.
 ///
 /// An engine inside a container cannot drop a capability that it lacks, and may have no TUN device.
-pub fn dispensable_argument(needs: &Needs, refusal: &str) -> Option<&'static str> {
+pub(super) fn dispensable_argument(needs: &Needs, refusal: &str) -> Option<&'static str> {
     if refusal.contains("CAP_SYS_RESOURCE") {
         Some(DROP_SYS_RESOURCE)
     } else if refusal.contains("/dev/net/tun") && !needs.contains(&Need::Network) {

@@ -1,7 +1,7 @@
-//! Driver `docker`: a machine is a container with an sshd, reached at its address or at a published port.
+//! The `docker` driver. A machine is a container with an sshd, reached at its address or at a published port.
 //!
-//! raptor runs the Docker command-line client (`docs/decisions/0002-docker-through-its-cli.md`). A
-//! container's name is `raptor-<request id>`, so the engine itself prevents two for one request.
+//! raptor runs the Docker command-line client (`docs/decisions/0002-docker-through-its-cli.md`). A container is
+//! named `raptor-<request id>`, so the engine itself prevents two containers for one request.
 
 mod container;
 mod published_ssh;
@@ -27,7 +27,7 @@ use tokio::time::timeout;
 
 use crate::compute::docker::container::Container;
 use crate::compute::{
-    Availability, ComputeCause, ComputeError, Driver, container_rights, host_key_parser,
+    Availability, ComputeCause, ComputeError, Driver, FailedStep, container_rights, host_key_parser,
 };
 use crate::config::Home;
 use crate::ssh::InstallPaths;
@@ -35,10 +35,10 @@ use crate::ssh::InstallPaths;
 pub(super) use container::CLUSTER_LABEL;
 pub use service_containers::remove_service_containers;
 
-/// The first process of a container.
+/// The shell script that a machine's container runs as its main process, which starts sshd.
 pub(super) const BOOT_SCRIPT: &str = include_str!("../../../compute_types/docker/boot.sh");
 
-/// Waits until sshd answers, at most `$1` times 20 ms, and prints the host keys.
+/// A shell script that waits until sshd is ready, at most `$1` times 20 ms, and then prints the host keys.
 const HOST_KEYS_SCRIPT: &str = "\
 tries=0
 until [ -s /run/sshd.pid ]; do
@@ -48,49 +48,55 @@ until [ -s /run/sshd.pid ]; do
 done
 cat /etc/ssh/ssh_host_*_key.pub";
 
-/// The last line that [`BOOT_SCRIPT`] prints, after the host keys: sshd answers.
-const ANSWERS: &str = "raptor: sshd answers";
+/// The line that [`BOOT_SCRIPT`] prints after the host keys, once sshd is ready.
+const SSHD_READY_LINE: &str = "raptor: sshd answers";
 
-/// 30 s for a new machine: its sshd answers in under one second on an idle computer.
+/// The number of 20 ms polls (30 s) to wait for the sshd of a new machine. An idle host needs less than a second.
 const BOOT_TRIES: &str = "1500";
+
+/// How long to follow the log of a new container while waiting for [`SSHD_READY_LINE`].
 const LOG_TIMEOUT: Duration = Duration::from_secs(30);
-/// An older machine booted long ago, or is not ready at all.
+
+/// The number of 20 ms polls (1 s) to wait for the sshd of an existing machine, which has either booted long ago
+/// or is not ready at all.
 const CHECK_TRIES: &str = "50";
 
-/// How long a container that another process is creating for the same request may take to appear.
+/// How long to wait for another process that is creating or removing the same container.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Containers to read host keys from at the same time.
+/// The maximum number of containers whose host keys are read concurrently.
 const CONCURRENT_CHECKS: usize = 8;
 
-/// All keys together; a line of `authorized_keys` has some hundred bytes.
+/// The maximum total size of a machine's authorized keys, in bytes. One key has a few hundred bytes.
 const AUTHORIZED_KEYS_SIZE_MAX: usize = 64 * 1024;
 
-/// The environment variable with the authorized keys for [`BOOT_SCRIPT`].
+/// The environment variable that passes the authorized keys to [`BOOT_SCRIPT`].
 pub(super) const AUTHORIZED_KEYS_VARIABLE: &str = "RAPTOR_AUTHORIZED_KEYS";
 
-/// A machine's disk may be large.
-const IMAGE_TIMEOUT: Duration = Duration::from_secs(900);
+/// The timeout for `docker commit`, which is long because a machine's disk may be large.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// How long a new container may be unreachable: another one may have had its address a moment ago.
+/// How long a new container may stay unreachable. Another container may have had its address a moment ago.
 const REACH_TIMEOUT: Duration = Duration::from_secs(10);
 
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Since this version, engines report unknown system calls as missing (moby/moby #42681). Programs of Debian
-/// 12 and later cannot start threads under older ones.
-const THREADS_SINCE: [u64; 3] = [20, 10, 10];
+/// The oldest engine version that reports unknown system calls as missing (moby/moby #42681). Under older engines,
+/// processes of Debian 12 and later cannot start threads.
+const ENGINE_VERSION_MIN: [u64; 3] = [20, 10, 10];
 
 const DEFAULT_NETWORK: &str = "bridge";
 
+/// The driver that runs each machine as a Docker container.
 #[derive(Debug)]
-pub struct DockerDriver {
+pub(crate) struct DockerDriver {
     compute_type: String,
     client: DockerClient,
     image: DockerImage,
     settings: DockerSettings,
+    /// The cached result of detecting whether containers are only reachable through a published port.
     needs_published_ssh: OnceCell<bool>,
 }
 
@@ -107,35 +113,42 @@ impl DockerDriver {
         }
     }
 
-    /// Checks the image only if the engine lacks it: this saves one call for each machine.
-    async fn start(
-        &self,
-        spec: &MachineSpec,
-    ) -> Result<StartedContainer, (&'static str, ComputeCause)> {
-        let keys = joined_keys(&spec.authorized_keys).map_err(|cause| ("start it", cause))?;
-        let name = self.image.name().await.map_err(|cause| ("read its Dockerfile", cause))?;
-        let mut made = self.run(spec, &name, &keys).await;
-        if matches!(made, Err(ComputeCause::Docker(DockerError::ImageUnavailable { .. }))) {
-            self.image.ensure(&self.client).await.map_err(|cause| ("get its image", cause))?;
-            made = self.run(spec, &name, &keys).await;
+    /// Starts the container for `spec`, unless it exists already.
+    ///
+    /// The image is only pulled or built after the engine has reported it missing, which saves a call per machine.
+    async fn start(&self, spec: &MachineSpec) -> Result<StartedContainer, FailedStep> {
+        let keys = join_authorized_keys(&spec.authorized_keys)
+            .map_err(|cause| FailedStep::new("start it", cause))?;
+        let name = self
+            .image
+            .name()
+            .await
+            .map_err(|cause| FailedStep::new("read its Dockerfile", cause))?;
+        let mut result = self.run(spec, &name, &keys).await;
+        if matches!(result, Err(ComputeCause::Docker(DockerError::ImageUnavailable { .. }))) {
+            self.image
+                .ensure(&self.client)
+                .await
+                .map_err(|cause| FailedStep::new("get its image", cause))?;
+            result = self.run(spec, &name, &keys).await;
         }
-        match made {
+        match result {
             Ok(id) => Ok(StartedContainer::New(id)),
-            Err(ComputeCause::Docker(DockerError::NameTaken)) => Ok(StartedContainer::Before),
+            Err(ComputeCause::Docker(DockerError::NameTaken)) => Ok(StartedContainer::Existing),
             Err(cause) => {
                 self.remove_unstarted(spec).await;
-                Err(("start its container", cause))
+                Err(FailedStep::new("start its container", cause))
             }
         }
     }
 
-    /// Removes a container that was created and not started. Without force, a running one is never removed.
+    /// Removes a container that was created but not started. A running container stays, because there is no `--force`.
     async fn remove_unstarted(&self, spec: &MachineSpec) {
         let name = container_name(spec.request_id);
         let _ = self.client.run(DockerCommand::new(&["rm", "--volumes", &name])).await;
     }
 
-    /// Starts the container with the rights that this engine can grant, and returns its id.
+    /// Starts the container and returns its id. If the engine rejects an optional privilege, it retries without it.
     async fn run(
         &self,
         spec: &MachineSpec,
@@ -159,7 +172,7 @@ impl DockerDriver {
         }
     }
 
-    /// `docker run`; returns the container's id.
+    /// Runs `docker run` once with the privilege options `rights`, and returns the id of the container.
     async fn run_with(
         &self,
         spec: &MachineSpec,
@@ -171,37 +184,43 @@ impl DockerDriver {
         let labels = container::labels_for(spec);
         let mut arguments = vec!["run", "--detach", "--init", "--pull=never"];
         // Only the engine can remove a container after all processes of raptor were killed.
-        let ending = if spec.ends_at.is_some() { "--rm" } else { "--restart=unless-stopped" };
-        arguments.extend([ending, "--name", &name]);
+        let lifetime = if spec.ends_at.is_some() { "--rm" } else { "--restart=unless-stopped" };
+        arguments.extend([lifetime, "--name", &name]);
         arguments.extend(["--hostname", spec.name.as_str()]);
         arguments.extend(labels.iter().flat_map(|label| ["--label", label.as_str()]));
-        // Without a value, the client takes it from its own environment. So it does not appear on a command
-        // line.
+        // Without a value here, the client takes the keys from its own environment, so they do not appear on a
+        // command line.
         arguments.extend(["--env", AUTHORIZED_KEYS_VARIABLE]);
         if let Some(network) = &self.settings.network {
             arguments.extend(["--network", network]);
         }
         arguments.extend_from_slice(rights);
-        arguments.extend(self.publishes_ssh().await.then_some(published_ssh::PUBLISH));
+        if self.publishes_ssh().await {
+            arguments.push(published_ssh::PUBLISH);
+        }
         arguments.extend(self.settings.run_arguments.iter().map(String::as_str));
         arguments.extend(["--entrypoint", "/bin/sh", image, "-c", BOOT_SCRIPT]);
         let ends_at = spec.ends_at.map(|seconds| seconds.to_string());
-        arguments.extend(ends_at.iter().flat_map(|seconds| ["sh", seconds.as_str()]));
+        if let Some(seconds) = &ends_at {
+            arguments.extend(["sh", seconds.as_str()]);
+        }
+
         let variables = [(AUTHORIZED_KEYS_VARIABLE.to_owned(), keys.to_owned())];
-        let call = DockerCommand::new(&arguments).environment(&variables);
-        let answer = self.client.run(call).await?;
-        let text = String::from_utf8_lossy(&answer);
+        let command = DockerCommand::new(&arguments).environment(&variables);
+        let output = self.client.run(command).await?;
+        let text = String::from_utf8_lossy(&output);
         Ok(text.lines().last().unwrap_or_default().trim().to_owned())
     }
 
-    /// Waits until the sshd of a new container answers. If `is_new`, it follows the container's log, which
-    /// costs the engine a third of running a command inside.
-    async fn booted(
+    /// Waits until the sshd in the container `id` is ready, and returns the machine.
+    ///
+    /// If `is_new`, this follows the container's log, which costs the engine a third of running a command inside.
+    async fn wait_until_booted(
         &self,
         spec: &MachineSpec,
         id: &str,
         is_new: bool,
-    ) -> Result<Machine, (&'static str, ComputeCause)> {
+    ) -> Result<Machine, FailedStep> {
         let subject = [id];
         let keys = async {
             let console = if is_new { self.logged_host_keys(id).await } else { None };
@@ -213,33 +232,40 @@ impl DockerDriver {
         let (inspected, keys) = tokio::join!(self.inspect(&subject), keys);
         let keys = match keys {
             Ok(keys) => keys,
-            Err(cause) => return Err(("boot it", self.give_up(id, cause).await)),
+            Err(cause) => {
+                return Err(FailedStep::new(
+                    "boot it",
+                    self.remove_after_failed_boot(id, cause).await,
+                ));
+            }
         };
-        let container = inspected.map_err(|cause| ("inspect its container", cause))?.pop();
+        let container =
+            inspected.map_err(|cause| FailedStep::new("inspect its container", cause))?.pop();
         let machine = container.and_then(|container| container.machine(keys));
         machine.ok_or_else(|| {
             let holder = format!("container {}", container_name(spec.request_id));
-            ("inspect its container", ComputeCause::NameTaken { holder })
+            FailedStep::new("inspect its container", ComputeCause::NameTaken { holder })
         })
     }
 
-    /// Like [`Self::booted`], and removes a new container that cannot be reached.
-    async fn booted_in_reach(
+    /// Waits until a new container has booted and this host can connect to it. Removes the container if it cannot.
+    async fn wait_until_reachable(
         &self,
         spec: &MachineSpec,
         id: &str,
-    ) -> Result<Machine, (&'static str, ComputeCause)> {
-        let machine = self.booted(spec, id, true).await?;
-        if let Err(cause) = self.reach(&machine).await {
+    ) -> Result<Machine, FailedStep> {
+        let machine = self.wait_until_booted(spec, id, true).await?;
+        if let Err(cause) = self.wait_for_ssh_port(&machine).await {
             let _ = self.client.run(DockerCommand::new(&["rm", "--force", "--volumes", id])).await;
-            return Err(("reach its container", cause));
+            return Err(FailedStep::new("reach its container", cause));
         }
         Ok(machine)
     }
 
-    /// Removes a container that does not boot. Returns the end of its log, or else `seen`.
-    async fn give_up(&self, id: &str, seen: ComputeCause) -> ComputeCause {
-        let ended = self.has_ended(id).await;
+    /// Removes a container that has failed to boot, and returns the best explanation: the end of its log if it has
+    /// exited, and otherwise `original`.
+    async fn remove_after_failed_boot(&self, id: &str, original: ComputeCause) -> ComputeCause {
+        let ended = self.has_exited(id).await;
         let console =
             self.client.run_merged(DockerCommand::new(&["logs", "--tail", "12", id])).await;
         let _ = self.client.run(DockerCommand::new(&["rm", "--force", "--volumes", id])).await;
@@ -248,21 +274,21 @@ impl DockerDriver {
             Err(_) if self.inspect(&[id]).await.is_ok_and(|found| found.is_empty()) => {
                 ComputeCause::DidNotBoot { console: "without --ttl, its log is shown".to_owned() }
             }
-            _ => seen,
+            _ => original,
         }
     }
 
-    /// The name of its image, which the engine has afterwards.
+    /// Pulls or builds the machines' image if the engine lacks it, and returns the name of the image.
     pub(super) async fn ready_image(&self) -> Result<String, ComputeCause> {
         self.settings.check()?;
         self.image.ensure(&self.client).await?;
         self.image.name().await
     }
 
-    /// The host keys of a container in which somebody else started [`BOOT_SCRIPT`].
+    /// Waits for the sshd of a container that Vagrant has started with [`BOOT_SCRIPT`], and returns its host keys.
     pub(super) async fn wait_for_sshd(&self, id: &str) -> Result<Vec<String>, ComputeCause> {
         let keys = self.host_keys(id, BOOT_TRIES).await;
-        if keys.is_ok() || !self.has_ended(id).await {
+        if keys.is_ok() || !self.has_exited(id).await {
             return keys;
         }
         let arguments = ["logs", "--tail", "12", id];
@@ -270,9 +296,9 @@ impl DockerDriver {
         Err(ComputeCause::DidNotBoot { console })
     }
 
-    /// Reads the data notes in the container `id`, which need not run.
+    /// Reads the data notes in the container `id`, even if the container is stopped.
     pub(super) async fn read_data_notes(&self, id: &str) -> Result<Vec<DataNote>, ComputeCause> {
-        /// How Docker 20, later versions and Podman report a missing path or container.
+        /// The phrases with which Docker 20, later versions and Podman report a missing path or container.
         const MISSING: [&str; 3] =
             ["no such container", "could not find the file", "could not be found"];
 
@@ -290,14 +316,14 @@ impl DockerDriver {
         notes_in_archive(&archive).map_err(|error| ComputeCause::io("read", notes, error))
     }
 
-    /// Whether it ended at least once: the engine may have restarted it.
-    async fn has_ended(&self, id: &str) -> bool {
+    /// Returns whether the container is not running, or has exited before and was restarted by the engine.
+    async fn has_exited(&self, id: &str) -> bool {
         let found = self.inspect(&[id]).await.unwrap_or_default();
         found.iter().any(|found| found.state.status != "running" || found.restart_count > 0)
     }
 
-    /// Uses the container that an earlier call, or another process, created for the same request.
-    async fn adopt(&self, spec: &MachineSpec) -> Result<Machine, (&'static str, ComputeCause)> {
+    /// Starts and returns the container that an earlier call or another process has created for the same request.
+    async fn adopt(&self, spec: &MachineSpec) -> Result<Machine, FailedStep> {
         let step = "use the container that exists already";
         let holder = || format!("container {}", container_name(spec.request_id));
         let request = spec.request_id.to_string();
@@ -306,18 +332,18 @@ impl DockerDriver {
             found.map(|mut containers| containers.pop()).transpose()
         };
         let found = retry_until(ADOPT_TIMEOUT, POLL_INTERVAL, find).await.transpose();
-        let found = found.map_err(|cause| (step, cause))?;
+        let found = found.map_err(|cause| FailedStep::new(step, cause))?;
 
         let Some(container) = found.filter(|container| container.cluster() == Some(spec.cluster))
         else {
-            return Err((step, ComputeCause::NameTaken { holder: holder() }));
+            return Err(FailedStep::new(step, ComputeCause::NameTaken { holder: holder() }));
         };
-        self.switch_on(&container).await.map_err(|cause| (step, cause))?;
-        self.booted(spec, &container.id, false).await
+        self.resume(&container).await.map_err(|cause| FailedStep::new(step, cause))?;
+        self.wait_until_booted(spec, &container.id, false).await
     }
 
     /// Starts a container that is stopped or paused.
-    async fn switch_on(&self, container: &Container) -> Result<(), ComputeCause> {
+    async fn resume(&self, container: &Container) -> Result<(), ComputeCause> {
         let verb = match (container.state.status.as_str(), container.state.running) {
             ("paused", _) => "unpause",
             (_, false) => "start",
@@ -327,31 +353,32 @@ impl DockerDriver {
         Ok(())
     }
 
-    /// Reads the host keys from the container's log; none if the log cannot be read or ends before.
+    /// Reads the host keys from the container's log. Returns `None` if the log is unreadable or ends without them.
     async fn logged_host_keys(&self, id: &str) -> Option<Vec<String>> {
         let arguments = ["logs", "--follow", id];
-        let call = DockerCommand::new(&arguments).timeout(LOG_TIMEOUT);
-        let console = self.client.lines_until(call, ANSWERS).await.ok()??;
+        let command = DockerCommand::new(&arguments).timeout(LOG_TIMEOUT);
+        let console = self.client.lines_until(command, SSHD_READY_LINE).await.ok()??;
         Some(host_key_parser::parse(&console)).filter(|keys| !keys.is_empty())
     }
 
+    /// Reads the host keys inside the container, after polling up to `tries` times for its sshd to be ready.
     async fn host_keys(&self, id: &str, tries: &str) -> Result<Vec<String>, ComputeCause> {
         let arguments = ["exec", id, "/bin/sh", "-c", HOST_KEYS_SCRIPT, "sh", tries];
-        let answer = self.client.run(DockerCommand::new(&arguments)).await?;
-        Ok(host_key_parser::parse(&String::from_utf8_lossy(&answer)))
+        let output = self.client.run(DockerCommand::new(&arguments)).await?;
+        Ok(host_key_parser::parse(&String::from_utf8_lossy(&output)))
     }
 
-    /// Raptor's containers, in any state, whose label `key` is `value`.
+    /// Returns all containers, running or not, whose label `key` has the given `value`.
     async fn containers(&self, key: &str, value: &str) -> Result<Vec<Container>, ComputeCause> {
         let filter = format!("label={key}={value}");
         let arguments = ["ps", "--all", "--quiet", "--no-trunc", "--filter", &filter];
-        let answer = self.client.run(DockerCommand::new(&arguments)).await?;
-        let text = String::from_utf8_lossy(&answer);
+        let output = self.client.run(DockerCommand::new(&arguments)).await?;
+        let text = String::from_utf8_lossy(&output);
         let ids: Vec<&str> = text.split_ascii_whitespace().collect();
         self.inspect(&ids).await
     }
 
-    /// Inspects these containers; those that are gone meanwhile are left out.
+    /// Runs `docker inspect` on the containers `ids`. Containers that no longer exist are left out of the result.
     async fn inspect(&self, ids: &[&str]) -> Result<Vec<Container>, ComputeCause> {
         if ids.is_empty() {
             return Ok(Vec::new());
@@ -361,18 +388,23 @@ impl DockerDriver {
         Ok(self.client.inspect(DockerCommand::new(&arguments)).await?)
     }
 
-    /// The machine in a container; without access while its sshd does not answer.
+    /// Converts `container` to a machine, which has no SSH access unless its sshd is ready. Returns `None` if the
+    /// container lacks raptor's labels.
     async fn machine_of(&self, container: Container) -> Option<Machine> {
         let keys = if container.state.running {
             self.host_keys(&container.id, CHECK_TRIES).await.ok()
         } else {
             None
         };
-        let known = keys.is_some();
-        let machine = container.machine(keys.unwrap_or_default())?;
-        Some(Machine { access: machine.access.filter(|_| known), ..machine })
+        let is_sshd_ready = keys.is_some();
+        let mut machine = container.machine(keys.unwrap_or_default())?;
+        if !is_sshd_ready {
+            machine.access = None;
+        }
+        Some(machine)
     }
 
+    /// Returns the machines whose container has the label `key` with the given `value`, sorted by name.
     async fn machines(&self, key: &str, value: &str) -> Result<Vec<Machine>, ComputeCause> {
         let containers = self.containers(key, value).await?;
         let checks = stream::iter(containers).map(|container| self.machine_of(container));
@@ -383,7 +415,8 @@ impl DockerDriver {
         Ok(machines)
     }
 
-    /// Removes the containers with both the request id and the cluster of `machine`, whatever their id.
+    /// Removes the containers that are labelled with both the request id and the cluster of `machine`. The machine's
+    /// container id is not used.
     async fn remove(&self, machine: &Machine) -> Result<(), ComputeCause> {
         let found =
             self.containers(container::REQUEST_LABEL, &machine.request_id.to_string()).await?;
@@ -410,24 +443,26 @@ impl DockerDriver {
         }
     }
 
-    /// Waits until this computer can connect to the sshd of a container.
-    async fn reach(&self, machine: &Machine) -> Result<(), ComputeCause> {
+    /// Waits until this host can open a TCP connection to the sshd of `machine`.
+    async fn wait_for_ssh_port(&self, machine: &Machine) -> Result<(), ComputeCause> {
         let Some(MachineAccess::Ssh { destination, .. }) = &machine.access else { return Ok(()) };
         let Ok(address) = destination.host.parse::<IpAddr>() else { return Ok(()) };
-        let place = (address, destination.port.unwrap_or(22));
-        let connect =
-            || async move { timeout(ATTEMPT_TIMEOUT, TcpStream::connect(place)).await.ok()?.ok() };
-        if retry_until(REACH_TIMEOUT, ATTEMPT_PAUSE, connect).await.is_some() {
+        let endpoint = (address, destination.port.unwrap_or(22));
+        let connect = || async move {
+            timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint)).await.ok()?.ok()
+        };
+        if retry_until(REACH_TIMEOUT, CONNECT_RETRY_INTERVAL, connect).await.is_some() {
             return Ok(());
         }
-        let mut why = self.engine_obstacles().await;
-        if why.is_empty() {
-            why.push("this computer's firewall may drop packets to containers".to_owned());
+
+        let mut reasons = self.engine_obstacles().await;
+        if reasons.is_empty() {
+            reasons.push("this computer's firewall may drop packets to containers".to_owned());
         }
-        Err(ComputeCause::ContainerUnreachable { address, why: why.join("; ") })
+        Err(ComputeCause::ContainerUnreachable { address, why: reasons.join("; ") })
     }
 
-    /// Known problems of the engine's setup.
+    /// Returns one sentence for each known problem in the setup of the Docker engine.
     async fn engine_obstacles(&self) -> Vec<String> {
         let info = self.client.query("info").await.unwrap_or_default();
         let endpoint = self.client.endpoint().await.unwrap_or_default();
@@ -435,20 +470,23 @@ impl DockerDriver {
         let network = ["network", "inspect", name];
         let network = self.client.run(DockerCommand::new(&network)).await.unwrap_or_default();
         let network = serde_json::from_slice(&network).unwrap_or_default();
+
         let mut found = obstacles(&info, &endpoint, name, &network);
-        let why = published_ssh::why_unreachable(raptor_model::Platform::OWN, &info);
-        let why = why.filter(|_| self.settings.publish_ssh == Some(false));
-        found
-            .extend(why.map(|why| format!("{why}: set `publish_ssh` of the compute type to true")));
+        if self.settings.publish_ssh == Some(false)
+            && let Some(why) = published_ssh::why_unreachable(raptor_model::Platform::OWN, &info)
+        {
+            found.push(format!("{why}: set `publish_ssh` of the compute type to true"));
+        }
         found
     }
 }
 
+/// The outcome of starting the container for a machine request.
 enum StartedContainer {
-    /// The id of a new container.
+    /// A new container with this id was started.
     New(String),
-    /// It existed before.
-    Before,
+    /// A container for the same request already exists.
+    Existing,
 }
 
 #[async_trait]
@@ -461,7 +499,9 @@ impl Driver for DockerDriver {
         let fail = |cause| self.error(None, "connect to the Docker engine", cause);
         let (engine, image) =
             tokio::join!(self.client.engine_version(), self.image.describe(&self.client));
-        let (engine, image) = (engine.map_err(|cause| fail(cause.into()))?, image.map_err(fail)?);
+        let engine = engine.map_err(|cause| fail(cause.into()))?;
+        let image = image.map_err(fail)?;
+
         let obstacles = self.engine_obstacles().await;
         let but = if obstacles.is_empty() { "" } else { "; but " };
         let summary = format!("Docker {engine}, {image}{but}{}", obstacles.join("; "));
@@ -478,12 +518,12 @@ impl Driver for DockerDriver {
     }
 
     async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError> {
-        let made = match self.start(spec).await {
-            Ok(StartedContainer::New(id)) => self.booted_in_reach(spec, &id).await,
-            Ok(StartedContainer::Before) => self.adopt(spec).await,
+        let result = match self.start(spec).await {
+            Ok(StartedContainer::New(id)) => self.wait_until_reachable(spec, &id).await,
+            Ok(StartedContainer::Existing) => self.adopt(spec).await,
             Err(failure) => Err(failure),
         };
-        made.map_err(|(step, cause)| self.error(Some(&spec.name), step, cause))
+        result.map_err(|FailedStep { step, cause }| self.error(Some(&spec.name), step, cause))
     }
 
     async fn console(&self, machine: &Machine) -> String {
@@ -499,21 +539,22 @@ impl Driver for DockerDriver {
         true
     }
 
-    /// The image must not contain the labels and variables that identify a machine of raptor.
+    /// Commits the container as an image, without the labels and variables that identify it as a raptor machine.
     async fn create_image(&self, machine: &Machine, image: &str) -> Result<bool, ComputeError> {
         let labels = [container::REQUEST_LABEL, container::CLUSTER_LABEL, container::NAME_LABEL];
         let mut changes: Vec<String> =
             labels.iter().map(|label| format!("LABEL {label}=")).collect();
         changes.push(format!("ENV {AUTHORIZED_KEYS_VARIABLE}="));
-        // An entrypoint cannot be removed. This one runs any command.
+        // An entrypoint cannot be removed, so replace it with one that runs any command.
         changes.push("ENTRYPOINT [\"/usr/bin/env\"]".to_owned());
         changes.push("CMD [\"/bin/sh\"]".to_owned());
         let mut arguments = vec!["commit", "--message", "created by raptor"];
         arguments.extend(changes.iter().flat_map(|change| ["--change", change.as_str()]));
         arguments.extend([machine.id.as_str(), image]);
-        let call = DockerCommand::new(&arguments).timeout(IMAGE_TIMEOUT);
-        let made = self.client.run(call).await;
-        made.map(|_| true)
+        let command = DockerCommand::new(&arguments).timeout(COMMIT_TIMEOUT);
+        let result = self.client.run(command).await;
+        result
+            .map(|_| true)
             .map_err(|cause| self.error(Some(&machine.name), "create an image of it", cause.into()))
     }
 
@@ -531,7 +572,7 @@ impl Driver for DockerDriver {
     async fn power_on(&self, machine: &Machine) -> Result<bool, ComputeError> {
         let started = async {
             for container in self.inspect(&[&machine.id]).await? {
-                self.switch_on(&container).await?;
+                self.resume(&container).await?;
             }
             Ok(true)
         };
@@ -549,7 +590,7 @@ impl Driver for DockerDriver {
     }
 }
 
-/// Reads the output of `docker cp` for the directory of the data notes.
+/// Returns the data notes in `archive`, the tar file that `docker cp` prints for their directory.
 fn notes_in_archive(archive: &[u8]) -> std::io::Result<Vec<DataNote>> {
     let mut archive = tar::Archive::new(archive);
     let mut entries = archive.entries()?;
@@ -572,8 +613,8 @@ fn container_name(request_id: RequestId) -> String {
     format!("raptor-{request_id}")
 }
 
-/// The text of `authorized_keys`; each key must be one line.
-fn joined_keys(keys: &[String]) -> Result<String, ComputeCause> {
+/// Joins `keys` into the content of an `authorized_keys` file. Fails if a key spans lines, or the file is too large.
+fn join_authorized_keys(keys: &[String]) -> Result<String, ComputeCause> {
     let what = "the list of authorized keys";
     if keys.iter().any(|key| key.chars().any(char::is_control)) {
         return Err(ComputeCause::Request { what, why: "contains a key that is not one line" });
@@ -585,14 +626,17 @@ fn joined_keys(keys: &[String]) -> Result<String, ComputeCause> {
     Ok(text)
 }
 
+/// Returns one sentence for each known problem in an engine's setup, judging by the output of `docker info`, the
+/// engine's endpoint, and the output of `docker network inspect`.
 fn obstacles(info: &Value, endpoint: &str, network_name: &str, network: &Value) -> Vec<String> {
     let mut found = Vec::new();
     let text = |key: &str| info.get(key).and_then(Value::as_str).unwrap_or_default();
     if !endpoint.is_empty() && !endpoint.starts_with("unix://") {
         found.push(format!("the engine is on another computer ({endpoint})"));
     }
-    let apart = network.pointer("/0/Options/com.docker.network.bridge.enable_icc");
-    if apart.and_then(Value::as_str) == Some("false") {
+    let containers_can_communicate =
+        network.pointer("/0/Options/com.docker.network.bridge.enable_icc");
+    if containers_can_communicate.and_then(Value::as_str) == Some("false") {
         found.push(format!(
             "the network {network_name} isolates containers from each other (enable_icc=false): \
              set `network` of the compute type to another one"
@@ -611,28 +655,29 @@ fn obstacles(info: &Value, endpoint: &str, network_name: &str, network: &Value) 
 fn is_too_old(version: &str) -> bool {
     let plain = version.split(['-', '+']).next().unwrap_or_default();
     let parts: Vec<u64> = plain.split('.').map_while(|part| part.parse().ok()).collect();
-    parts.len() == THREADS_SINCE.len() && parts[..] < THREADS_SINCE[..]
+    parts.len() == ENGINE_VERSION_MIN.len() && parts[..] < ENGINE_VERSION_MIN[..]
 }
 
+/// The settings of a compute type with the `docker` driver, which runs each machine as a container.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct DockerSettings {
-    /// The client program: `docker`, `podman`, or a path.
+    /// The container client to run: `docker`, `podman`, or the path of an executable.
     pub program: String,
-    /// A ready image with `/bin/sh`, `sshd` and `ssh-keygen`. It is pulled if the engine lacks it. Without
-    /// it, an image is built from the Dockerfile.
+    /// The name of an existing image for the machines, which must contain `/bin/sh`, `sshd` and `ssh-keygen`. It is
+    /// pulled if the engine lacks it. If this is not set, raptor builds an image from a Dockerfile.
     pub image: Option<String>,
-    /// A Dockerfile to use instead of the built-in one. It is built without a context.
+    /// The path of a Dockerfile to use instead of the built-in one. It is built without a build context.
     pub dockerfile: Option<PathBuf>,
-    /// The base image of the Dockerfile: its `BASE` argument.
+    /// The image on which the machines' image is based. The Dockerfile receives it as the build argument `BASE`.
     pub base_image: String,
-    /// The network of the machines; default: the engine's default.
+    /// The Docker network to which the machines are attached. If this is not set, the engine's default is used.
     pub network: Option<String>,
-    /// More arguments for `docker run`, such as `--memory=1g` or `--cap-add=NET_ADMIN`.
+    /// Additional arguments for `docker run`, such as `--memory=1g` or `--cap-add=NET_ADMIN`.
     pub run_arguments: Vec<String>,
-    /// Whether machines are reached at a port on 127.0.0.1 instead of their address; default: on a Mac, with
-    /// Docker Desktop and with a rootless engine.
+    /// Whether raptor connects to a machine through a published port on 127.0.0.1 instead of the container's address.
+    /// By default it does so on a Mac, with Docker Desktop, and with a rootless engine.
     pub publish_ssh: Option<bool>,
 }
 
@@ -651,35 +696,39 @@ impl Default for DockerSettings {
 }
 
 impl DockerSettings {
-    /// The image that a member runs, and the one that it pulls for that. Members lack `dockerfile`.
+    /// Returns the name of the image that a member runs machines from, and of the image that it must pull for that.
+    ///
+    /// The setting `dockerfile` is ignored, because members do not have that file.
     pub fn images(&self) -> (String, String) {
-        let built = || (name_of_built(DOCKERFILE, &self.base_image), self.base_image.clone());
-        self.image.as_ref().map_or_else(built, |image| (image.clone(), image.clone()))
+        match &self.image {
+            Some(image) => (image.clone(), image.clone()),
+            None => (built_image_name(DOCKERFILE, &self.base_image), self.base_image.clone()),
+        }
     }
 
-    /// Refuses names that the client would treat as options.
+    /// Rejects names that are empty or malformed, or that the Docker client would mistake for options.
     pub(crate) fn check(&self) -> Result<(), ComputeCause> {
-        let refuse = |path: &str, value: &str, what: &str| {
+        let reject = |path: &str, value: &str, what: &str| {
             let message = format!("{value:?} is not a valid {what}");
             Err(ComputeCause::Settings { path: path.to_owned(), message })
         };
-        let unsafe_word = |word: &str| {
+        let is_unsafe_argument = |word: &str| {
             word.is_empty()
                 || word.starts_with('-')
                 || word.chars().any(|character| character.is_whitespace() || character.is_control())
         };
         if self.program.is_empty() {
-            return refuse("program", &self.program, "program");
+            return reject("program", &self.program, "program");
         }
         for (path, image) in
             [("image", self.image.as_ref()), ("base_image", Some(&self.base_image))]
         {
-            if let Some(image) = image.filter(|image| unsafe_word(image)) {
-                return refuse(path, image, "image name");
+            if let Some(image) = image.filter(|image| is_unsafe_argument(image)) {
+                return reject(path, image, "image name");
             }
         }
-        if let Some(network) = self.network.as_ref().filter(|network| unsafe_word(network)) {
-            return refuse("network", network, "network name");
+        if let Some(network) = self.network.as_ref().filter(|network| is_unsafe_argument(network)) {
+            return reject("network", network, "network name");
         }
         Ok(())
     }
@@ -687,19 +736,22 @@ impl DockerSettings {
 
 const DOCKERFILE: &str = include_str!("../../../compute_types/docker/Dockerfile");
 
-/// A slow connection needs minutes for 120 MB.
-const GET_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// The timeout for pulling or building an image. A slow connection needs minutes for 120 MB.
+const PULL_OR_BUILD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
+/// The image from which machines start, which is pulled or built on demand.
 #[derive(Debug)]
 struct DockerImage {
     source: ImageSource,
-    /// When many machines are created at once, one gets the image and the others wait.
-    one_gets_it: Mutex<()>,
+    /// The lock that lets only one of several concurrent creations pull or build the image, while the others wait.
+    fetch_lock: Mutex<()>,
 }
 
 #[derive(Debug)]
 enum ImageSource {
+    /// An existing image, which is pulled from its registry.
     Ready { image: String },
+    /// An image that is built from `dockerfile`, or from the built-in Dockerfile if that is `None`.
     Built { dockerfile: Option<PathBuf>, base_image: String },
 }
 
@@ -712,41 +764,43 @@ impl DockerImage {
                 base_image: settings.base_image.clone(),
             },
         };
-        Self { source, one_gets_it: Mutex::new(()) }
+        Self { source, fetch_lock: Mutex::new(()) }
     }
 
-    /// The image's name. For a built image, it contains a hash of everything that it is built from, so an
-    /// image with this name is always up to date.
+    /// Returns the name of the image. The name of a built image contains a hash of its Dockerfile and base image
+    /// name, so an existing image with that name is always up to date.
     async fn name(&self) -> Result<String, ComputeCause> {
         match &self.source {
             ImageSource::Ready { image } => Ok(image.clone()),
             ImageSource::Built { dockerfile, base_image } => {
-                Ok(name_of_built(&read_dockerfile(dockerfile.as_ref()).await?, base_image))
+                Ok(built_image_name(&read_dockerfile(dockerfile.as_ref()).await?, base_image))
             }
         }
     }
 
+    /// Pulls or builds the image, unless the engine already has it.
     async fn ensure(&self, client: &DockerClient) -> Result<(), ComputeCause> {
-        let _one = self.one_gets_it.lock().await;
+        let _guard = self.fetch_lock.lock().await;
         let name = self.name().await?;
-        if is_here(client, &name).await? {
+        if has_image(client, &name).await? {
             return Ok(());
         }
-        let got = match &self.source {
+        let result = match &self.source {
             ImageSource::Ready { image } => {
                 let arguments = ["pull", "--quiet", image];
-                client.run(DockerCommand::new(&arguments).timeout(GET_TIMEOUT)).await
+                client.run(DockerCommand::new(&arguments).timeout(PULL_OR_BUILD_TIMEOUT)).await
             }
             ImageSource::Built { dockerfile, base_image } => {
                 let text = read_dockerfile(dockerfile.as_ref()).await?;
                 let base = format!("BASE={base_image}");
                 let arguments = ["build", "--quiet", "--tag", &name, "--build-arg", &base, "-"];
-                let call =
-                    DockerCommand::new(&arguments).input(text.as_bytes()).timeout(GET_TIMEOUT);
-                client.run(call).await
+                let command = DockerCommand::new(&arguments)
+                    .input(text.as_bytes())
+                    .timeout(PULL_OR_BUILD_TIMEOUT);
+                client.run(command).await
             }
         };
-        let Err(error) = got else { return Ok(()) };
+        let Err(error) = result else { return Ok(()) };
         Err(ComputeCause::Docker(match error.refusal() {
             Some(why) => DockerError::ImageUnavailable {
                 image: name,
@@ -756,10 +810,10 @@ impl DockerImage {
         }))
     }
 
-    /// For people: its name and whether the engine has it.
+    /// Returns a phrase for users with the name of the image and whether the engine already has it.
     async fn describe(&self, client: &DockerClient) -> Result<String, ComputeCause> {
         let name = self.name().await?;
-        let state = match (&self.source, is_here(client, &name).await?) {
+        let state = match (&self.source, has_image(client, &name).await?) {
             (_, true) => "is ready",
             (ImageSource::Ready { .. }, false) => "will be pulled",
             (ImageSource::Built { .. }, false) => "will be built",
@@ -768,7 +822,7 @@ impl DockerImage {
     }
 }
 
-/// Without `buildx`, the output of `docker build` begins with a paragraph that would hide the cause of a failure.
+/// Removes the deprecation notice that `docker build` prints without `buildx`, which would hide the actual error.
 fn without_deprecation_notice(output: &str) -> &str {
     match output.split_once("\n\n") {
         Some((notice, rest)) if notice.starts_with("DEPRECATED:") => rest,
@@ -776,7 +830,7 @@ fn without_deprecation_notice(output: &str) -> &str {
     }
 }
 
-async fn is_here(client: &DockerClient, name: &str) -> Result<bool, ComputeCause> {
+async fn has_image(client: &DockerClient, name: &str) -> Result<bool, ComputeCause> {
     let arguments = ["image", "inspect", name];
     let found: Vec<Value> = client.inspect(DockerCommand::new(&arguments)).await?;
     Ok(!found.is_empty())
@@ -791,7 +845,7 @@ async fn read_dockerfile(path: Option<&PathBuf>) -> Result<String, ComputeCause>
     }
 }
 
-fn name_of_built(dockerfile: &str, base_image: &str) -> String {
+fn built_image_name(dockerfile: &str, base_image: &str) -> String {
     let digest = Sha256::new().chain_update(base_image).chain_update([0]).chain_update(dockerfile);
     let digest = HEXLOWER.encode(&digest.finalize());
     format!("raptor-machine:{}", &digest[..16])

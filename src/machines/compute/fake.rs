@@ -9,32 +9,38 @@ use raptor_sys::sync::lock;
 
 use crate::compute::{Availability, ComputeError, Driver};
 
-/// A requirement that a fake violates.
+/// A deliberate bug in a [`FakeDriver`], which the conformance suite must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PlantedFault {
+    /// `create` makes a new machine even if the request already has one.
     ForgetsRequests,
-    /// A list contains every cluster's machines.
+    /// `list` returns the machines of every cluster.
     ListsAllClusters,
+    /// A new machine does not carry the id of its request.
     LosesLabels,
-    /// Destroy checks only the id, not the labels.
+    /// `destroy` checks only the machine's id, not its labels.
     DestroysById,
-    MissesTheGone,
+    /// `destroy` panics if the machine no longer exists.
+    PanicsOnMissingMachine,
+    /// `destroy` reports success without removing the machine.
     KeepsMachines,
 }
 
+/// A driver whose machines exist only in memory.
 #[derive(Debug, Default)]
 pub(crate) struct FakeDriver {
-    flaw: Option<PlantedFault>,
+    fault: Option<PlantedFault>,
+    /// The number of machines created so far, and the existing machines keyed by id.
     machines: Mutex<(u64, BTreeMap<String, Machine>)>,
 }
 
 impl FakeDriver {
-    fn flawed(flaw: PlantedFault) -> Self {
-        Self { flaw: Some(flaw), ..Self::default() }
+    fn with_fault(fault: PlantedFault) -> Self {
+        Self { fault: Some(fault), ..Self::default() }
     }
 
-    fn has(&self, flaw: PlantedFault) -> bool {
-        self.flaw == Some(flaw)
+    fn has(&self, fault: PlantedFault) -> bool {
+        self.fault == Some(fault)
     }
 
     fn with<T>(&self, action: impl FnOnce(&mut u64, &mut BTreeMap<String, Machine>) -> T) -> T {
@@ -43,10 +49,12 @@ impl FakeDriver {
         action(count, machines)
     }
 
-    fn make(&self, spec: &MachineSpec) -> Machine {
+    fn create_machine(&self, spec: &MachineSpec) -> Machine {
         self.with(|count, machines| {
-            let before = machines.values().find(|machine| machine.request_id == spec.request_id);
-            if let Some(machine) = before.filter(|_| !self.has(PlantedFault::ForgetsRequests)) {
+            let existing = machines.values().find(|machine| machine.request_id == spec.request_id);
+            if let Some(machine) = existing
+                && !self.has(PlantedFault::ForgetsRequests)
+            {
                 return machine.clone();
             }
             *count += 1;
@@ -90,7 +98,7 @@ impl Driver for FakeDriver {
 
     async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError> {
         tokio::task::yield_now().await;
-        let machine = self.make(spec);
+        let machine = self.create_machine(spec);
         tokio::task::yield_now().await;
         Ok(machine)
     }
@@ -112,7 +120,7 @@ impl Driver for FakeDriver {
     }
 
     async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError> {
-        let before = self.with(|_, machines| {
+        let removed = self.with(|_, machines| {
             let before = machines.len();
             machines.retain(|id, kept| {
                 let meant = if self.has(PlantedFault::DestroysById) {
@@ -124,7 +132,7 @@ impl Driver for FakeDriver {
             });
             before - machines.len()
         });
-        assert!(before > 0 || !self.has(PlantedFault::MissesTheGone), "no such machine");
+        assert!(removed > 0 || !self.has(PlantedFault::PanicsOnMissingMachine), "no such machine");
         Ok(())
     }
 }
@@ -146,19 +154,22 @@ mod tests {
 
     #[tokio::test]
     async fn conformance_tests_detect_every_faulty_driver() {
-        for flaw in [
+        for fault in [
             PlantedFault::ForgetsRequests,
             PlantedFault::ListsAllClusters,
             PlantedFault::LosesLabels,
             PlantedFault::DestroysById,
-            PlantedFault::MissesTheGone,
+            PlantedFault::PanicsOnMissingMachine,
             PlantedFault::KeepsMachines,
         ] {
             let run = tokio::spawn(async move {
-                conformance::assert_conforms(&FakeDriver::flawed(flaw), Duration::from_micros(50))
-                    .await;
+                conformance::assert_conforms(
+                    &FakeDriver::with_fault(fault),
+                    Duration::from_micros(50),
+                )
+                .await;
             });
-            assert!(run.await.is_err(), "{flaw:?} goes unnoticed");
+            assert!(run.await.is_err(), "{fault:?} goes unnoticed");
         }
     }
 }

@@ -1,25 +1,26 @@
-//! Reads SSH host keys from the output of machines and programs.
+//! Extracts SSH host keys from the untrusted output of machines and commands.
 
 use data_encoding::BASE64;
 
 const HOST_KEYS_MAX: usize = 8;
 
-/// The `TYPE BASE64` of each line that is a public key. Everything else is dropped, since the result is
-/// written to a `known_hosts` file.
+/// Returns the first eight public keys in `text`, each as `TYPE BASE64`.
+///
+/// All other lines and the keys' comments are dropped, because the result is written to a `known_hosts` file.
 pub fn parse(text: &str) -> Vec<String> {
-    let sound = |kind: &str, key: &str| {
-        kind.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-@.".contains(&byte))
-            && key.len() >= 32
-            && BASE64.decode(key.as_bytes()).is_ok()
-    };
-    text.lines()
-        .filter_map(|line| {
-            let mut words = line.split_ascii_whitespace();
-            let (kind, key) = (words.next()?, words.next()?);
-            sound(kind, key).then(|| format!("{kind} {key}"))
-        })
-        .take(HOST_KEYS_MAX)
-        .collect()
+    text.lines().filter_map(parse_line).take(HOST_KEYS_MAX).collect()
+}
+
+/// Returns the `TYPE BASE64` at the start of `line`, or `None` if the line is not a public key.
+fn parse_line(line: &str) -> Option<String> {
+    let mut words = line.split_ascii_whitespace();
+    let kind = words.next()?;
+    let key = words.next()?;
+
+    let is_valid = kind.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-@.".contains(&byte))
+        && key.len() >= 32
+        && BASE64.decode(key.as_bytes()).is_ok();
+    if is_valid { Some(format!("{kind} {key}")) } else { None }
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! Driver `local`: a machine is a folder and a process group on this computer.
+//! The `local` driver. A machine is a directory and a process group on this host.
 //!
-//! `MACHINES/<cluster id>/<name>/machine.json` is written first, atomically; the folder is the home of the
-//! machine's agent. This driver starts no process: the agent is installed as on any other machine.
+//! Creating a machine atomically creates `MACHINES/<cluster id>/<name>/` with a `machine.json` in it. That directory
+//! is the home directory of the machine's agent. This driver starts no process, because the agent is installed as
+//! on any other machine.
 
 use std::fs::{self, OpenOptions};
 use std::future::ready;
@@ -30,9 +31,10 @@ use crate::compute::{Availability, ComputeCause, ComputeError, Driver};
 use crate::config::Home;
 use crate::data_notes;
 
-/// Prefix of a folder that is being created. Names of machines contain no dots.
+/// The name prefix of a directory that is being created. It cannot collide, because machine names have no dots.
 pub(super) const STAGING_PREFIX: &str = ".new-";
-/// Prefix of a folder that is being removed.
+
+/// The name prefix of a directory that is being removed.
 pub(super) const REMOVING_PREFIX: &str = ".gone-";
 
 /// How long an agent may take to stop before it is killed.
@@ -40,41 +42,44 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 const RECORD_FILE: &str = "machine.json";
 const RECORD_VERSION: u32 = 1;
-/// Far larger than any record.
+/// The maximum number of bytes to read from `machine.json`. Real records are much smaller.
 const RECORD_SIZE_MAX: u64 = 256 * 1024;
 
+/// The `local` driver, which runs each machine as processes on this host, has no settings.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-pub struct LocalSettings {}
+pub(crate) struct LocalSettings {}
 
+/// The driver that keeps each machine in a directory on this host.
 #[derive(Debug)]
-pub struct LocalDriver {
+pub(crate) struct LocalDriver {
     compute_type: String,
+    /// The directory that has one subdirectory per cluster, which in turn has one per machine.
     machines: PathBuf,
 }
 
 impl LocalDriver {
-    /// Opens `compute_type` with the folder `machines`, which is created when first needed.
+    /// Creates the driver for `compute_type`. The directory `machines` is created when it is first needed.
     pub fn new(compute_type: &str, machines: &Path) -> Self {
         Self { compute_type: compute_type.to_owned(), machines: machines.to_owned() }
     }
 
-    fn cluster_folder(&self, cluster: ClusterId) -> PathBuf {
+    fn cluster_directory(&self, cluster: ClusterId) -> PathBuf {
         self.machines.join(cluster.to_string())
     }
 
-    /// Every machine in the folder of `cluster`, by name; other folders are skipped.
+    /// Returns the machines of `cluster`, sorted by name. Directories without a matching record are skipped.
     fn read_cluster(&self, cluster: ClusterId) -> Result<Vec<LocalMachine>, ComputeCause> {
-        let folder = self.cluster_folder(cluster);
+        let directory = self.cluster_directory(cluster);
         let mut found = Vec::new();
-        for entry in folders_in(&folder)? {
+        for entry in list_subdirectories(&directory)? {
             let Some(name) = entry.file_name().and_then(|name| name.to_str()?.parse().ok()) else {
                 continue;
             };
             match Record::read(&entry) {
                 Ok(record) if record.cluster == cluster && record.name == name => {
-                    found.push(LocalMachine { record, folder: entry });
+                    found.push(LocalMachine { record, directory: entry });
                 }
                 Ok(_) => {
                     tracing::warn!(?entry, "skipped: its machine.json names another place");
@@ -90,10 +95,10 @@ impl LocalDriver {
         Ok(found)
     }
 
-    /// The machine of request `request_id`, in any cluster.
-    fn read_request_id(&self, request_id: RequestId) -> Result<Option<LocalMachine>, ComputeCause> {
-        for folder in folders_in(&self.machines)? {
-            let cluster = folder.file_name().and_then(|name| name.to_str()?.parse().ok());
+    /// Returns the machine that was created for `request_id`, in any cluster.
+    fn find_by_request(&self, request_id: RequestId) -> Result<Option<LocalMachine>, ComputeCause> {
+        for directory in list_subdirectories(&self.machines)? {
+            let cluster = directory.file_name().and_then(|name| name.to_str()?.parse().ok());
             let Some(cluster) = cluster else { continue };
             let found = self.read_cluster(cluster)?;
             if let Some(found) =
@@ -105,62 +110,70 @@ impl LocalDriver {
         Ok(None)
     }
 
-    /// Creates the machine's folder. It has no await point, so it cannot be interrupted: the machine exists
-    /// completely or not at all.
-    fn make(&self, spec: &MachineSpec, _lock: &FileLock) -> Result<Machine, ComputeCause> {
+    /// Creates the directory of a machine. This function has no await point and cannot be cancelled, so the machine
+    /// exists either completely or not at all.
+    fn create_machine(
+        &self,
+        spec: &MachineSpec,
+        _lock: &FileLock,
+    ) -> Result<Machine, ComputeCause> {
         let taken =
-            |folder: &Path| ComputeCause::NameTaken { holder: folder.display().to_string() };
-        if let Some(found) = self.read_request_id(spec.request_id)? {
+            |directory: &Path| ComputeCause::NameTaken { holder: directory.display().to_string() };
+        if let Some(found) = self.find_by_request(spec.request_id)? {
             let same = found.record.cluster == spec.cluster;
-            return if same { Ok(found.machine()) } else { Err(taken(&found.folder)) };
+            return if same { Ok(found.machine()) } else { Err(taken(&found.directory)) };
         }
-        let cluster_folder = self.cluster_folder(spec.cluster);
-        create_folder(&cluster_folder)?;
-        sweep(&cluster_folder)?;
-        let folder = cluster_folder.join(spec.name.as_str());
-        if fs::symlink_metadata(&folder).is_ok() {
-            return Err(taken(&folder));
+
+        let cluster_directory = self.cluster_directory(spec.cluster);
+        create_folder(&cluster_directory)?;
+        remove_leftovers(&cluster_directory)?;
+        let directory = cluster_directory.join(spec.name.as_str());
+        if fs::symlink_metadata(&directory).is_ok() {
+            return Err(taken(&directory));
         }
-        let staging = cluster_folder.join(format!("{STAGING_PREFIX}{}", spec.request_id));
+
+        let staging = cluster_directory.join(format!("{STAGING_PREFIX}{}", spec.request_id));
         create_folder(&staging)?;
         let record = Record::of(spec);
         record.write(&staging)?;
-        fs::rename(&staging, &folder)
-            .map_err(|source| ComputeCause::io("create", &folder, source))?;
-        sync_folder(&cluster_folder)?;
-        Ok(LocalMachine { record, folder }.machine())
+        fs::rename(&staging, &directory)
+            .map_err(|source| ComputeCause::io("create", &directory, source))?;
+        sync_folder(&cluster_directory)?;
+        Ok(LocalMachine { record, directory }.machine())
     }
 
-    /// Renames the folder atomically, then removes it.
+    /// Removes the directory of `machine`. It is renamed first, so that the machine disappears atomically.
     fn remove(&self, machine: &Machine, _lock: &FileLock) -> Result<(), ComputeCause> {
-        let Some(found) = self.read_exactly(machine)? else { return Ok(()) };
-        let cluster_folder = self.cluster_folder(machine.cluster);
-        sweep(&cluster_folder)?;
-        let removing = cluster_folder.join(format!("{REMOVING_PREFIX}{}", machine.request_id));
-        fs::rename(&found.folder, &removing)
-            .map_err(|source| ComputeCause::io("remove", &found.folder, source))?;
-        sweep(&cluster_folder)?;
-        // The system refuses this while the folder contains another machine.
-        let _ = fs::remove_dir(&cluster_folder);
+        let Some(found) = self.find_machine(machine)? else { return Ok(()) };
+        let cluster_directory = self.cluster_directory(machine.cluster);
+        remove_leftovers(&cluster_directory)?;
+        let removing = cluster_directory.join(format!("{REMOVING_PREFIX}{}", machine.request_id));
+        fs::rename(&found.directory, &removing)
+            .map_err(|source| ComputeCause::io("remove", &found.directory, source))?;
+        remove_leftovers(&cluster_directory)?;
+        // This fails harmlessly if the directory still contains another machine.
+        let _ = fs::remove_dir(&cluster_directory);
         Ok(())
     }
 
-    /// The folder with both this machine's request id and its cluster.
-    fn read_exactly(&self, machine: &Machine) -> Result<Option<LocalMachine>, ComputeCause> {
+    /// Returns the local machine that has both the request id and the cluster of `machine`.
+    fn find_machine(&self, machine: &Machine) -> Result<Option<LocalMachine>, ComputeCause> {
         let found = self.read_cluster(machine.cluster)?;
         Ok(found.into_iter().find(|found| found.record.request_id == machine.request_id))
     }
 
-    async fn take_down(&self, machine: &Machine) -> Result<(), ComputeCause> {
-        let Some(found) = self.read_exactly(machine)? else { return Ok(()) };
-        stop(&found.folder, STOP_TIMEOUT).await?;
-        remove_service_containers(&found.folder).await?;
+    /// Stops the processes and service containers of `machine`, and then removes its directory.
+    async fn stop_and_remove(&self, machine: &Machine) -> Result<(), ComputeCause> {
+        let Some(found) = self.find_machine(machine)? else { return Ok(()) };
+        stop(&found.directory, STOP_TIMEOUT).await?;
+        remove_service_containers(&found.directory).await?;
         let lock = lock_machines(&self.machines).await?;
-        let (this, machine) = (Self::new(&self.compute_type, &self.machines), machine.clone());
-        // A machine's folder may be large. The task keeps the lock until it is done.
-        let removal = spawn_blocking(move || this.remove(&machine, &lock));
+        let driver = Self::new(&self.compute_type, &self.machines);
+        let machine = machine.clone();
+        // A machine's directory may be large. The blocking task holds the lock until it has finished.
+        let removal = spawn_blocking(move || driver.remove(&machine, &lock));
         removal.await.unwrap_or_else(|error| {
-            Err(ComputeCause::io("remove", &found.folder, io::Error::other(error)))
+            Err(ComputeCause::io("remove", &found.directory, io::Error::other(error)))
         })
     }
 }
@@ -191,11 +204,11 @@ impl Driver for LocalDriver {
         let step = "create its folder";
         let fail = |cause| self.error(Some(&spec.name), step, cause);
         let lock = lock_machines(&self.machines).await.map_err(fail)?;
-        self.make(spec, &lock).map_err(fail)
+        self.create_machine(spec, &lock).map_err(fail)
     }
 
     async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError> {
-        let found = self.read_request_id(request_id);
+        let found = self.find_by_request(request_id);
         let found = found.map_err(|cause| self.error(None, "find a machine", cause))?;
         Ok(found.as_ref().map(LocalMachine::machine))
     }
@@ -207,7 +220,7 @@ impl Driver for LocalDriver {
     }
 
     async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError> {
-        let done = self.take_down(machine).await;
+        let done = self.stop_and_remove(machine).await;
         done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
     }
 
@@ -217,7 +230,7 @@ impl Driver for LocalDriver {
     }
 }
 
-/// Reads the notes of the member in `home`, and of the members whose homes are inside it.
+/// Reads the data notes of the member in `home`, and of the members whose home directories are inside it.
 fn read_data_notes(home: &Home) -> Result<Vec<DataNote>, ComputeCause> {
     let unreadable = |error| ComputeCause::io("read", home.root(), error);
     let mut notes = Vec::new();
@@ -227,39 +240,41 @@ fn read_data_notes(home: &Home) -> Result<Vec<DataNote>, ComputeCause> {
     Ok(notes)
 }
 
+/// The directory of a `local` machine, together with the record in it.
 struct LocalMachine {
     record: Record,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl LocalMachine {
     fn machine(&self) -> Machine {
         Machine {
-            id: self.folder.display().to_string(),
+            id: self.directory.display().to_string(),
             request_id: self.record.request_id,
             cluster: self.record.cluster,
             name: self.record.name.clone(),
-            running: is_running(&self.folder),
-            access: Some(MachineAccess::Local { home: self.folder.clone() }),
+            running: is_running(&self.directory),
+            access: Some(MachineAccess::Local { home: self.directory.clone() }),
         }
     }
 }
 
-/// The folders in `folder`, without symbolic links; none if it does not exist.
-pub(super) fn folders_in(folder: &Path) -> Result<Vec<PathBuf>, ComputeCause> {
-    subdirectories(folder).map_err(|source| ComputeCause::io("read", folder, source))
+/// Returns the subdirectories of `directory`, excluding symbolic links. A missing directory counts as empty.
+pub(super) fn list_subdirectories(directory: &Path) -> Result<Vec<PathBuf>, ComputeCause> {
+    subdirectories(directory).map_err(|source| ComputeCause::io("read", directory, source))
 }
 
-/// Removes what a crash left half-created or half-removed. Call it only with the lock: then nobody else uses
-/// these folders.
-pub(super) fn sweep(cluster_folder: &Path) -> Result<(), ComputeCause> {
-    for folder in folders_in(cluster_folder)? {
-        let name = folder.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+/// Removes the half-created and half-removed machine directories in `cluster_directory`.
+///
+/// The caller must hold the lock from [`lock_machines`], which ensures that nobody else is using them.
+pub(super) fn remove_leftovers(cluster_directory: &Path) -> Result<(), ComputeCause> {
+    for directory in list_subdirectories(cluster_directory)? {
+        let name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if name.starts_with(STAGING_PREFIX) || name.starts_with(REMOVING_PREFIX) {
-            raptor_sys::memory_folder::remove(&Home::new(&folder).memory_link());
-            match fs::remove_dir_all(&folder) {
+            raptor_sys::memory_folder::remove(&Home::new(&directory).memory_link());
+            match fs::remove_dir_all(&directory) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(ComputeCause::io("remove", &folder, error));
+                    return Err(ComputeCause::io("remove", &directory, error));
                 }
                 _ => {}
             }
@@ -268,10 +283,11 @@ pub(super) fn sweep(cluster_folder: &Path) -> Result<(), ComputeCause> {
     Ok(())
 }
 
-/// Waits for the lock that guards changes to the folder `machines`, which is created if needed.
+/// Waits for the file lock that guards changes to the directory `machines`, which is created if necessary.
 pub(super) async fn lock_machines(machines: &Path) -> Result<FileLock, ComputeCause> {
     const TIMEOUT: Duration = Duration::from_secs(30);
-    // The time limit is for other commands. The hundredth machine of this one waits for all before it.
+    // The timeout is meant for waiting on other commands. Callers in this process queue up without a timeout,
+    // because the hundredth machine has to wait for all machines before it.
     static QUEUE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _turn = QUEUE.lock().await;
     create_folder(machines)?;
@@ -282,6 +298,7 @@ pub(super) async fn lock_machines(machines: &Path) -> Result<FileLock, ComputeCa
     Ok(lock.map_err(|_| ComputeCause::timed_out(what, TIMEOUT))??)
 }
 
+/// The content of `machine.json`, which identifies the machine that a directory belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::compute) struct Record {
     version: u32,
@@ -290,6 +307,7 @@ pub(in crate::compute) struct Record {
     pub(in crate::compute) name: Name,
     #[serde(default)]
     pub(in crate::compute) labels: Labels,
+    /// The fields that this version of raptor does not know.
     #[serde(flatten)]
     rest: Map<String, Value>,
 }
@@ -306,11 +324,13 @@ impl Record {
         }
     }
 
-    /// Reads the record of `folder`; refuses a symbolic link.
-    pub(in crate::compute) fn read(folder: &Path) -> io::Result<Self> {
+    /// Reads `machine.json` in `directory`. Fails if the file is a symbolic link or has another format version.
+    pub(in crate::compute) fn read(directory: &Path) -> io::Result<Self> {
         let no_follow = i32::try_from(OFlags::NOFOLLOW.bits()).unwrap_or(0);
-        let file =
-            OpenOptions::new().read(true).custom_flags(no_follow).open(folder.join(RECORD_FILE))?;
+        let file = OpenOptions::new()
+            .read(true)
+            .custom_flags(no_follow)
+            .open(directory.join(RECORD_FILE))?;
         let mut text = Vec::new();
         file.take(RECORD_SIZE_MAX).read_to_end(&mut text)?;
         let record: Self = serde_json::from_slice(&text)?;
@@ -321,7 +341,7 @@ impl Record {
         Ok(record)
     }
 
-    /// Writes the record into the new folder `staging` and waits until it is on disk.
+    /// Writes the record into the new directory `staging`, and waits until it is on disk.
     pub(in crate::compute) fn write(&self, staging: &Path) -> Result<(), ComputeCause> {
         let path = staging.join(RECORD_FILE);
         let text = serde_json::to_vec_pretty(self)
@@ -330,33 +350,39 @@ impl Record {
     }
 }
 
-pub const FILE: &str = "agent/supervisor.json";
-const VERSION: u32 = 1;
+/// The path of the [`SupervisorRecord`], relative to a machine's home directory.
+const SUPERVISOR_FILE: &str = "agent/supervisor.json";
+const SUPERVISOR_RECORD_VERSION: u32 = 1;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The leader of a machine's process group. The supervisor writes this record when it starts.
+/// Identifies the leader of a machine's process group. The supervisor writes this record when it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SupervisorRecord {
+    /// The version of the record's format, or 0 if the file does not state it.
     #[serde(default)]
     pub version: u32,
-    /// The leader's process id, which is also the group's.
+    /// The process id of the leader, which is also the id of its group.
     pub pid: i32,
-    /// When it started (field 22 of `/proc/PID/stat`), to recognise a reused id.
+    /// The leader's start time in clock ticks (field 22 of `/proc/PID/stat`), which detects a reused process id.
     pub start_ticks: u64,
 }
 
 impl SupervisorRecord {
-    /// The record of the calling process; none without `/proc`.
+    /// Returns the record for the calling process, or `None` if `/proc` is not available.
     pub fn of_this_process() -> Option<Self> {
         let process = ProcessStat::read(rustix::process::getpid().as_raw_nonzero().get())?;
         let ProcessStat { pid, start_ticks, .. } = process;
-        Some(Self { version: VERSION, pid, start_ticks })
+        Some(Self { version: SUPERVISOR_RECORD_VERSION, pid, start_ticks })
     }
 
-    /// Writes the record into the machine's home, atomically, with mode 0600.
+    /// Atomically writes the record into the machine's home directory, with mode 0600.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the `agent` directory in `home` is missing or not writable.
     pub fn write(&self, home: &Path) -> io::Result<()> {
-        let path = home.join(FILE);
+        let path = home.join(SUPERVISOR_FILE);
         let staging = path.with_extension("json.new");
         let mut options = fs::OpenOptions::new();
         let mut file =
@@ -365,35 +391,43 @@ impl SupervisorRecord {
         fs::rename(&staging, &path)
     }
 
-    /// The record in this home, if there is a valid one.
+    /// Reads the record in the home directory `home`. Returns `None` if it is missing or invalid.
     pub fn read(home: &Path) -> Option<Self> {
-        let record: Self = serde_json::from_slice(&fs::read(home.join(FILE)).ok()?).ok()?;
+        let record: Self =
+            serde_json::from_slice(&fs::read(home.join(SUPERVISOR_FILE)).ok()?).ok()?;
         // For kill(2), 0 and negative ids mean whole groups, and 1 is the system's first process.
-        (record.pid > 1).then_some(record)
+        if record.pid > 1 { Some(record) } else { None }
     }
 
-    /// The process with the leader's id, if it is the leader, running or ended.
+    /// Returns the state of the leader, even if it is a zombie. Returns `None` if it is gone or its id was reused.
     fn leader(&self) -> Option<ProcessStat> {
         ProcessStat::read(self.pid).filter(|process| process.start_ticks == self.start_ticks)
     }
 
-    /// The machine's running processes. If the leader exists, the group belongs to the machine. Otherwise it
-    /// does if a process of the group has the machine's home as an argument. (A process never gets an id that
-    /// is still in use by a group.)
+    /// Returns the machine's running processes.
+    ///
+    /// If the leader exists, its group belongs to the machine. Otherwise the group only does if one of its processes
+    /// has `home` as an argument. (The kernel never gives a new process an id that a group still uses.)
     fn alive(&self, home: &Path) -> Vec<ProcessStat> {
         self.processes(|member| member.start_ticks >= self.start_ticks && member.has_argument(home))
     }
 
-    /// What still runs of a group that was [`Self::alive`] a moment ago. The process by which it was
-    /// recognised may be the first to end.
+    /// Returns the processes that still run in a group that [`Self::alive`] has just recognised. The group is not
+    /// checked again, because the process that identified it may be the first to exit.
     fn remaining(&self) -> Vec<ProcessStat> {
         self.processes(|_| true)
     }
 
+    /// Returns the running processes of the recorded group. If the leader is gone, the group only counts if `is_ours`
+    /// accepts one of its processes.
     fn processes(&self, is_ours: impl Fn(&ProcessStat) -> bool) -> Vec<ProcessStat> {
         match self.leader() {
             Some(leader) if leader.group != self.pid => {
-                Some(leader).filter(|leader| !leader.ended).into_iter().collect()
+                if leader.ended {
+                    Vec::new()
+                } else {
+                    vec![leader]
+                }
             }
             Some(_) => process::group_members(self.pid),
             None if ProcessStat::read(self.pid).is_some() => Vec::new(),
@@ -404,14 +438,16 @@ impl SupervisorRecord {
         }
     }
 
+    /// Returns whether any process of the machine in `home` is still running.
     pub fn is_alive(&self, home: &Path) -> bool {
-        // Frequent callers usually only read one process, not all.
+        // Check the leader first, so that frequent callers usually read one process instead of all.
         self.leader().is_some_and(|leader| !leader.ended) || !self.alive(home).is_empty()
     }
 
+    /// Sends `signal` to the recorded group, or only to the recorded process if none of `alive` is in that group.
     fn signal(&self, alive: &[ProcessStat], signal: Signal) {
         if !alive.iter().any(|process| process.group == self.pid) {
-            // It may end in between, which is fine. The caller checks whether any is left.
+            // The process may have exited in the meantime. The caller checks whether any process is left.
             let _ = Pid::from_raw(self.pid).map(|pid| rustix::process::kill_process(pid, signal));
         } else if let Some(group) = ProcessGroup::led_by(self.pid) {
             group.signal(signal);
@@ -419,12 +455,16 @@ impl SupervisorRecord {
     }
 }
 
+/// Returns whether the machine whose home directory is `home` has a running process.
 pub fn is_running(home: &Path) -> bool {
     SupervisorRecord::read(home).is_some_and(|record| record.is_alive(home))
 }
 
-/// Stops the machine's process group: asks it to end, waits for `term_timeout`, then kills it. Fails if a
-/// process is still running at the end.
+/// Stops the process group of the machine in `home` with `SIGTERM`, and with `SIGKILL` after `term_timeout`.
+///
+/// # Errors
+///
+/// Fails if a process is still running even after `SIGKILL`.
 pub async fn stop(home: &Path, term_timeout: Duration) -> Result<(), ComputeCause> {
     let Some(record) = SupervisorRecord::read(home) else { return Ok(()) };
     let mut alive = record.alive(home);

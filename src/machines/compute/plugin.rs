@@ -1,10 +1,11 @@
-//! Driver `plugin`: other programs, `raptor-driver-NAME`, create the machines. Each call runs one process.
+//! The `plugin` driver. An external executable, `raptor-driver-NAME`, creates the machines. Each call runs one
+//! process.
 //!
-//! `docs/drivers.md` describes the protocol. Answers are verified: a machine must have the requested labels,
+//! `docs/drivers.md` describes the protocol. Responses are verified: a machine must have the requested labels,
 //! and only a machine with the right labels is destroyed.
 
 pub mod process;
-pub mod wire;
+mod wire;
 
 use std::collections::BTreeMap;
 use std::env;
@@ -31,60 +32,89 @@ use crate::compute::{
     SecretLookupError, no_secrets, private_file,
 };
 
-/// Most attempts when the plug-in says that a retry may work.
+/// The maximum number of attempts for a call that the plug-in reports as retryable.
 const ATTEMPTS: u32 = 4;
 
+/// The place where a plug-in's executable is found.
 #[derive(Debug)]
 enum PluginLocation {
-    /// The first with this name in these folders.
+    /// The plug-in with this name in the first of these directories that has it.
     Named(String, Vec<PathBuf>),
+    /// The executable at this path.
     At(PathBuf),
 }
 
+/// The driver that delegates every operation to a plug-in executable.
 pub struct PluginDriver {
     compute_type: String,
-    place: PluginLocation,
+    location: PluginLocation,
     settings: PluginSettings,
     secrets: SecretLookup,
+    /// The cached response to the `describe` call.
     description: OnceCell<PluginDescription>,
 }
 
 impl PluginDriver {
-    /// Opens `compute_type` with the plug-in in `settings`, or else the one with the compute type's name.
-    /// `own` is the home's folder of plug-ins; `secrets` are decrypted when they are needed.
+    /// Creates the driver for the plug-in that `settings` names, or else the plug-in named like `compute_type`.
+    ///
+    /// `home_plugins` is the directory of plug-ins in raptor's home directory. `secrets` is only called when a secret
+    /// is needed.
     pub fn new(
         compute_type: &str,
         settings: PluginSettings,
-        own: &Path,
+        home_plugins: &Path,
         secrets: SecretLookup,
     ) -> Self {
         let name = settings.plugin.clone().unwrap_or_else(|| compute_type.to_owned());
-        let folders = process::plugin_folders(settings.folder.as_deref(), own);
-        Self { secrets, ..Self::of(compute_type, settings, PluginLocation::Named(name, folders)) }
+        let folders = process::plugin_folders(settings.folder.as_deref(), home_plugins);
+        Self {
+            secrets,
+            ..Self::with_location(compute_type, settings, PluginLocation::Named(name, folders))
+        }
     }
 
+    /// Creates a driver for the plug-in executable at `path`. It has no access to the cluster's secrets.
     pub fn at(compute_type: &str, settings: PluginSettings, path: &Path) -> Self {
-        Self::of(compute_type, settings, PluginLocation::At(path.to_owned()))
+        Self::with_location(compute_type, settings, PluginLocation::At(path.to_owned()))
     }
 
-    fn of(compute_type: &str, settings: PluginSettings, place: PluginLocation) -> Self {
+    fn with_location(
+        compute_type: &str,
+        settings: PluginSettings,
+        location: PluginLocation,
+    ) -> Self {
         let compute_type = compute_type.to_owned();
-        Self { compute_type, place, settings, secrets: no_secrets(), description: OnceCell::new() }
+        Self {
+            compute_type,
+            location,
+            settings,
+            secrets: no_secrets(),
+            description: OnceCell::new(),
+        }
     }
 
+    /// Returns the path of the plug-in's executable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the plug-in is given by name, and none of the searched directories has it.
     pub fn program(&self) -> Result<PathBuf, PluginCause> {
-        match &self.place {
+        match &self.location {
             PluginLocation::Named(name, folders) => process::find(name, folders),
             PluginLocation::At(path) => Ok(path.clone()),
         }
     }
 
-    /// The plug-in's description of itself. It must support our protocol version.
+    /// Returns the plug-in's description of itself, which is requested once and then cached.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the call fails, or if the plug-in does not support raptor's protocol version.
     pub async fn describe(&self) -> Result<&PluginDescription, ComputeCause> {
         self.description
             .get_or_try_init(|| async {
                 let description: PluginDescription =
-                    self.ask(Method::Describe, json!({}), self.settings.timeout()).await?;
+                    self.call(Method::Describe, json!({}), self.settings.timeout()).await?;
                 if description.protocols.contains(&VERSION) {
                     return Ok(description);
                 }
@@ -94,8 +124,8 @@ impl PluginDriver {
             .await
     }
 
-    /// Calls the plug-in, and again if it says that a retry may work.
-    async fn ask<T: DeserializeOwned>(
+    /// Calls the plug-in and deserialises its result. Retries within `timeout` if the plug-in says that may help.
+    async fn call<T: DeserializeOwned>(
         &self,
         verb: Method,
         parameters: Value,
@@ -104,8 +134,8 @@ impl PluginDriver {
         let deadline = Instant::now() + timeout;
         let left = || deadline.saturating_duration_since(Instant::now());
         let mut attempts = 0;
-        // The driver names the delay, so `adjust` chooses it.
-        let answer = (|| self.ask_once(verb, &parameters, left()))
+        // The plug-in specifies the delay, so the backoff iterator is empty and `adjust` supplies each delay.
+        let response = (|| self.call_once(verb, &parameters, left()))
             .retry(std::iter::empty::<Duration>())
             .adjust(|cause, _| {
                 attempts += 1;
@@ -115,26 +145,27 @@ impl PluginDriver {
                 retry.filter(|wait| attempts < ATTEMPTS && *wait < left())
             })
             .await?;
-        serde_json::from_value(answer)
+        serde_json::from_value(response)
             .map_err(|why| self.malformed_response(verb, ProtocolError::MalformedResult(why)))
     }
 
-    async fn ask_once(
+    /// Verifies the plug-in's executable, runs it once, and returns its result as JSON.
+    async fn call_once(
         &self,
         verb: Method,
         parameters: &Value,
         timeout: Duration,
     ) -> Result<Value, ComputeCause> {
         let program = self.program()?;
-        process::examine(&program, self.settings.sha256.as_deref())?;
+        process::verify_executable(&program, self.settings.sha256.as_deref())?;
         let secrets = self.settings.read_secrets(&self.secrets)?;
-        let question = CallInput {
+        let input = CallInput {
             parameters,
             settings: &self.settings.settings,
             secrets: secrets.reveal(),
             deadline: timeout,
         };
-        let line = wire::request(verb, question).map_err(|source| {
+        let line = wire::request(verb, input).map_err(|source| {
             ComputeCause::System(SystemError::UnreadableOutput {
                 command: verb.name().to_owned(),
                 source,
@@ -147,47 +178,51 @@ impl PluginDriver {
     }
 
     fn malformed_response(&self, verb: Method, why: ProtocolError) -> ComputeCause {
-        let name = match &self.place {
+        let name = match &self.location {
             PluginLocation::Named(name, _) => format!("{}{name}", process::PREFIX),
             PluginLocation::At(path) => path.display().to_string(),
         };
         PluginCause::Malformed { call: format!("{name} {}", verb.name()), why }.into()
     }
 
-    fn machine(&self, verb: Method, response: PluginMachine) -> Result<Machine, ComputeCause> {
+    fn convert_machine(
+        &self,
+        verb: Method,
+        response: PluginMachine,
+    ) -> Result<Machine, ComputeCause> {
         response.machine().map_err(|why| self.malformed_response(verb, why))
     }
 
     async fn available(&self) -> Result<Availability, ComputeCause> {
         let description = self.describe().await?;
         let mut summary = format!("{} {}", description.name, description.version);
-        if description.knows(Method::Validate) {
-            let answer: Value =
-                self.ask(Method::Validate, json!({}), self.settings.timeout()).await?;
-            if let Some(answer) = answer.get("summary").and_then(Value::as_str) {
-                summary = format!("{summary}, {answer}");
+        if description.supports(Method::Validate) {
+            let response: Value =
+                self.call(Method::Validate, json!({}), self.settings.timeout()).await?;
+            if let Some(response) = response.get("summary").and_then(Value::as_str) {
+                summary = format!("{summary}, {response}");
             }
         }
         Ok(Availability { summary })
     }
 
-    /// Registers the keys at the provider if necessary, and returns their ids there.
+    /// Registers the authorized keys with the provider if the plug-in supports that, and returns their ids there.
     async fn ensure_keys(&self, spec: &MachineSpec) -> Result<Vec<Value>, ComputeCause> {
-        if !self.describe().await?.knows(Method::EnsureKey) {
+        if !self.describe().await?.supports(Method::EnsureKey) {
             return Ok(Vec::new());
         }
         let mut ids = Vec::new();
         for key in &spec.authorized_keys {
             let name = format!("raptor-{}", spec.cluster);
             let parameters = json!({"name": name, "public_key": key});
-            let answer: Value =
-                self.ask(Method::EnsureKey, parameters, self.settings.timeout()).await?;
-            ids.push(answer.get("id").cloned().unwrap_or(Value::Null));
+            let response: Value =
+                self.call(Method::EnsureKey, parameters, self.settings.timeout()).await?;
+            ids.push(response.get("id").cloned().unwrap_or(Value::Null));
         }
         Ok(ids)
     }
 
-    async fn make(&self, spec: &MachineSpec) -> Result<Machine, ComputeCause> {
+    async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, ComputeCause> {
         let key_ids = self.ensure_keys(spec).await?;
         let parameters = json!({
             "request_id": spec.request_id,
@@ -197,12 +232,13 @@ impl PluginDriver {
             "authorized_keys": spec.authorized_keys,
             "key_ids": key_ids,
         });
-        let response = self.ask(Method::Create, parameters, self.settings.create_timeout()).await?;
-        let machine = self.machine(Method::Create, response)?;
-        let is_asked_for = machine.request_id == spec.request_id
+        let response =
+            self.call(Method::Create, parameters, self.settings.create_timeout()).await?;
+        let machine = self.convert_machine(Method::Create, response)?;
+        let is_requested = machine.request_id == spec.request_id
             && machine.cluster == spec.cluster
             && machine.name == spec.name;
-        if is_asked_for {
+        if is_requested {
             return Ok(machine);
         }
         Err(self.malformed_response(Method::Create, ProtocolError::CreatedOtherMachine))
@@ -210,9 +246,10 @@ impl PluginDriver {
 
     async fn get(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeCause> {
         let response: Option<PluginMachine> = self
-            .ask(Method::Get, json!({"request_id": request_id}), self.settings.timeout())
+            .call(Method::Get, json!({"request_id": request_id}), self.settings.timeout())
             .await?;
-        let machine = response.map(|response| self.machine(Method::Get, response)).transpose()?;
+        let machine =
+            response.map(|response| self.convert_machine(Method::Get, response)).transpose()?;
         match machine {
             Some(machine) if machine.request_id != request_id => {
                 Err(self.malformed_response(Method::Get, ProtocolError::FoundOtherMachine))
@@ -224,8 +261,9 @@ impl PluginDriver {
     async fn list_machines(&self, cluster: ClusterId) -> Result<Vec<Machine>, ComputeCause> {
         let parameters = json!({"cluster": cluster.to_string()});
         let responses: Vec<PluginMachine> =
-            self.ask(Method::List, parameters, self.settings.timeout()).await?;
-        let machines = responses.into_iter().map(|responses| self.machine(Method::List, responses));
+            self.call(Method::List, parameters, self.settings.timeout()).await?;
+        let machines =
+            responses.into_iter().map(|response| self.convert_machine(Method::List, response));
         let mut machines: Vec<Machine> = machines.collect::<Result<_, _>>()?;
         if machines.iter().any(|machine| machine.cluster != cluster) {
             return Err(self.malformed_response(Method::List, ProtocolError::ListedOtherCluster));
@@ -234,7 +272,8 @@ impl PluginDriver {
         Ok(machines)
     }
 
-    /// Destroys the machine with both labels. It uses the machine's current id, not the one in a record.
+    /// Destroys the machine that has both the request id and the cluster of `machine`. The id to delete comes from the
+    /// plug-in, not from `machine`.
     async fn remove(&self, machine: &Machine) -> Result<(), ComputeCause> {
         let Some(found) = self.get(machine.request_id).await? else { return Ok(()) };
         if found.cluster != machine.cluster {
@@ -245,7 +284,8 @@ impl PluginDriver {
             "request_id": found.request_id,
             "cluster": found.cluster.to_string(),
         });
-        let _: Value = self.ask(Method::Delete, parameters, self.settings.create_timeout()).await?;
+        let _: Value =
+            self.call(Method::Delete, parameters, self.settings.create_timeout()).await?;
         Ok(())
     }
 }
@@ -262,8 +302,8 @@ impl Driver for PluginDriver {
     }
 
     async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError> {
-        let made = self.make(spec).await;
-        made.map_err(|cause| self.error(Some(&spec.name), "create it", cause))
+        let result = self.create_machine(spec).await;
+        result.map_err(|cause| self.error(Some(&spec.name), "create it", cause))
     }
 
     async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError> {
@@ -289,68 +329,119 @@ impl Driver for PluginDriver {
 
     async fn catalog(&self) -> Result<Option<Catalog>, ComputeError> {
         let fail = |cause| self.error(None, "read the catalog", cause);
-        if !self.describe().await.map_err(fail)?.knows(Method::Catalog) {
+        if !self.describe().await.map_err(fail)?.supports(Method::Catalog) {
             return Ok(None);
         }
         let timeout = self.settings.timeout();
-        let catalog: Catalog = self.ask(Method::Catalog, json!({}), timeout).await.map_err(fail)?;
+        let catalog: Catalog =
+            self.call(Method::Catalog, json!({}), timeout).await.map_err(fail)?;
         Ok(Some(catalog.sorted()))
     }
 }
 
-/// Why a call failed. `message` is the plug-in's own message.
+/// The reason why a call to a plug-in has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PluginCause {
-    #[error("cannot find the program {PREFIX}{name} in {}", listed(folders))]
-    Missing { name: String, folders: Vec<PathBuf> },
+    /// The plug-in's executable is not installed.
+    #[error("cannot find the program {PREFIX}{name} in {}", join_paths(folders))]
+    Missing {
+        /// The name of the plug-in, without the prefix `raptor-driver-`.
+        name: String,
+        /// The directories that were searched, in order.
+        folders: Vec<PathBuf>,
+    },
+    /// The plug-in's file is unreadable, is not executable, or is writable by every user.
     #[error("refusing to run {path:?}: {why}")]
-    Distrusted { path: PathBuf, why: String },
-    /// Its SHA-256 is not the configured one.
+    Distrusted {
+        /// The path of the rejected file.
+        path: PathBuf,
+        /// An explanation of what is wrong with the file.
+        why: String,
+    },
+    /// The executable does not have the SHA-256 digest that the configuration pins.
     #[error("the SHA-256 of {path:?} is {found}, but the configuration requires {expected}")]
-    Digest { path: PathBuf, expected: String, found: String },
+    Digest {
+        /// The path of the rejected executable.
+        path: PathBuf,
+        /// The configured digest, in hexadecimal.
+        expected: String,
+        /// The actual digest, in hexadecimal.
+        found: String,
+    },
+    /// One of the secrets that the plug-in should receive cannot be read.
     #[error("cannot read the secret {name:?}: {why}")]
     Secret {
-        /// Its name in the settings.
+        /// The secret's key in the `secrets` setting of the compute type.
         name: String,
+        /// The error from the secret's source.
         why: PluginSecretError,
     },
+    /// The plug-in exited without a response, or printed a result but exited unsuccessfully.
     #[error("`{call}` ended without an answer ({ending}): {message}")]
     Silent {
+        /// The command that was run, such as `raptor-driver-NAME create`.
         call: String,
+        /// The exit status of the process, as text.
         ending: String,
-        /// The last lines of its log.
+        /// The last lines of the plug-in's standard error, with secrets redacted.
         message: String,
     },
-    /// Its output is not valid.
+    /// The plug-in's output violates the protocol.
     #[error("`{call}` violated the protocol: {why}")]
-    Malformed { call: String, why: ProtocolError },
+    Malformed {
+        /// The command that was run, such as `raptor-driver-NAME create`.
+        call: String,
+        /// The rule of the protocol that was violated.
+        why: ProtocolError,
+    },
+    /// The plug-in responded with an error.
     #[error("`{call}` failed: {message}")]
     Refused {
+        /// The command that was run, such as `raptor-driver-NAME create`.
         call: String,
+        /// The category of the error, which determines the hint for the user.
         code: PluginErrorCode,
+        /// The plug-in's own error message, with secrets redacted.
         message: String,
-        /// When a retry may work; none if it will not.
+        /// The delay after which a retry may succeed, or `None` if the error is permanent.
         retry: Option<Duration>,
     },
 }
 
-/// Why one of a plug-in's secrets cannot be read from its source.
+/// The reason why one of a plug-in's secrets cannot be read from its source.
 #[derive(Debug, thiserror::Error)]
 pub enum PluginSecretError {
+    /// The environment variable that should contain the secret is not set.
     #[error("{variable} is not set")]
-    Unset { variable: String },
+    Unset {
+        /// The name of the environment variable.
+        variable: String,
+    },
+    /// The cluster secret does not exist or cannot be decrypted.
     #[error("{SEALED_PREFIX}{name}: {cause}")]
-    Sealed { name: String, cause: SecretLookupError },
+    Sealed {
+        /// The name of the cluster secret.
+        name: String,
+        /// The error from looking up the secret.
+        cause: SecretLookupError,
+    },
+    /// The file that should contain the secret is unreadable or not private.
     #[error("{}: {cause}", path.display())]
-    File { path: PathBuf, cause: PrivateFileError },
+    File {
+        /// The path that the settings give for the secret.
+        path: PathBuf,
+        /// The reason why the file was rejected.
+        cause: PrivateFileError,
+    },
 }
 
-fn listed(folders: &[PathBuf]) -> String {
+fn join_paths(folders: &[PathBuf]) -> String {
     let shown: Vec<String> = folders.iter().map(|folder| folder.display().to_string()).collect();
     shown.join(", ")
 }
 
 impl PluginCause {
+    /// Returns advice for the user on how to fix the problem.
     pub fn hint(&self) -> String {
         match self {
             Self::Missing { name, folders } => {
@@ -397,34 +488,41 @@ impl PluginCause {
     }
 }
 
-/// The largest secret: a private key has about 3 KiB.
+/// The maximum size of a secret's file, in bytes. A private key has about 3 KiB.
 const SECRET_SIZE_MAX: u64 = 64 * 1024;
-/// Prefix for the name of a secret of the cluster.
+
+/// The prefix that marks a value in the `secrets` setting as the name of an encrypted cluster secret.
 const SEALED_PREFIX: &str = "secret:";
+
 const DAY_MS: u64 = 24 * 3_600_000;
 
+/// The settings of a compute type with the `plugin` driver, which lets an external executable create the machines.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct PluginSettings {
-    /// The plug-in: `NAME` of `raptor-driver-NAME`. Default: the compute type's name.
+    /// The name of the plug-in, whose executable is called `raptor-driver-NAME`. The default is the name of the
+    /// compute type.
     pub plugin: Option<String>,
-    /// A folder to search before all others.
+    /// The absolute path of a directory that is searched for the plug-in before all other directories.
     pub folder: Option<PathBuf>,
-    /// The program's SHA-256 in hexadecimal: no other program is run.
+    /// The SHA-256 digest that the plug-in's executable must have, as 64 hexadecimal digits. If it is set, raptor
+    /// does not run an executable with another digest.
     pub sha256: Option<String>,
-    /// The plug-in's own settings, which it gets as they are.
+    /// The plug-in's own settings, which raptor passes to it unchanged.
     pub settings: Map<String, Value>,
-    /// Secrets for the plug-in: for each a file of mode 0600, `$VARIABLE`, or `secret:NAME` for a secret of
-    /// the cluster.
+    /// The secrets to pass to the plug-in, keyed by name. Each value is the path of a file with mode 0600,
+    /// `$VARIABLE` for an environment variable, or `secret:NAME` for a cluster secret.
     pub secrets: BTreeMap<String, String>,
-    /// Environment variables that it gets besides the usual ones.
+    /// The names of additional environment variables to pass to the plug-in. It always receives common variables
+    /// such as `PATH`, `HOME` and the proxy settings.
     pub environment: Vec<String>,
-    /// Milliseconds until it must answer.
+    /// The timeout for a call to the plug-in, except for creating or destroying a machine, in milliseconds, from 100
+    /// to 86400000 (one day).
     pub timeout_ms: u64,
-    /// Milliseconds for creating a machine.
+    /// The timeout for the plug-in to create or destroy a machine, in milliseconds, from 100 to 86400000 (one day).
     pub create_timeout_ms: u64,
-    /// Milliseconds until a new machine must accept an SSH login.
+    /// The time within which a new machine must accept an SSH login, in milliseconds.
     pub boot_timeout_ms: Option<u64>,
 }
 
@@ -445,27 +543,31 @@ impl Default for PluginSettings {
 }
 
 impl PluginSettings {
-    /// Refuses names with a path, and unreasonable time limits.
+    /// Checks the settings for values that their types allow, but that are unsafe or unreasonable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the plug-in's name or digest is malformed, `folder` is relative, or a timeout is out of range.
     pub fn check(&self) -> Result<(), ComputeCause> {
-        let refuse = |path: &str, message: String| {
+        let reject = |path: &str, message: String| {
             Err(ComputeCause::Settings { path: path.to_owned(), message })
         };
-        if let Some(name) = self.plugin.as_ref().filter(|name| !is_name(name)) {
-            return refuse("plugin", format!("{name:?} is not a valid plug-in name"));
+        if let Some(name) = self.plugin.as_ref().filter(|name| !is_plugin_name(name)) {
+            return reject("plugin", format!("{name:?} is not a valid plug-in name"));
         }
         if let Some(folder) = self.folder.as_ref().filter(|folder| !folder.is_absolute()) {
-            return refuse("folder", format!("{} does not begin with '/'", folder.display()));
+            return reject("folder", format!("{} does not begin with '/'", folder.display()));
         }
         let is_digest =
             |text: &&String| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         if let Some(text) = self.sha256.as_ref().filter(|text| !is_digest(text)) {
-            return refuse("sha256", format!("{text:?} is not a SHA-256 (64 hexadecimal digits)"));
+            return reject("sha256", format!("{text:?} is not a SHA-256 (64 hexadecimal digits)"));
         }
         for (path, value) in
             [("timeout_ms", self.timeout_ms), ("create_timeout_ms", self.create_timeout_ms)]
         {
             if !(100..=DAY_MS).contains(&value) {
-                return refuse(path, format!("expected 100 to {DAY_MS}, found {value}"));
+                return reject(path, format!("expected 100 to {DAY_MS}, found {value}"));
             }
         }
         Ok(())
@@ -479,53 +581,62 @@ impl PluginSettings {
         Duration::from_millis(self.create_timeout_ms)
     }
 
-    /// Reads the secrets for each call: a token may have been renewed. `sealed` decrypts the cluster's own.
-    fn read_secrets(&self, sealed: &SecretLookup) -> Result<Secrets, PluginCause> {
-        let read = |(name, place): (&String, &String)| {
-            let secret = if let Some(variable) = place.strip_prefix('$') {
-                env::var(variable)
-                    .map(Zeroizing::new)
-                    .map_err(|_| PluginSecretError::Unset { variable: variable.to_owned() })
-            } else if let Some(secret) = place.strip_prefix(SEALED_PREFIX) {
-                sealed(secret)
-                    .map_err(|cause| PluginSecretError::Sealed { name: secret.to_owned(), cause })
-            } else {
-                read_secret(Path::new(place))
-            };
-            let refuse = |why| PluginCause::Secret { name: name.clone(), why };
-            Ok((name.clone(), secret.map_err(refuse)?))
-        };
-        self.secrets.iter().map(read).collect::<Result<_, _>>().map(Secrets)
+    /// Reads all configured secrets. This happens for every call, because a token may have been renewed.
+    fn read_secrets(&self, cluster_secrets: &SecretLookup) -> Result<Secrets, PluginCause> {
+        let mut secrets = BTreeMap::new();
+        for (name, source) in &self.secrets {
+            let secret = read_secret(source, cluster_secrets)
+                .map_err(|why| PluginCause::Secret { name: name.clone(), why })?;
+            secrets.insert(name.clone(), secret);
+        }
+        Ok(Secrets(secrets))
     }
 }
 
-/// Whether it is the `NAME` of a `raptor-driver-NAME`.
-fn is_name(text: &str) -> bool {
+/// Reads one secret from `source`, which is `$VARIABLE`, `secret:NAME` or the path of a file.
+fn read_secret(
+    source: &str,
+    cluster_secrets: &SecretLookup,
+) -> Result<Zeroizing<String>, PluginSecretError> {
+    if let Some(variable) = source.strip_prefix('$') {
+        env::var(variable)
+            .map(Zeroizing::new)
+            .map_err(|_| PluginSecretError::Unset { variable: variable.to_owned() })
+    } else if let Some(name) = source.strip_prefix(SEALED_PREFIX) {
+        cluster_secrets(name)
+            .map_err(|cause| PluginSecretError::Sealed { name: name.to_owned(), cause })
+    } else {
+        read_secret_file(Path::new(source))
+    }
+}
+
+/// Returns whether `text` is valid as the `NAME` in `raptor-driver-NAME`.
+fn is_plugin_name(text: &str) -> bool {
     (1..=63).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         && !text.starts_with(['-', '.'])
 }
 
-/// Secrets by name; wiped when dropped, and `Debug` does not show them.
+/// The secrets for one call, keyed by name. They are zeroed when dropped, and deliberately do not implement `Debug`.
 #[derive(Default)]
 struct Secrets(BTreeMap<String, Zeroizing<String>>);
 
 impl Secrets {
-    /// The secrets themselves. Use them only in the request to the plug-in.
+    /// Returns the secrets in plain text. Use them only in the request to the plug-in.
     fn reveal(&self) -> BTreeMap<&str, &str> {
         self.0.iter().map(|(name, secret)| (name.as_str(), secret.as_str())).collect()
     }
 
-    /// Removes the secrets from `text`, in case a plug-in repeated one.
+    /// Replaces every secret in `text` with a placeholder, in case the plug-in has printed one.
     fn redact(&self, text: &str) -> String {
         let secrets = self.0.values().filter(|secret| !secret.is_empty());
         secrets.fold(text.to_owned(), |text, secret| text.replace(secret.as_str(), "[secret]"))
     }
 }
 
-fn read_secret(path: &Path) -> Result<Zeroizing<String>, PluginSecretError> {
-    let refuse = |cause| PluginSecretError::File { path: path.to_owned(), cause };
-    let text = private_file::read(path, SECRET_SIZE_MAX).map_err(refuse)?;
+fn read_secret_file(path: &Path) -> Result<Zeroizing<String>, PluginSecretError> {
+    let reject = |cause| PluginSecretError::File { path: path.to_owned(), cause };
+    let text = private_file::read(path, SECRET_SIZE_MAX).map_err(reject)?;
     Ok(Zeroizing::new(without_marks(&text).to_owned()))
 }
 

@@ -1,4 +1,4 @@
-//! Driver `pool`: a machine is a spare host that an operator has listed (decision 54).
+//! The `pool` driver. A machine is a spare host that an operator has listed (decision 54).
 //!
 //! Creating a machine claims the host to which the request is [bound](RequestId::bound_to). Destroying the
 //! machine uninstalls raptor, keeps the volumes, and removes the claim.
@@ -37,30 +37,36 @@ use crate::ssh::{HostError, SecretFile, SshCause, SshTarget};
 
 pub use session::{Claim, Inspection, SpareSession, has_pool_key};
 
-/// How long a host may take to boot after Wake-on-LAN, and the pause between two attempts to log in.
+/// How long a host may take to boot after a Wake-on-LAN packet.
 const WAKE_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The pause between two attempts to log in to a host that is waking up.
 const WAKE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The discard port, to which Wake-on-LAN packets are sent by convention.
 const WAKE_PORT: u16 = 9;
 
-/// sshd blocks a client after a few rejected connections, and is often set to allow three keys in each.
+/// The number of old keys to offer in one connection. sshd blocks a client after a few rejected connections, and is
+/// often configured to allow three keys in each.
 const KEYS_PER_LOGIN: usize = 3;
 
+/// The maximum number of leftover volumes that a [`Finding`] names.
 const VOLUMES_SHOWN: usize = 5;
 const DETAIL_LENGTH_MAX: usize = 400;
 
+/// The settings of the compute type `pool`, which turns existing spare hosts into machines.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-pub struct PoolSettings {
-    /// The spare hosts. `raptor pool add` and `raptor pool rm` change this list.
+pub(crate) struct PoolSettings {
+    /// The spare hosts of the pool, keyed by name. `raptor pool add` and `raptor pool rm` change these entries.
     #[cfg_attr(test, schemars(with = "SpareHosts"))]
     hosts: serde_json::Map<String, Value>,
 }
 
 impl PoolSettings {
-    /// Leaves out incomplete entries, which remain if one operator removes a host while another changes it.
+    /// Returns the spare hosts whose entries are complete. An incomplete entry remains if one operator removes a host
+    /// while another changes it.
     pub(super) fn hosts(self) -> SpareHosts {
         let mut hosts = SpareHosts::new();
         for (name, entry) in self.hosts.into_iter().take(SPARE_HOSTS_MAX) {
@@ -75,7 +81,7 @@ impl PoolSettings {
     }
 }
 
-/// The spare hosts that `config` lists.
+/// Returns the usable spare hosts that `config` lists for the compute type `pool`.
 pub fn spare_hosts(config: &Config) -> SpareHosts {
     let entry = config.compute_types.get(POOL);
     match entry.and_then(|entry| entry.parameters.get("hosts")) {
@@ -84,32 +90,52 @@ pub fn spare_hosts(config: &Config) -> SpareHosts {
     }
 }
 
-/// The name of a spare host in raptor's `known_hosts`.
+/// Returns the alias under which the spare host `name` appears in raptor's `known_hosts` file.
 pub fn host_key_alias(name: &str) -> String {
     format!("pool-{}", name.replace([':', '[', ']', '%'], "_"))
 }
 
+/// The reason why an operation on the pool of spare hosts has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PoolError {
+    /// The pool does not list any spare hosts.
     #[error("there are no spare hosts")]
     Empty,
+    /// The machine request is not bound to any host that the pool lists.
     #[error("the machine is not assigned to any of the spare hosts")]
     Unassigned,
+    /// The SSH key that logs in to spare hosts cannot be used on this host.
     #[error("the pool's SSH key is not available here: {0}")]
     NoKey(PoolKeyError),
+    /// The spare host must not be used, because a stolen member may have access to it.
     #[error("a stolen member may still have access to it; reinstall or check it, and add it again")]
     Quarantined,
+    /// The spare host is in use, or has data that must not be overwritten.
     #[error("{host} is not free: {detail}")]
-    NotFree { host: String, detail: String },
+    NotFree {
+        /// The name of the spare host in the pool.
+        host: String,
+        /// An explanation of what occupies the host.
+        detail: String,
+    },
+    /// A script on the spare host has failed, or has printed unreadable output.
     #[error("{step} failed: {detail}")]
-    Script { step: String, detail: String },
+    Script {
+        /// A description of what the script was doing, such as "claiming it".
+        step: String,
+        /// A summary of the script's error output.
+        detail: String,
+    },
+    /// The Wake-on-LAN packet could not be sent.
     #[error("cannot send a Wake-on-LAN packet")]
     Wake(#[source] io::Error),
+    /// The SSH connection to the spare host has failed.
     #[error(transparent)]
     Ssh(#[from] HostError),
 }
 
 impl PoolError {
+    /// Returns advice for the user on how to fix the problem.
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Empty => "`raptor pool add USER@HOST` adds one",
@@ -123,11 +149,12 @@ impl PoolError {
         }
     }
 
+    /// Returns whether the spare host was reachable, but rejected the SSH login.
     pub fn is_login_refused(&self) -> bool {
         matches!(self, Self::Ssh(error) if error.cause.is_refusal())
     }
 
-    /// What this failure says about the host.
+    /// Returns the state that this error implies for the spare host, such as unreachable or unusable.
     pub fn state(&self) -> SpareState {
         match self {
             Self::Quarantined => SpareState::Quarantined,
@@ -149,23 +176,26 @@ impl PoolError {
     }
 }
 
-/// Why the pool's SSH key cannot be used.
+/// The reason why the pool's SSH key cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum PoolKeyError {
+    /// The secret with the key does not exist, or cannot be decrypted here.
     #[error(transparent)]
     Lookup(#[from] SecretLookupError),
+    /// The value of the secret is not a valid [`Keyring`].
     #[error("the secret {POOL_KEY} is damaged")]
     Damaged,
-    /// The key cannot be stored in a file for `ssh`.
+    /// The key cannot be written to a file for `ssh`.
     #[error(transparent)]
     File(#[from] std::io::Error),
 }
 
-/// The result of a visit to a spare host.
+/// The state in which a visit has found a spare host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
+    /// Whether the host is free, in use, unreachable or otherwise unusable.
     pub state: SpareState,
-    /// Why the host is not free.
+    /// An explanation of why the host is not free. It is empty for a free host.
     pub detail: String,
 }
 
@@ -174,7 +204,8 @@ impl Finding {
         Self { state, detail: printable_prefix(detail, DETAIL_LENGTH_MAX) }
     }
 
-    fn of(inspection: &Inspection, name: &str, cluster: ClusterId) -> Self {
+    /// Judges from `inspection` whether the spare host `name` is available to `cluster`.
+    fn from_inspection(inspection: &Inspection, name: &str, cluster: ClusterId) -> Self {
         match &inspection.claim {
             Some(claim) if claim.cluster != cluster => Self::new(
                 SpareState::Occupied,
@@ -198,6 +229,7 @@ impl Finding {
     }
 }
 
+/// The driver that claims spare hosts as machines, and releases them again.
 #[derive(Clone)]
 pub struct PoolDriver {
     hosts: SpareHosts,
@@ -207,23 +239,29 @@ pub struct PoolDriver {
 }
 
 impl PoolDriver {
+    /// Creates the driver for `hosts`. `known_hosts` is the path of raptor's `known_hosts` file, and `secrets`
+    /// provides the pool's SSH key.
     pub fn new(hosts: SpareHosts, known_hosts: PathBuf, secrets: SecretLookup) -> Self {
         Self { hosts, known_hosts, secrets, login_timeout: LOGIN_TIMEOUT_DEFAULT }
     }
 
+    /// Replaces the default timeout for an SSH login to a spare host.
     #[must_use]
-    pub fn with_login_timeout(self, login_timeout: Duration) -> Self {
+    pub(crate) fn with_login_timeout(self, login_timeout: Duration) -> Self {
         Self { login_timeout, ..self }
     }
 
+    /// Decrypts and returns the pool's SSH keys.
+    ///
     /// # Errors
-    /// Fails if the secret does not exist, or is not sealed to this computer.
+    /// Fails if the secret does not exist, is damaged, or is not encrypted for this host.
     pub fn keyring(&self) -> Result<Keyring, PoolError> {
         let text = (self.secrets)(POOL_KEY).map_err(|error| PoolError::NoKey(error.into()))?;
         Keyring::parse(&text).ok_or(PoolError::NoKey(PoolKeyError::Damaged))
     }
 
-    /// Logs in to the host `name`. Returns `None` if the pool does not list it.
+    /// Logs in to the spare host `name`, does what `purpose` asks for, and reports the host's state. Returns `None`
+    /// if the pool does not list the host.
     pub async fn visit(
         &self,
         name: &str,
@@ -239,7 +277,7 @@ impl PoolDriver {
             }
         };
         Some(match inspection.await {
-            Ok(inspection) => Finding::of(&inspection, name, cluster),
+            Ok(inspection) => Finding::from_inspection(&inspection, name, cluster),
             Err(PoolError::Ssh(error)) => {
                 let detail = chain(&error.cause);
                 Finding::new(PoolError::Ssh(error).state(), &detail)
@@ -248,7 +286,8 @@ impl PoolDriver {
         })
     }
 
-    /// A host that this cluster has claimed keeps the key, because it could not be released without it.
+    /// Removes the pool's keys from a spare host. Fails if `cluster` still has a claim on the host, because the host
+    /// could not be released without the key.
     async fn remove_key(
         &self,
         name: &str,
@@ -268,7 +307,7 @@ impl PoolDriver {
         Ok(inspection)
     }
 
-    /// The login with which raptor is installed on the host of a request.
+    /// Returns the SSH login for installing raptor on the spare host that `request_id` is bound to.
     ///
     /// # Errors
     /// Fails if the host is no longer listed, or if the pool's key is not available.
@@ -277,15 +316,17 @@ impl PoolDriver {
         self.target(name, host, &self.keyring()?.current_key())
     }
 
+    /// Returns the name and the entry of the spare host that `request_id` is bound to.
     fn host_of(&self, request_id: RequestId) -> Option<(&String, &SpareHost)> {
         self.hosts.iter().find(|(name, _)| request_id.is_bound_to(name))
     }
 
+    /// Returns an SSH login for the spare host `name` that offers only `key`.
     fn target(&self, name: &str, host: &SpareHost, key: &SshKey) -> Result<SshTarget, PoolError> {
         let mut target = SshTarget::new(host.destination.clone(), self.known_hosts.clone());
         target.login_timeout = self.login_timeout;
         target.secret_key = Some(Arc::new(key_file(key)?));
-        // The document names the host, so this computer's own keys must not open it.
+        // Anyone who can write the document can choose the host, so the user's own SSH keys must not be offered to it.
         target.config_file = Some("/dev/null".into());
         target.options = vec!["IdentitiesOnly=yes".to_owned(), "IdentityAgent=none".to_owned()];
         target.host_key_alias = Some(host_key_alias(name));
@@ -293,6 +334,7 @@ impl PoolDriver {
         Ok(target)
     }
 
+    /// Logs in to a spare host, unless it is quarantined.
     async fn open(&self, name: &str, host: &SpareHost) -> Result<SpareSession, PoolError> {
         if host.quarantined {
             return Err(PoolError::Quarantined);
@@ -300,7 +342,7 @@ impl PoolDriver {
         self.log_in(name, host).await
     }
 
-    /// Logs in with the newest key that the host accepts, and replaces all older keys there.
+    /// Logs in with the newest key that the host accepts, and replaces all older keys there with the current key.
     async fn log_in(&self, name: &str, host: &SpareHost) -> Result<SpareSession, PoolError> {
         let keyring = self.keyring()?;
         let current = self.target(name, host, &keyring.current_key())?;
@@ -327,6 +369,7 @@ impl PoolDriver {
         Ok(session)
     }
 
+    /// Logs in to a spare host. If it has a MAC address, sends Wake-on-LAN packets until it is reachable.
     async fn wake_and_open(&self, name: &str, host: &SpareHost) -> Result<SpareSession, PoolError> {
         let Some(address) = host.wake else { return self.open(name, host).await };
         let deadline = Instant::now() + WAKE_TIMEOUT;
@@ -353,7 +396,7 @@ impl PoolDriver {
         if inspection.claim.as_ref() == Some(&claim) {
             return Ok(machine(name, host, claim));
         }
-        let detail = Finding::of(&inspection, name, spec.cluster).detail;
+        let detail = Finding::from_inspection(&inspection, name, spec.cluster).detail;
         Err(PoolError::NotFree { host: name.clone(), detail })
     }
 
@@ -367,7 +410,7 @@ fn key_file(key: &SshKey) -> Result<SecretFile, PoolError> {
     SecretFile::new(&key.secret_file).map_err(|error| PoolError::NoKey(error.into()))
 }
 
-/// Offers `keys` in one connection, instead of the key of `target`.
+/// Logs in by offering all `keys` in one connection, instead of the key of `target`.
 async fn open_with_any(mut target: SshTarget, keys: &[SshKey]) -> Result<SpareSession, PoolError> {
     let mut files = keys.iter().map(key_file).collect::<Result<Vec<_>, _>>()?;
     target.secret_key = files.pop().map(Arc::new);
@@ -420,7 +463,8 @@ impl Driver for PoolDriver {
             .map_err(|error| self.error(Some(&spec.name), "claim its spare host", error.into()))
     }
 
-    /// Fails for a host that is unreachable or no longer listed, because it may have the claim.
+    /// Looks for the request's claim on its spare host. Fails if the host is unreachable or no longer listed, because
+    /// it may still have the claim.
     async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError> {
         let unassigned = || self.error(None, "find a machine", PoolError::Unassigned.into());
         let (name, host) = self.host_of(request_id).ok_or_else(unassigned)?;
@@ -430,12 +474,12 @@ impl Driver for PoolDriver {
             .map(|claim| machine(name, host, claim)))
     }
 
-    /// Leaves out unreachable hosts, so a machine that is missing from this list may still run.
+    /// Lists the reachable hosts that `cluster` has claimed. A machine that is missing from this list may still run.
     async fn list(&self, cluster: ClusterId) -> Result<Vec<Machine>, ComputeError> {
         let visits = self.hosts.iter().map(|(name, host)| async move {
             let claim = self.inspect(name, host).await.ok()?.claim?;
             let is_ours = claim.cluster == cluster && claim.request_id.is_bound_to(name);
-            is_ours.then(|| machine(name, host, claim))
+            if is_ours { Some(machine(name, host, claim)) } else { None }
         });
         let mut machines: Vec<Machine> = join_all(visits).await.into_iter().flatten().collect();
         machines.sort_by(|left, right| left.name.cmp(&right.name));

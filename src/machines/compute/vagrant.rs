@@ -1,8 +1,8 @@
-//! Driver `vagrant`: Vagrant creates the machines, with any of its providers.
+//! The `vagrant` driver. Vagrant creates the machines, with any of its providers.
 //!
-//! Each machine has a folder named by its request id, in which Vagrant keeps its state. The machine is found
-//! and destroyed through that folder. `vagrant up` is never interrupted, since its result would then be
-//! unknown; the next caller waits for it.
+//! Each machine has a directory that is named after its request id, in which Vagrant keeps its state. The machine is
+//! found and destroyed through that directory. Dropping a future does not interrupt `vagrant up`, because its result
+//! would then be unknown. The next caller waits for it instead.
 
 mod definition;
 mod project;
@@ -38,50 +38,64 @@ use crate::compute::local::lock_machines;
 use crate::compute::vagrant::definition::{ContainerFacts, default_box, definition};
 use crate::compute::vagrant::project::{Project, SshAddress};
 use crate::compute::vagrant::provider::{DOCKER, LIBVIRT, Provider};
-use crate::compute::{Availability, ComputeCause, ComputeError, Driver};
+use crate::compute::{Availability, ComputeCause, ComputeError, Driver, FailedStep};
 
-/// How often `vagrant up` may run if containers of others disappear meanwhile.
+/// The maximum number of runs of `vagrant up`, which fails if an unrelated container disappears while it runs.
 const UP_TRIES_MAX: u32 = 5;
 
+/// The name of the step that chooses Vagrant's provider, for error messages.
 const CHOOSE_STEP: &str = "find a usable provider";
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for Vagrant commands that only read information.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long to wait for the banner of an sshd.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long Vagrant may clean up after Ctrl-C before it is killed.
+
+/// How long Vagrant may clean up after `SIGINT` before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time between two attempts while another Vagrant works on the same machine.
+
+/// The interval between two attempts while another Vagrant process is working on the same machine.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+
 const CONCURRENT_CHECKS: usize = 16;
-/// Vagrant's messages for a machine, and for a box, that another Vagrant works on (2.2 to 2.4). The last is
-/// Docker's for a container with `--rm`, which `vagrant destroy` first stops and then removes.
+
+/// The phrases in error messages that mean that a command should be retried.
+///
+/// Vagrant 2.2 to 2.4 prints the first two if another Vagrant process is working on the same machine or box. Docker
+/// prints the last for a container with `--rm`, which `vagrant destroy` first stops and then removes.
 const BUSY: [&str; 3] = [
     "is already executing an action on the machine",
     "location already in progress",
     "is already in progress",
 ];
-/// Most bytes to read from the end of a log.
+
+/// The maximum number of bytes to keep from the end of a Vagrant log.
 const LOG_SIZE_MAX: usize = 64 * 1024;
 
+/// The driver that creates machines by running Vagrant.
 #[derive(Debug)]
 pub struct VagrantDriver {
     compute_type: String,
+    /// The directory that contains one Vagrant project for each machine.
     root: PathBuf,
     settings: VagrantSettings,
+    /// The Vagrant provider for new machines, which is chosen on first use.
     provider: OnceCell<Provider>,
-    /// Two Vagrants would download a box into the same file.
+    /// The lock that is held while a box is missing, because two Vagrant processes would download it to the same file.
     download: tokio::sync::Mutex<()>,
-    /// Gets the image for the provider `docker`, and watches its containers boot.
+    /// The driver that prepares the image for Vagrant's `docker` provider, and waits for its containers to boot.
     docker: DockerDriver,
-    /// Process group leaders that work on machines. Some may have ended.
+    /// The Vagrant processes that this driver has started, with the request of each. Some may have exited.
     working: Mutex<Vec<(RequestId, ProcessStat)>>,
 }
 
 impl VagrantDriver {
-    /// Opens `compute_type` with the folder `root`, which is created when first needed.
+    /// Creates the driver for `compute_type`. The directory `root` is created when it is first needed.
     pub fn new(compute_type: &str, settings: VagrantSettings, root: &Path) -> Self {
-        let own = settings.provider_settings.get("image").and_then(Value::as_str);
-        let image = own.map(str::to_owned).or_else(|| settings.docker.image.clone());
-        // Vagrant knows no other client.
+        let own_image = settings.provider_settings.get("image").and_then(Value::as_str);
+        let image = own_image.map(str::to_owned).or_else(|| settings.docker.image.clone());
+        // Vagrant always runs `docker`, even if the compute type `docker` uses another client.
         let docker =
             DockerSettings { program: DOCKER.to_owned(), image, ..settings.docker.clone() };
         Self {
@@ -95,18 +109,18 @@ impl VagrantDriver {
         }
     }
 
-    /// The folder for `VAGRANT_HOME`. None if it cannot be created: then Vagrant uses the user's own.
+    /// Prepares the directory to use as `VAGRANT_HOME`. Returns `None` if that fails, and Vagrant then uses the user's.
     fn home(&self) -> Option<PathBuf> {
         let prepared = project::prepare_home(&self.root, &project::users_home()?);
         prepared.inspect_err(|cause| tracing::warn!(%cause, "the user's VAGRANT_HOME is used")).ok()
     }
 
-    /// A Vagrant command with plain output, in a process group of its own.
-    fn command(&self, folder: &Path, arguments: &[&str]) -> Command {
+    /// Builds a Vagrant command that runs in `directory` and in its own process group.
+    fn command(&self, directory: &Path, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.settings.program);
         command
             .args(arguments)
-            .current_dir(folder)
+            .current_dir(directory)
             .env("VAGRANT_CHECKPOINT_DISABLE", "1")
             .envs(self.settings.provider.as_ref().map(|name| ("VAGRANT_DEFAULT_PROVIDER", name)))
             .envs(self.home().map(|home| ("VAGRANT_HOME", home)))
@@ -122,15 +136,16 @@ impl VagrantDriver {
         SystemError::cannot_run(&self.settings.program, source).into()
     }
 
-    async fn ask(&self, folder: &Path, arguments: &[&str]) -> Result<String, ComputeCause> {
+    /// Runs a short Vagrant command that changes nothing, and returns its standard output.
+    async fn query(&self, directory: &Path, arguments: &[&str]) -> Result<String, ComputeCause> {
         let command = format!("vagrant {}", arguments[0]);
-        let mut call = self.command(folder, arguments);
+        let mut call = self.command(directory, arguments);
         call.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-        let timed = tokio::time::timeout(TIMEOUT, call.output()).await;
-        let Ok(answered) = timed else {
-            return Err(ComputeCause::timed_out(format!("`{command}`"), TIMEOUT));
+        let timed = tokio::time::timeout(QUERY_TIMEOUT, call.output()).await;
+        let Ok(result) = timed else {
+            return Err(ComputeCause::timed_out(format!("`{command}`"), QUERY_TIMEOUT));
         };
-        let output = answered.map_err(|source| self.cannot_run(source))?;
+        let output = result.map_err(|source| self.cannot_run(source))?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
@@ -142,9 +157,15 @@ impl VagrantDriver {
         }))
     }
 
-    /// Runs Vagrant on a machine until it ends, even if the caller is gone. If another Vagrant works on that
-    /// machine, it waits. Returns the output.
-    async fn act(&self, project: &Project, arguments: &[&str]) -> Result<String, ComputeCause> {
+    /// Runs a Vagrant command that changes a machine, and returns the end of its output.
+    ///
+    /// The command keeps running even if this future is dropped. It is retried while another Vagrant process is
+    /// working on the same machine.
+    async fn run_action(
+        &self,
+        project: &Project,
+        arguments: &[&str],
+    ) -> Result<String, ComputeCause> {
         let command = format!("vagrant {}", arguments[0]);
         let after = self.settings.create_timeout();
         let deadline = Instant::now() + after;
@@ -154,28 +175,29 @@ impl VagrantDriver {
                 File::create(&log).map_err(|source| ComputeCause::io("write", &log, source))?;
             let copy =
                 file.try_clone().map_err(|source| ComputeCause::io("write", &log, source))?;
-            let mut call = self.command(&project.folder, arguments);
-            // Into a file, so that it can continue after this process ends.
+            let mut call = self.command(&project.directory, arguments);
+            // The output goes to a file, so that Vagrant can continue after raptor exits.
             let mut child =
                 call.stdout(file).stderr(copy).spawn().map_err(|source| self.cannot_run(source))?;
-            self.note(project.record.request_id, &child);
+            self.track_process(project.record.request_id, &child);
             let left = deadline.saturating_duration_since(Instant::now());
             let Ok(ended) = tokio::time::timeout(left, child.wait()).await else {
-                // Vagrant cleans up after Ctrl-C.
+                // Send `SIGINT` first, because Vagrant cleans up when it is interrupted.
                 if let Some(group) = ProcessGroup::of(&child) {
                     group.end(&mut child, Signal::INT, STOP_TIMEOUT).await;
                 }
                 return Err(ComputeCause::timed_out(format!("`{command}`"), after));
             };
             let status = ended.map_err(|source| self.cannot_run(source))?;
-            let stderr = end_of(&log);
+            let stderr = read_log_tail(&log);
             let _ = fs::remove_file(&log);
             if status.success() {
                 return Ok(stderr);
             }
             let words = stderr.split_whitespace().collect::<Vec<_>>().join(" ");
             if !BUSY.iter().any(|busy| words.contains(busy)) {
-                // Vagrant quotes a failed program after its arguments, which may be a whole script.
+                // Keep only the error output of the command that Vagrant ran. Vagrant prints it after that command's
+                // arguments, which may be a whole script.
                 let quoted = stderr.rsplit_once("\nStderr: ").map(|(_, quoted)| quoted);
                 let quoted = quoted.map(|quoted| quoted.trim_end().trim_end_matches("Stdout:"));
                 let quoted = quoted.filter(|quoted| !quoted.trim().is_empty());
@@ -190,8 +212,9 @@ impl VagrantDriver {
         }
     }
 
-    /// Remembers a process that works on a machine, in case nobody waits for it any more.
-    fn note(&self, request_id: RequestId, child: &Child) {
+    /// Records that `child` is working on the machine of `request_id`, so that it can be interrupted even if the
+    /// future that started it has been dropped.
+    fn track_process(&self, request_id: RequestId, child: &Child) {
         let id = child.id().and_then(|id| i32::try_from(id).ok());
         if let Some(leader) = id.and_then(ProcessStat::read) {
             let mut working = lock(&self.working);
@@ -199,31 +222,32 @@ impl VagrantDriver {
         }
     }
 
-    /// The processes that still work on a machine.
-    fn at_work(&self, request_id: RequestId) -> Vec<ProcessStat> {
+    /// Returns the Vagrant processes that are still working on the machine of `request_id`.
+    fn running_processes(&self, request_id: RequestId) -> Vec<ProcessStat> {
         let mut working = lock(&self.working);
         working.retain(|(_, leader)| {
             let seen = ProcessStat::read(leader.pid).filter(|seen| !seen.ended);
             seen.is_some_and(|seen| seen.start_ticks == leader.start_ticks)
         });
-        let of_it = working.iter().filter(|(other, _)| *other == request_id);
-        of_it.map(|(_, leader)| *leader).collect()
+        let for_request = working.iter().filter(|(other, _)| *other == request_id);
+        for_request.map(|(_, leader)| *leader).collect()
     }
 
-    /// Boots the machine in its folder, unless its sshd answers already.
-    async fn boot(&self, project: &Project) -> Result<Machine, (&'static str, ComputeCause)> {
+    /// Boots the machine of `project` with `vagrant up`, unless its sshd is already reachable.
+    async fn boot(&self, project: &Project) -> Result<Machine, FailedStep> {
         if let Some(endpoint) = project.endpoint()
-            && greets(&endpoint).await
+            && is_sshd_reachable(&endpoint).await
         {
             return Ok(project.machine(Some(endpoint), true));
         }
+
         // Always provision: an earlier run may have been killed, and provisioning prints the host key.
         let mut arguments = vec!["up", "--no-tty", "--no-color", "--provision"];
         let definition = project.definition();
         if let Some(provider) = definition["provider"].as_str() {
             arguments.extend(["--provider", provider]);
         }
-        let mut up = self.act(project, &arguments).await;
+        let mut up = self.run_action(project, &arguments).await;
         // The provider `docker` inspects every container that it listed, and one may disappear in between.
         let mut tries = 1;
         while let Err(ComputeCause::System(SystemError::Command { stderr, .. })) = &up
@@ -231,21 +255,25 @@ impl VagrantDriver {
             && tries < UP_TRIES_MAX
         {
             tries += 1;
-            up = self.act(project, &arguments).await;
+            up = self.run_action(project, &arguments).await;
         }
-        let up = up.map_err(|cause| ("boot it", cause))?;
+        let up = up.map_err(|cause| FailedStep::new("boot it", cause))?;
+
         let host_keys = match project.container() {
-            Some(id) if definition["runs_boot_script"] == true => {
-                self.docker.wait_for_sshd(&id).await.map_err(|cause| ("boot it", cause))?
-            }
+            Some(id) if definition["runs_boot_script"] == true => self
+                .docker
+                .wait_for_sshd(&id)
+                .await
+                .map_err(|cause| FailedStep::new("boot it", cause))?,
             _ => project::host_keys_in(&up),
         };
+
         let step = "read its SSH address";
-        let ssh_config = self.ask(&project.folder, &["ssh-config", "--no-tty"]).await;
-        let ssh_config = ssh_config.map_err(|cause| (step, cause))?;
+        let ssh_config = self.query(&project.directory, &["ssh-config", "--no-tty"]).await;
+        let ssh_config = ssh_config.map_err(|cause| FailedStep::new(step, cause))?;
         let endpoint = SshAddress::read(&ssh_config, host_keys).ok_or_else(|| {
             let command = "vagrant ssh-config".to_owned();
-            (
+            FailedStep::new(
                 step,
                 ComputeCause::System(SystemError::Command {
                     command,
@@ -254,69 +282,87 @@ impl VagrantDriver {
                 }),
             )
         })?;
-        project.keep(&endpoint).map_err(|cause| (step, cause))?;
+        project.save_endpoint(&endpoint).map_err(|cause| FailedStep::new(step, cause))?;
         Ok(project.machine(Some(endpoint), true))
     }
 
+    /// Prepares the image, and gathers the other facts about this host that Vagrant's `docker` provider needs.
     async fn container_facts(&self) -> Result<ContainerFacts, ComputeCause> {
-        let own = &self.settings.provider_settings;
-        let is_built = own.contains_key("build_dir") || own.contains_key("git_repo");
+        let provider_settings = &self.settings.provider_settings;
+        let is_built = provider_settings.contains_key("build_dir")
+            || provider_settings.contains_key("git_repo");
         let image = if is_built { None } else { Some(self.docker.ready_image().await?) };
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr());
         let port =
             free.map_err(|source| ComputeCause::io("listen on", "127.0.0.1", source))?.port();
-        // On other systems the engine runs in a virtual machine, which has both.
+        // On other systems the engine runs in a virtual machine, which has both TUN devices and IPv6.
         let has = |path: &str| !cfg!(target_os = "linux") || Path::new(path).exists();
         let allows_interface = has("/dev/net/tun") && has("/proc/sys/net/ipv6");
         Ok(ContainerFacts { image, port, allows_interface })
     }
 
-    /// Gives a failed creation a hint that names settings: the machine's folder is about to be removed.
+    /// Adds a hint about the relevant settings to the error of a failed creation. The hint cannot point to the
+    /// machine's directory, because that is about to be removed.
     fn with_hint(&self, cause: ComputeCause) -> ComputeCause {
-        let own = format!("compute_types.{}", self.compute_type);
+        let setting_path = format!("compute_types.{}", self.compute_type);
         let provider = self.provider.get().map_or("", |provider| provider.name.as_str());
         let hint = match &cause {
             ComputeCause::Docker(DockerError::ImageUnavailable { .. })
             | ComputeCause::DidNotBoot { .. } => format!(
-                "`raptor config set {own}.provider_settings.image NAME` chooses another image; it \
+                "`raptor config set {setting_path}.provider_settings.image NAME` chooses another image; it \
                  needs /bin/sh, ssh-keygen and sshd (`docker image ls` lists the local ones)"
             ),
             ComputeCause::System(SystemError::TimedOut { .. }) => {
-                format!("if it only needs more time, raise {own}.create_timeout_ms")
+                format!("if it only needs more time, raise {setting_path}.create_timeout_ms")
             }
             ComputeCause::System(SystemError::Command { .. }) => match provider {
                 DOCKER if self.settings.starts_own_sshd() => format!(
-                    "with `has_ssh` or `cmd` in {own}.provider_settings, the image must start sshd and \
+                    "with `has_ssh` or `cmd` in {setting_path}.provider_settings, the image must start sshd and \
                      accept Vagrant's key; without them raptor sets up the login"
                 ),
-                DOCKER => format!("check {own}.provider_settings"),
-                LIBVIRT => format!("check {own}.box and that you are in the group libvirt"),
-                _ => format!("check {own}.box and {own}.provider_settings"),
+                DOCKER => format!("check {setting_path}.provider_settings"),
+                LIBVIRT => {
+                    format!("check {setting_path}.box and that you are in the group libvirt")
+                }
+                _ => format!("check {setting_path}.box and {setting_path}.provider_settings"),
             },
             _ => return cause,
         };
         ComputeCause::Vagrant { problem: cause.to_string(), hint }
     }
 
-    async fn make(&self, spec: &MachineSpec) -> Result<Machine, (&'static str, ComputeCause)> {
-        let provider = self.provider().await.map_err(|cause| (CHOOSE_STEP, cause))?;
+    async fn create_machine(&self, spec: &MachineSpec) -> Result<Machine, FailedStep> {
+        let provider =
+            self.provider().await.map_err(|cause| FailedStep::new(CHOOSE_STEP, cause))?;
         let container = match provider.name.as_str() {
-            DOCKER => Some(self.container_facts().await.map_err(|cause| ("get its image", cause))?),
+            DOCKER => Some(
+                self.container_facts()
+                    .await
+                    .map_err(|cause| FailedStep::new("get its image", cause))?,
+            ),
             _ => None,
         };
         let definition = definition(spec, &self.settings, provider, container.as_ref(), ARCH);
         let step = "create its folder";
         let project = {
-            let lock = lock_machines(&self.root).await.map_err(|cause| (step, cause))?;
-            let made = Project::make(&self.root, spec, &definition, &lock);
-            made.map_err(|cause| (step, cause))?
+            let lock =
+                lock_machines(&self.root).await.map_err(|cause| FailedStep::new(step, cause))?;
+            let result = Project::make(&self.root, spec, &definition, &lock);
+            result.map_err(|cause| FailedStep::new(step, cause))?
         };
         if project.record.cluster != spec.cluster {
-            let holder = project.folder.display().to_string();
-            return Err((step, ComputeCause::NameTaken { holder }));
+            let holder = project.directory.display().to_string();
+            return Err(FailedStep::new(step, ComputeCause::NameTaken { holder }));
         }
-        let turn = self.download.lock().await;
-        let _turn = definition["box"].as_str().is_some_and(project::lacks_box).then_some(turn);
+
+        // Keep the lock during the boot only if Vagrant has to download the box.
+        let guard = self.download.lock().await;
+        let _download_guard = if definition["box"].as_str().is_some_and(project::lacks_box) {
+            Some(guard)
+        } else {
+            drop(guard);
+            None
+        };
         self.boot(&project).await
     }
 
@@ -325,16 +371,17 @@ impl VagrantDriver {
         if project.record.cluster != machine.cluster {
             return Ok(());
         }
-        // A running `vagrant up` cleans up when it is asked to end. Then we can destroy the machine.
-        for leader in self.at_work(machine.request_id) {
+        // A running `vagrant up` cleans up when it is interrupted. The machine can be destroyed after that.
+        for leader in self.running_processes(machine.request_id) {
             if let Some(group) = ProcessGroup::led_by(leader.pid) {
                 group.signal(Signal::INT);
             }
         }
-        let destroyed = self.act(&project, &["destroy", "--force", "--no-tty", "--no-color"]).await;
+        let destroyed =
+            self.run_action(&project, &["destroy", "--force", "--no-tty", "--no-color"]).await;
         // If nothing was ever created, a missing provider does not matter.
-        if project.holds_machine() {
-            destroyed.map_err(|cause| in_folder(cause, &project))?;
+        if project.has_machine() {
+            destroyed.map_err(|cause| with_directory_hint(cause, &project))?;
         }
         let lock = lock_machines(&self.root).await?;
         project.remove(&self.root, &lock)
@@ -343,15 +390,16 @@ impl VagrantDriver {
     async fn machine_of(&self, project: Project) -> Machine {
         let endpoint = project.endpoint();
         let running = match &endpoint {
-            Some(endpoint) => greets(endpoint).await,
+            Some(endpoint) => is_sshd_reachable(endpoint).await,
             None => false,
         };
         project.machine(endpoint, running)
     }
 }
 
-/// Whether an sshd answers there. Asking Vagrant takes two seconds of processor time for each machine.
-async fn greets(endpoint: &SshAddress) -> bool {
+/// Returns whether an sshd at `endpoint` sends its banner. Asking Vagrant for the machine's state instead would
+/// take two seconds of CPU time.
+async fn is_sshd_reachable(endpoint: &SshAddress) -> bool {
     let destination = &endpoint.destination;
     let address = (destination.host.as_str(), destination.port.unwrap_or(22));
     let greeting = async {
@@ -364,14 +412,14 @@ async fn greets(endpoint: &SshAddress) -> bool {
     greeting.ok().flatten().as_ref() == Some(b"SSH-")
 }
 
-/// Tells where to repeat a failed command of Vagrant, for a machine whose folder stays.
-fn in_folder(cause: ComputeCause, project: &Project) -> ComputeCause {
+/// Adds a hint to the error of a failed Vagrant command, which says in which directory the user can repeat it.
+fn with_directory_hint(cause: ComputeCause, project: &Project) -> ComputeCause {
     let ComputeCause::System(SystemError::Command { command, .. }) = &cause else { return cause };
-    let hint = format!("run `{command}` in {} to see more", project.folder.display());
+    let hint = format!("run `{command}` in {} to see more", project.directory.display());
     ComputeCause::Vagrant { problem: cause.to_string(), hint }
 }
 
-fn end_of(log: &Path) -> String {
+fn read_log_tail(log: &Path) -> String {
     let bytes = fs::read(log).unwrap_or_default();
     let start = bytes.len().saturating_sub(LOG_SIZE_MAX);
     String::from_utf8_lossy(&bytes[start..]).into_owned()
@@ -391,7 +439,7 @@ impl Driver for VagrantDriver {
     }
 
     async fn check(&self) -> Result<Availability, ComputeError> {
-        let output = self.ask(Path::new("/"), &["--version"]).await;
+        let output = self.query(Path::new("/"), &["--version"]).await;
         let version = output.map_err(|cause| self.error(None, "run Vagrant", cause))?;
         let provider =
             self.provider().await.map_err(|cause| self.error(None, CHOOSE_STEP, cause))?;
@@ -408,8 +456,10 @@ impl Driver for VagrantDriver {
     }
 
     async fn create(&self, spec: &MachineSpec) -> Result<Machine, ComputeError> {
-        let made = self.make(spec).await;
-        made.map_err(|(step, cause)| self.error(Some(&spec.name), step, self.with_hint(cause)))
+        let result = self.create_machine(spec).await;
+        result.map_err(|FailedStep { step, cause }| {
+            self.error(Some(&spec.name), step, self.with_hint(cause))
+        })
     }
 
     async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError> {
@@ -433,9 +483,9 @@ impl Driver for VagrantDriver {
         let to_error = |step, cause| self.error(Some(&machine.name), step, cause);
         let found = Project::find(&self.root, machine.request_id);
         if let Some(project) = found.map_err(|cause| to_error("look for it", cause))? {
-            self.boot(&project)
-                .await
-                .map_err(|(step, cause)| to_error(step, in_folder(cause, &project)))?;
+            self.boot(&project).await.map_err(|FailedStep { step, cause }| {
+                to_error(step, with_directory_hint(cause, &project))
+            })?;
         }
         Ok(true)
     }
@@ -457,32 +507,36 @@ impl Driver for VagrantDriver {
     }
 }
 
+/// The settings of a compute type with the `vagrant` driver, which lets Vagrant create the machines.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct VagrantSettings {
-    /// The program: `vagrant`, or a path.
+    /// The Vagrant executable to run, given by its name or its path.
     pub program: String,
-    /// Vagrant's provider. Default: `VAGRANT_DEFAULT_PROVIDER`, else libvirt, virtualbox or docker.
+    /// The Vagrant provider that creates the machines. The default is the value of `VAGRANT_DEFAULT_PROVIDER`, or else
+    /// a usable provider among `libvirt`, `virtualbox` and `docker`.
     pub provider: Option<String>,
-    /// The box to start. Default for libvirt and virtualbox: Debian 12. Not for docker.
+    /// The name of the Vagrant box from which the machines start. The default for `libvirt` and `virtualbox` is
+    /// Debian 12. The `docker` provider does not accept a box.
     #[serde(rename = "box")]
     pub box_name: Option<String>,
-    /// The version of the box. Default: the newest.
+    /// The version of the Vagrant box. The default is the newest version.
     pub box_version: Option<String>,
-    /// Address or file of the box, if it is not in Vagrant's catalogue.
+    /// The URL or file path of the Vagrant box, if it is not in Vagrant's catalogue.
     pub box_url: Option<String>,
-    /// Megabytes of memory. Default for libvirt and virtualbox: 1024.
+    /// The memory of each machine, in megabytes. The default for `libvirt` and `virtualbox` is 1024.
     pub memory_mb: Option<u64>,
-    /// Number of processors.
+    /// The number of CPUs of each machine. If this is not set, the provider's default applies.
     pub cpus: Option<u64>,
-    /// Settings of the provider, by their names in a Vagrantfile.
+    /// Additional settings for the Vagrant provider, keyed by the names that they have in a Vagrantfile.
     pub provider_settings: Map<String, Value>,
-    /// Milliseconds for creating a machine, including the download of its box.
+    /// The timeout for creating a machine, including the download of its box, in milliseconds.
     pub create_timeout_ms: u64,
-    /// Milliseconds until a new machine must accept Vagrant's login. Default: 300000; for docker 60000.
+    /// The time within which a new machine must accept Vagrant's login, in milliseconds. The default is 300000 (five
+    /// minutes), or 60000 for the `docker` provider.
     pub boot_timeout_ms: Option<u64>,
-    /// Those of the compute type `docker`, whose image the provider `docker` uses.
+    /// The settings of the compute type `docker`, whose image Vagrant's `docker` provider also uses.
     #[serde(skip)]
     pub docker: DockerSettings,
 }
@@ -506,22 +560,22 @@ impl Default for VagrantSettings {
 }
 
 impl VagrantSettings {
-    /// Refuses values that would be more than data in the Vagrantfile or on a command line.
+    /// Rejects values that could be interpreted as code in the Vagrantfile, or as options on a command line.
     pub(crate) fn check(&self) -> Result<(), ComputeCause> {
-        let refuse = |path: &str, message: String| {
+        let reject = |path: &str, message: String| {
             Err(ComputeCause::Settings { path: path.to_owned(), message })
         };
         if self.program.is_empty() {
-            return refuse("program", "expected a program".to_owned());
+            return reject("program", "expected a program".to_owned());
         }
-        if let Some(provider) = self.provider.as_ref().filter(|provider| !is_word(provider)) {
-            return refuse("provider", format!("{provider:?} is not a valid provider name"));
+        if let Some(provider) = self.provider.as_ref().filter(|provider| !is_identifier(provider)) {
+            return reject("provider", format!("{provider:?} is not a valid provider name"));
         }
-        if let Some(key) = self.provider_settings.keys().find(|key| !is_word(key)) {
-            return refuse("provider_settings", format!("{key:?} is not a valid setting name"));
+        if let Some(key) = self.provider_settings.keys().find(|key| !is_identifier(key)) {
+            return reject("provider_settings", format!("{key:?} is not a valid setting name"));
         }
         if self.create_args().is_none() {
-            return refuse(
+            return reject(
                 "provider_settings.create_args",
                 "expected a list of strings".to_owned(),
             );
@@ -529,7 +583,7 @@ impl VagrantSettings {
         Ok(())
     }
 
-    /// Refuses a box that `provider` would ignore, and the lack of one that it needs.
+    /// Rejects the settings if they name a box that `provider` would ignore, or lack a box that it needs.
     fn check_for(&self, compute_type: &str, provider: &str) -> Result<(), ComputeCause> {
         let setting = format!("compute_types.{compute_type}.box");
         let has_default = self.box_url.is_none() && default_box(provider, ARCH).is_some();
@@ -556,17 +610,20 @@ impl VagrantSettings {
             .any(|key| self.provider_settings.contains_key(*key))
     }
 
-    /// Whether a container is made for Vagrant: it starts sshd, and accepts Vagrant's login.
+    /// Returns whether the user's container starts sshd and accepts Vagrant's login by itself, without raptor's script.
     fn starts_own_sshd(&self) -> bool {
-        let own = &self.provider_settings;
-        own.contains_key("cmd")
-            || (self.has_own_image() && own.get("has_ssh") == Some(&Value::Bool(true)))
+        let provider_settings = &self.provider_settings;
+        provider_settings.contains_key("cmd")
+            || (self.has_own_image()
+                && provider_settings.get("has_ssh") == Some(&Value::Bool(true)))
     }
 
-    /// The user's arguments of `docker run`; none if they are no list of strings.
+    /// Returns the user's additional arguments for `docker run`, or `None` if the setting is not a list of strings.
     fn create_args(&self) -> Option<Vec<String>> {
-        let own = self.provider_settings.get("create_args");
-        own.map_or(Some(Vec::new()), |list| serde_json::from_value(list.clone()).ok())
+        match self.provider_settings.get("create_args") {
+            Some(list) => serde_json::from_value(list.clone()).ok(),
+            None => Some(Vec::new()),
+        }
     }
 
     fn create_timeout(&self) -> Duration {
@@ -574,7 +631,8 @@ impl VagrantSettings {
     }
 }
 
-fn is_word(text: &str) -> bool {
+/// Returns whether `text` has 1 to 63 lower-case letters, digits and underscores, and does not start with a digit.
+fn is_identifier(text: &str) -> bool {
     (1..=63).contains(&text.len())
         && text
             .bytes()

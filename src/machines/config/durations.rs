@@ -4,8 +4,9 @@ use raptor_model::FieldPath;
 use raptor_model::time::millis;
 use serde_json::Value;
 
-/// Replaces each duration in `value`, which is the setting at `path`, with its milliseconds. Other text stays
-/// for the validation to reject.
+/// Replaces each duration such as `"30s"` in `value`, the setting at `path`, with its number of milliseconds.
+///
+/// A string that is not a duration is left unchanged, so that validation rejects it.
 pub fn convert_durations(path: &FieldPath, value: &mut Value) {
     match value {
         Value::Object(entries) => {
@@ -22,8 +23,9 @@ pub fn convert_durations(path: &FieldPath, value: &mut Value) {
     }
 }
 
-/// Whether `path` is one of raptor's own settings in milliseconds. The values of users, modules and plug-ins
-/// may have any name.
+/// Returns whether `path` is one of raptor's own settings in milliseconds.
+///
+/// The values of users, modules and plug-ins never count, even if their names end in `_ms`.
 pub fn is_duration(path: &FieldPath) -> bool {
     match path.keys() {
         [section, key] | [section, _, key] => section != "user" && key.ends_with("_ms"),

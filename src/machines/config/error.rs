@@ -11,12 +11,16 @@ use raptor_sys::files::FileError;
 
 use crate::config::jsonc::SYNTAX;
 
+/// The origin of a configuration layer or a module, as error messages name it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LayerSource {
+    /// The configuration file or module manifest at this path.
     File(PathBuf),
+    /// The module of this name that is built into the binary.
     Bundled(String),
+    /// The cluster's replicated document.
     Document,
-    /// All layers together: no single one is wrong.
+    /// The merged configuration, for a problem that is not attributed to a single layer.
     Merged,
 }
 
@@ -31,7 +35,7 @@ impl fmt::Display for LayerSource {
     }
 }
 
-/// What a problem in the replicated document means for its readers. In a file, each is an error.
+/// The way a problem in the replicated document is handled. In a file, every problem is an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Severity {
     /// The value is invalid and ignored.
@@ -39,27 +43,33 @@ pub enum Severity {
     Fault,
     /// Two valid values contradict each other; one of them is used.
     Conflict,
-    /// It names something that does not exist (yet).
+    /// The value refers to a name that is not defined, or not yet. The value is still used.
     Dangling,
 }
 
-/// One problem: `FILE:LINE:COLUMN: PATH: what`.
+/// A problem with one configuration value. It is displayed as `FILE:LINE:COLUMN: PATH: message`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Problem {
+    /// The file or other layer that sets the offending value.
     pub source: LayerSource,
+    /// The line and column in the source, or `None` if they are unknown or the source is not text.
     pub position: Option<Position>,
+    /// The path of the offending key, such as `mesh.rings`.
     pub path: FieldPath,
+    /// The message that tells the user what is wrong.
     pub what: String,
-    /// The known key that is most similar to this one.
+    /// The valid key or name that is most similar to an unknown one, for a "did you mean" hint.
     pub nearest: Option<String>,
+    /// All valid keys or names, if the problem is an unknown one. Otherwise it is empty.
     pub known: Vec<String>,
+    /// Whether the value is invalid, contradicts another value, or refers to an undefined name.
     pub severity: Severity,
-    /// The change of the document that fixes it.
+    /// The change to the document that would fix the problem, if one is known.
     pub mend: Option<FieldChange>,
 }
 
 impl Problem {
-    /// Whether the document's value is ignored.
+    /// Returns whether the value is invalid, so that it is ignored if it comes from the document.
     pub fn is_fault(&self) -> bool {
         self.severity == Severity::Fault
     }
@@ -86,13 +96,16 @@ impl fmt::Display for Problem {
     }
 }
 
+/// A failure to load or change the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
+    /// A configuration file or a module could not be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The content is wrong; one line for each problem.
-    #[error("{}", lines(.0))]
+    /// The content is invalid. The message has one line for each problem.
+    #[error("{}", join_lines(.0))]
     Invalid(Vec<Problem>),
+    /// A change could not be applied at its path.
     #[error(transparent)]
     Change(#[from] raptor_model::FieldChangeError),
 }
@@ -103,11 +116,12 @@ impl ConfigError {
     }
 }
 
-fn lines(problems: &[Problem]) -> String {
+fn join_lines(problems: &[Problem]) -> String {
     problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }
 
-/// The one of `known` that is most similar to `found`; none when all are too different.
+/// Returns the name in `known` with the smallest Damerau-Levenshtein distance to `found`, for a "did you mean"
+/// hint. Returns `None` if all names are too different.
 pub fn nearest<'k>(found: &str, known: impl IntoIterator<Item = &'k str>) -> Option<String> {
     // A third of the characters may differ, roughly as in `git` and `cargo`.
     let limit = found.chars().count().max(3) / 3;
@@ -122,11 +136,14 @@ pub fn nearest<'k>(found: &str, known: impl IntoIterator<Item = &'k str>) -> Opt
 /// A position in a text. Lines and columns start at 1; columns count characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
+    /// The line number, starting at 1.
     pub line: usize,
+    /// The number of the character within its line, starting at 1.
     pub column: usize,
 }
 
 impl Position {
+    /// Converts the offset `byte` in `text` to a line and a column.
     pub(crate) fn of_byte(text: &str, byte: usize) -> Self {
         let mut end = byte.min(text.len());
         while !text.is_char_boundary(end) {
@@ -141,13 +158,14 @@ impl Position {
     }
 }
 
-/// The position of the key (or list item) at `path`. If it does not exist, the deepest existing position on
-/// the way to it. None if the text is not a configuration file.
-pub fn find(text: &str, path: &FieldPath) -> Option<Position> {
+/// Returns the position in the JSON `text` of the key or list item at `path`, or else of its deepest existing
+/// ancestor. Returns `None` if `text` cannot be parsed.
+pub(super) fn find(text: &str, path: &FieldPath) -> Option<Position> {
     let root = parse_to_ast(text, &CollectOptions::default(), &SYNTAX).ok()?.value?;
-    let (mut start, mut here) = (root.start(), &root);
+    let mut start = root.start();
+    let mut here = &root;
     for key in path.keys() {
-        let below = match here {
+        let child = match here {
             // If a key occurs twice, the last one counts, as in the parser.
             Value::Object(object) => {
                 let mut properties = object.properties.iter().rev();
@@ -160,8 +178,8 @@ pub fn find(text: &str, path: &FieldPath) -> Option<Position> {
             }
             _ => None,
         };
-        let Some(below) = below else { break };
-        (start, here) = below;
+        let Some(child) = child else { break };
+        (start, here) = child;
     }
     Some(Position::of_byte(text, start))
 }

@@ -1,4 +1,4 @@
-//! Paths in a home folder.
+//! The layout of raptor's home directory: the path of every file and directory in it.
 
 use std::ffi::OsString;
 use std::io;
@@ -7,21 +7,23 @@ use std::path::{Path, PathBuf};
 use raptor_model::{ClusterId, Name, RequestId};
 use raptor_sys::files::{outermost_home, subdirectories};
 
-/// A home folder of a user or a machine. Machines of the compute type `local` have homes of their own inside
-/// the user's: `machines/<cluster>/<name>/`.
+/// raptor's home directory for a user or a machine. Each machine of the compute type `local` has its own home
+/// directory inside the user's, at `machines/<cluster>/<name>/`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Home {
     root: PathBuf,
 }
 
 impl Home {
-    /// The home at `root`; creates nothing.
+    /// Returns the home directory at `root`, without creating anything on disk.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         Self { root: root.into() }
     }
 
-    /// The default home: `/var/lib/raptor` for root's agent, otherwise `$XDG_STATE_HOME/raptor` or
-    /// `~/.local/state/raptor`. None when the user's home folder is unknown.
+    /// Returns the default home directory: `/var/lib/raptor` for an agent that runs as root, and otherwise
+    /// `$XDG_STATE_HOME/raptor` or `~/.local/state/raptor`.
+    ///
+    /// Returns `None` if neither `state_home` nor `user_home` is an absolute path.
     pub fn standard(
         state_home: Option<OsString>,
         user_home: Option<OsString>,
@@ -30,46 +32,57 @@ impl Home {
         if is_root_agent {
             return Some(Self::new("/var/lib/raptor"));
         }
+
         // The XDG base directory specification ignores relative paths.
-        let state =
-            state_home.map(PathBuf::from).filter(|path| path.is_absolute()).or_else(|| {
-                let home = PathBuf::from(user_home?);
-                home.is_absolute().then(|| home.join(".local/state"))
-            })?;
-        Some(Self::new(state.join("raptor")))
+        if let Some(state_home) = state_home.map(PathBuf::from)
+            && state_home.is_absolute()
+        {
+            return Some(Self::new(state_home.join("raptor")));
+        }
+
+        let user_home = PathBuf::from(user_home?);
+        if !user_home.is_absolute() {
+            return None;
+        }
+        Some(Self::new(user_home.join(".local/state").join("raptor")))
     }
 
+    /// Returns the path of the home directory itself.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
+    /// Returns the path of the local configuration file, which the user edits.
     pub fn config_file(&self) -> PathBuf {
         self.root.join("mutable_config.json")
     }
 
+    /// Returns the path of the file that lists the clusters that commands can connect to.
     pub fn contexts_file(&self) -> PathBuf {
         self.root.join("contexts.json")
     }
 
+    /// Returns the path of raptor's own `known_hosts` file, which has the SSH host keys of machines.
     pub fn known_hosts_file(&self) -> PathBuf {
         self.root.join("known_hosts")
     }
 
-    /// The digests of the document's settings that commands here may act on.
-    pub fn trusted_file(&self) -> PathBuf {
+    /// Returns the path of the file with the digests of the document's settings that the user has trusted.
+    pub(crate) fn trusted_file(&self) -> PathBuf {
         self.root.join("trusted")
     }
 
-    /// The values on which `mutable_config.json` and the document of `cluster` last agreed.
+    /// Returns the path of the file with the values on which `mutable_config.json` and `cluster` last agreed.
     pub fn config_baseline_file(&self, cluster: ClusterId) -> PathBuf {
         self.root.join("config-baselines").join(format!("{cluster}.json"))
     }
 
-    /// Leads to the secrets of the tasks, which are in memory.
+    /// Returns the path of the symbolic link to the in-memory directory that contains the secrets of tasks.
     pub fn memory_link(&self) -> PathBuf {
         self.services_folder().join("memory")
     }
 
+    /// Returns the directory of the modules that the user has installed.
     pub fn modules_folder(&self) -> PathBuf {
         self.root.join("modules")
     }
@@ -78,31 +91,35 @@ impl Home {
         self.root.join("artefacts")
     }
 
-    /// Programs from raptor's releases.
+    /// Returns the directory that caches binaries downloaded from raptor's releases.
     pub(crate) fn programs_folder(&self) -> PathBuf {
         self.root.join("programs")
     }
 
-    /// Layers of images on their way between members.
+    /// Returns the directory for image layers that are being transferred between members.
     pub fn images_folder(&self) -> PathBuf {
         self.root.join("images")
     }
 
-    /// Where the programs of modules report.
+    /// Returns the directory in which software that modules have installed reports its health.
     pub fn health_folder(&self) -> PathBuf {
         self.root().join("health")
     }
 
+    /// Returns the directory of the user's own driver plug-ins.
     pub fn drivers_folder(&self) -> PathBuf {
         self.root.join("drivers")
     }
 
+    /// Returns the directory that contains the home directories of `local` machines.
     pub fn machines_folder(&self) -> PathBuf {
         self.root.join("machines")
     }
 
-    /// Where drivers put new machines. In the home of a `local` member this is the directory around that member,
-    /// because a machine inside its home would be deleted with it.
+    /// Returns the directory in which drivers put new machines.
+    ///
+    /// For a `local` member this is the directory that contains the member itself, because a machine inside the
+    /// member's home directory would be deleted with it.
     pub fn new_machines_folder(&self) -> PathBuf {
         Self::new(outermost_home(&self.root)).machines_folder()
     }
@@ -122,33 +139,37 @@ impl Home {
         Ok(homes)
     }
 
+    /// Returns the home directory of the `local` machine `name` in `cluster`.
     pub fn machine(&self, cluster: &Name, name: &Name) -> Self {
         Self::new(self.machines_folder().join(cluster.as_str()).join(name.as_str()))
     }
 
-    /// Files of the computer's gateway, which `local` machines share with the home that contains them.
+    /// Returns the directory of the host's gateway. `local` machines share it with the home that contains them.
     pub fn gateway_folder(&self) -> PathBuf {
         outermost_home(&self.root).join("gateway")
     }
 
+    /// Returns the directory with the agent's state, such as its key, document and journal.
     pub fn agent_folder(&self) -> PathBuf {
         self.root.join("agent")
     }
 
+    /// Returns the path of the file with the machine's secret key.
     pub fn identity_file(&self) -> PathBuf {
         self.agent_folder().join("identity.key")
     }
 
-    /// What the machine knows about itself between two runs of its agent.
+    /// Returns the path of the file in which the agent keeps facts about its own machine across restarts.
     pub fn machine_file(&self) -> PathBuf {
         self.agent_folder().join("agent.json")
     }
 
-    /// The machine's description from the next start of its agent on.
+    /// Returns the path of the machine description that takes effect when the agent next starts.
     pub(crate) fn next_description_file(&self) -> PathBuf {
         self.agent_folder().join("next_description.json")
     }
 
+    /// Returns the directory that has one record for each request of a temporary machine.
     pub fn temporary_machines_folder(&self) -> PathBuf {
         self.root.join("temporary_machines")
     }
@@ -157,65 +178,73 @@ impl Home {
         self.temporary_machines_folder().join(format!("{request_id}.json"))
     }
 
-    /// The machine requests of a cluster that has no document yet.
+    /// Returns the path of the file that records the machine requests of a cluster that has no document yet.
     pub(crate) fn founding_file(&self, cluster: &Name) -> PathBuf {
         self.root.join("founding").join(format!("{cluster}.json"))
     }
 
+    /// Returns the directory with the recovery keys of the user's clusters.
     pub fn recovery_folder(&self) -> PathBuf {
         self.root.join("recovery")
     }
 
-    /// The recovery key of a cluster. It decrypts secrets and backups when no member is left.
+    /// Returns the path of the recovery key of `cluster`, which decrypts secrets and backups when no member is left.
     pub fn recovery_file(&self, cluster: ClusterId) -> PathBuf {
         self.recovery_folder().join(format!("{cluster}.key"))
     }
 
+    /// Returns the path of the file in which the agent remembers its peers across restarts.
     pub fn peers_file(&self) -> PathBuf {
         self.agent_folder().join("peers.json")
     }
 
+    /// Returns the directory of the on-disk store of the replicated document.
     pub fn document_folder(&self) -> PathBuf {
         self.agent_folder().join("document")
     }
 
+    /// Returns the directory of the on-disk store of the journal.
     pub fn journal_folder(&self) -> PathBuf {
         self.agent_folder().join("journal")
     }
 
-    /// A copy of the settings in the document. An agent reads it before it opens the document.
+    /// Returns the path of a copy of the document's settings, which an agent reads before it opens the document.
     pub fn export_file(&self) -> PathBuf {
         self.agent_folder().join("mutable_config.json")
     }
 
+    /// Returns the path of the Unix socket on which the agent serves its API.
     pub fn socket_file(&self) -> PathBuf {
         self.agent_folder().join("agent.sock")
     }
 
-    /// Locked by the running agent, so that there is only one.
+    /// Returns the path of the file that a running agent locks, so that only one agent uses this home directory.
     pub fn lock_file(&self) -> PathBuf {
         self.agent_folder().join("agent.lock")
     }
 
+    /// Returns the directory with this member's files for apps and their tasks.
     pub fn services_folder(&self) -> PathBuf {
         self.root.join("services")
     }
 
-    /// Contains the [data notes](raptor_model::data_note) of this member.
+    /// Returns the directory with the [data notes](raptor_model::data_note) of this member.
     /// A member without any file here has no data that its destruction would lose.
     pub fn data_notes_folder(&self) -> PathBuf {
         self.services_folder().join("data-notes")
     }
 
+    /// Returns the directory that contains the data of this member's volumes.
     pub fn volumes_folder(&self) -> PathBuf {
         self.root.join("volumes")
     }
 
-    /// The stores that this member keeps for others.
+    /// Returns the directory of the snapshot repositories that this member keeps for other members.
     pub fn snapshots_folder(&self) -> PathBuf {
         self.root.join("snapshots")
     }
 
+    /// Returns the path of the agent's log file.
     pub fn log_file(&self) -> PathBuf {
         self.agent_folder().join("agent.log")
     }

@@ -7,17 +7,21 @@ use serde_json::Value;
 
 use crate::config::error::{self, LayerSource, Problem, Severity, nearest};
 
+/// The number of problems after which [`read`] stops looking for more.
 const PROBLEMS_MAX: usize = 50;
 
+/// The origin of a JSON value, which is needed to report problems with a file name and a line number.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ValueLocation<'p> {
     pub(super) source: &'p LayerSource,
+    /// The text that the value was parsed from. Without it, problems have no line number.
     pub(super) text: Option<&'p str>,
-    /// Path of the value in that text.
+    /// The path of the value within its source.
     pub(super) path: &'p FieldPath,
 }
 
 impl ValueLocation<'_> {
+    /// Creates a fault with the message `what` for the key at `path`, which is relative to this location.
     pub(super) fn problem(&self, path: &FieldPath, what: impl Into<String>) -> Problem {
         let path = path.under(self.path);
         Problem {
@@ -33,11 +37,11 @@ impl ValueLocation<'_> {
     }
 }
 
-/// Reads `value` as `T`. Invalid parts are removed from `value` and reported, so that one call finds all
-/// problems. None when nothing is left that can be read.
+/// Deserialises `value` as `T`. Invalid parts are removed from `value` and reported, so that one call finds all
+/// problems. The first result is `None` if the remainder cannot be deserialised either.
 pub(super) fn read<T: DeserializeOwned>(
     value: &mut Value,
-    place: ValueLocation<'_>,
+    location: ValueLocation<'_>,
 ) -> (Option<T>, Vec<Problem>) {
     let mut problems = Vec::new();
     while problems.len() < PROBLEMS_MAX {
@@ -49,7 +53,7 @@ pub(super) fn read<T: DeserializeOwned>(
         let unknown = UnknownKey::parse(&message);
         let path = to_path(error.path());
         let path = unknown.as_ref().map_or(path.clone(), |unknown| unknown.complete(path));
-        problems.push(explain(place.problem(&path, ""), &message, unknown));
+        problems.push(explain(location.problem(&path, ""), &message, unknown));
         if !remove(value, &path) {
             break;
         }
@@ -57,30 +61,30 @@ pub(super) fn read<T: DeserializeOwned>(
     (None, problems)
 }
 
-/// Like [`read`], but a list in place of an object is an error, too: serde would accept it as the object's
-/// fields in order, and an empty list as all defaults.
+/// Deserialises like [`read`], but also reports a list where an object is expected. serde would accept such a
+/// list as the object's fields in order, and an empty list as all defaults.
 pub(super) fn read_strictly<T: DeserializeOwned + Serialize>(
     value: &mut Value,
-    place: ValueLocation<'_>,
+    location: ValueLocation<'_>,
 ) -> (Option<T>, Vec<Problem>) {
-    let (typed, mut problems) = read::<T>(value, place);
+    let (typed, mut problems) = read::<T>(value, location);
     // Types that serde can read can also be written as JSON.
     let written = typed.as_ref().and_then(|typed| serde_json::to_value(typed).ok());
     let mut lists = Vec::new();
-    find_lists(&FieldPath::root(), value, &written.unwrap_or_default(), &mut lists);
+    find_misplaced_lists(&FieldPath::root(), value, &written.unwrap_or_default(), &mut lists);
     let what = "expected an object, found a list";
-    problems.extend(lists.iter().map(|path| place.problem(path, what)));
+    problems.extend(lists.iter().map(|path| location.problem(path, what)));
     (typed, problems)
 }
 
-/// Where `given` has a list and `read` an object.
-fn find_lists(here: &FieldPath, given: &Value, read: &Value, found: &mut Vec<FieldPath>) {
+/// Adds to `found` each path below `here` at which `given` has a list but `read` has an object.
+fn find_misplaced_lists(here: &FieldPath, given: &Value, read: &Value, found: &mut Vec<FieldPath>) {
     match (given, read) {
         (Value::Array(_), Value::Object(_)) => found.push(here.clone()),
         (Value::Object(given), Value::Object(read)) => {
             for (key, value) in given {
                 if let Some(read) = read.get(key) {
-                    find_lists(&here.join(key), value, read, found);
+                    find_misplaced_lists(&here.join(key), value, read, found);
                 }
             }
         }
@@ -88,6 +92,7 @@ fn find_lists(here: &FieldPath, given: &Value, read: &Value, found: &mut Vec<Fie
     }
 }
 
+/// Fills in the message of `problem` from serde's error `message`. For an unknown key, it also suggests known keys.
 pub(super) fn explain(problem: Problem, message: &str, unknown: Option<UnknownKey<'_>>) -> Problem {
     let Some(unknown) = unknown else {
         return Problem { what: explain_type(message), ..problem };
@@ -97,7 +102,7 @@ pub(super) fn explain(problem: Problem, message: &str, unknown: Option<UnknownKe
     Problem { what: "unknown key".to_owned(), nearest, known, ..problem }
 }
 
-/// serde's message about an unknown field. It lists the known ones.
+/// The parts of serde's error message about an unknown field: the field itself, and the fields that exist.
 #[derive(Debug)]
 pub(super) struct UnknownKey<'m> {
     key: &'m str,
@@ -105,6 +110,7 @@ pub(super) struct UnknownKey<'m> {
 }
 
 impl<'m> UnknownKey<'m> {
+    /// Parses one of serde's error messages. Returns `None` if the message is not about an unknown field.
     pub(super) fn parse(message: &'m str) -> Option<Self> {
         let rest = message.strip_prefix("unknown field `")?;
         // The key may contain backticks itself; the text after it occurs only once.
@@ -114,7 +120,7 @@ impl<'m> UnknownKey<'m> {
         Some(Self { key, known })
     }
 
-    /// The path of the key, given the path at which serde stopped.
+    /// Returns the full path of the unknown key, given the `path` at which serde stopped.
     pub(super) fn complete(&self, path: FieldPath) -> FieldPath {
         if path.keys().last().map(String::as_str) == Some(self.key) {
             path
@@ -124,6 +130,7 @@ impl<'m> UnknownKey<'m> {
     }
 }
 
+/// Rewrites serde's message about a wrong type or value in terms of JSON. Returns other messages unchanged.
 fn explain_type(message: &str) -> String {
     let found_expected = ["invalid type: ", "invalid value: "]
         .into_iter()
@@ -162,7 +169,7 @@ pub(super) fn to_path(path: &serde_path_to_error::Path) -> FieldPath {
     FieldPath::from_keys(keys).unwrap_or_default()
 }
 
-/// Removes the value at `path`; false when there is none.
+/// Removes the value at `path`. Returns `false` if there is no such value.
 fn remove(value: &mut Value, path: &FieldPath) -> bool {
     let Some((last, parents)) = path.keys().split_last() else {
         return false;

@@ -8,6 +8,7 @@ use jsonc_parser::tokens::Token;
 use jsonc_parser::{ParseOptions, Scanner, ScannerOptions};
 use serde_json::{Map, Value};
 
+/// The parser options for configuration files, which allow comments and trailing commas but no other extensions.
 pub(super) const SYNTAX: ParseOptions = ParseOptions {
     allow_comments: true,
     allow_trailing_commas: true,
@@ -33,33 +34,38 @@ fn scanner(text: &str) -> Scanner<'_> {
     Scanner::new(text, &options)
 }
 
-/// Replaces comments and trailing commas by spaces. What is left is plain JSON, with every value at its old
-/// position. Invalid text stays invalid.
+/// Replaces the comments and trailing commas in `text` with spaces. The result is plain JSON in which every value
+/// keeps its position. Invalid text stays invalid.
 pub fn to_json(text: &str) -> Cow<'_, str> {
     let mut scanner = scanner(text);
-    let mut blank = Vec::new();
-    let (mut comma, mut ends_value) = (None, false);
+    let mut ranges_to_blank = Vec::new();
+    let mut comma = None;
+    let mut ends_value = false;
     while let Ok(Some(token)) = scanner.scan() {
         let range = scanner.token_start()..scanner.token_end();
         match token {
             Token::CommentLine(_) | Token::CommentBlock(_) => {
-                blank.push(range);
+                ranges_to_blank.push(range);
                 continue;
             }
-            Token::Comma => comma = ends_value.then_some(range),
-            Token::CloseBrace | Token::CloseBracket => blank.extend(comma.take()),
+            Token::Comma if ends_value => comma = Some(range),
+            Token::CloseBrace | Token::CloseBracket => {
+                if let Some(trailing_comma) = comma.take() {
+                    ranges_to_blank.push(trailing_comma);
+                }
+            }
             _ => comma = None,
         }
         ends_value =
             !matches!(token, Token::OpenBrace | Token::OpenBracket | Token::Comma | Token::Colon);
     }
-    if blank.is_empty() {
+    if ranges_to_blank.is_empty() {
         return Cow::Borrowed(text);
     }
     // A comment may stand between a trailing comma and the bracket.
-    blank.sort_by_key(|range| range.start);
+    ranges_to_blank.sort_by_key(|range| range.start);
     let mut json = String::with_capacity(text.len());
-    for range in blank {
+    for range in ranges_to_blank {
         json.push_str(&text[json.len()..range.start]);
         let lines = text[range].bytes().map(|byte| if byte == b'\n' { '\n' } else { ' ' });
         json.extend(lines);
@@ -68,19 +74,24 @@ pub fn to_json(text: &str) -> Cow<'_, str> {
     Cow::Owned(json)
 }
 
-/// Changes `text` until it contains `wanted`. Comments and layout stay where the values do.
+/// Returns `text` edited to contain exactly the values in `wanted`, preserving comments and layout where possible.
 pub fn update(text: &str, wanted: &Map<String, Value>) -> String {
-    if let Some(object) = CstRootNode::parse(text, &SYNTAX).ok().and_then(|root| {
-        let object = root.object_value()?;
-        update_object(&object, wanted);
-        Some(root.to_string())
-    }) && serde_json::from_str::<Map<String, Value>>(&to_json(&object)).ok().as_ref()
-        == Some(wanted)
-    {
-        return object;
+    if let Some(edited) = edit_in_place(text, wanted) {
+        return edited;
     }
-    // There is no text yet, or it has a key twice.
+    // There is no valid text yet, or it has a duplicate key.
     format!("{:#}\n", Value::Object(wanted.clone()))
+}
+
+/// Edits the syntax tree of `text` to contain `wanted`. Returns `None` if `text` is not a JSON object, or if the
+/// edited text does not parse back to `wanted`.
+fn edit_in_place(text: &str, wanted: &Map<String, Value>) -> Option<String> {
+    let root = CstRootNode::parse(text, &SYNTAX).ok()?;
+    update_object(&root.object_value()?, wanted);
+    let edited = root.to_string();
+
+    let parsed: Map<String, Value> = serde_json::from_str(&to_json(&edited)).ok()?;
+    if parsed == *wanted { Some(edited) } else { None }
 }
 
 fn update_object(object: &CstObject, wanted: &Map<String, Value>) {
@@ -91,37 +102,37 @@ fn update_object(object: &CstObject, wanted: &Map<String, Value>) {
     }
     for (key, value) in wanted {
         match (object.get(key), value) {
-            (None, value) => drop(object.append(key, input(value))),
+            (None, value) => drop(object.append(key, to_cst_value(value))),
             (Some(property), Value::Object(inner)) if property.object_value().is_some() => {
                 update_object(&property.object_value_or_set(), inner);
             }
-            (Some(property), value) if read(&property).as_ref() != Some(value) => {
-                property.set_value(input(value));
+            (Some(property), value) if property_value(&property).as_ref() != Some(value) => {
+                property.set_value(to_cst_value(value));
             }
             _ => {}
         }
     }
 }
 
-fn read(property: &CstObjectProp) -> Option<Value> {
+fn property_value(property: &CstObjectProp) -> Option<Value> {
     serde_json::from_str(&to_json(&property.value()?.to_string())).ok()
 }
 
-fn input(value: &Value) -> CstInputValue {
+fn to_cst_value(value: &Value) -> CstInputValue {
     match value {
         Value::Null => CstInputValue::Null,
         Value::Bool(value) => CstInputValue::Bool(*value),
         Value::Number(number) => CstInputValue::Number(number.to_string()),
         Value::String(text) => CstInputValue::String(text.clone()),
-        Value::Array(items) => CstInputValue::Array(items.iter().map(input).collect()),
+        Value::Array(items) => CstInputValue::Array(items.iter().map(to_cst_value).collect()),
         Value::Object(map) => CstInputValue::Object(
-            map.iter().map(|(key, value)| (key.clone(), input(value))).collect(),
+            map.iter().map(|(key, value)| (key.clone(), to_cst_value(value))).collect(),
         ),
     }
 }
 
-/// The first number in `text`, with its offset, that neither a 64-bit integer nor a floating-point number
-/// stores exactly. `text` must be valid JSON.
+/// Finds the first number in `text` that neither an `i64` nor an `f64` can store exactly, and returns its byte
+/// offset and its text. `text` must be valid JSON.
 pub fn inexact(text: &str) -> Option<(usize, &str)> {
     let mut scanner = scanner(text);
     while let Ok(Some(token)) = scanner.scan() {
@@ -139,14 +150,14 @@ fn is_exact(number: &str) -> bool {
         // `-0` would become a floating-point number.
         return number != "-0" && number.parse::<i64>().is_ok();
     }
-    // Ask the parser that will read it.
+    // Use the same parser that will later read the number.
     match serde_json::from_str::<f64>(number) {
         Ok(read) => digits(number) == digits(&format!("{read:e}")),
         Err(_) => false,
     }
 }
 
-/// The digits of a number without leading and trailing zeros, and the power of ten of the last one.
+/// Returns the digits of `number` without leading and trailing zeros, and the power of ten of the last digit.
 fn digits(number: &str) -> (String, i64) {
     let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let (whole, part) = mantissa.split_once('.').unwrap_or((mantissa, ""));
@@ -282,9 +293,9 @@ mod tests {
     fn digits_inside_json_strings_are_not_checked_as_numbers() {
         let text =
             r#"{"9999999999999999999": "a\"99999999999999999999", "b": [1, 99999999999999999999]}"#;
-        let (place, number) = inexact(text).unwrap();
+        let (offset, number) = inexact(text).unwrap();
         assert_eq!(
-            (place, number),
+            (offset, number),
             (text.rfind("9999999999999999999]").unwrap() - 1, "99999999999999999999")
         );
         assert_eq!(inexact(r#"["99999999999999999999\\"]"#), None);

@@ -16,24 +16,32 @@ use crate::config::module::{InlineModule, Modules};
 use crate::config::schema::{AcceptConfig, Config};
 use crate::config::usable::BaseLayers;
 
-/// Larger than any configuration file.
+/// The maximum number of bytes to read from a configuration file. Real files are much smaller.
 const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
 
+/// A validated configuration, together with the layers and modules that it was merged from.
 #[derive(Debug, Clone)]
 pub struct LoadedConfig {
+    /// The effective settings, with defaults for everything that no layer sets.
     pub config: Config,
+    /// The individual layers, which show where each value comes from.
     pub layers: Layers,
-    /// Problems in the document: invalid values that are ignored, contradictions, and unknown names.
+    /// The problems in the document: invalid values that are ignored, contradictions, and unknown names.
     pub warnings: Vec<Problem>,
+    /// All modules: built in, installed in the home directory, or stored in the configuration.
     pub modules: Modules,
 }
 
-/// Loads all layers: the modules of this program and of `home`, the file `explicit` (which must exist) or the
-/// home's `mutable_config.json` (which may be missing), and `document`, the value of
-/// [`raptor_store::document::Document::config_layer`].
+/// Loads, merges and validates all layers of the configuration.
 ///
-/// Problems in the document do not make it fail: see [`crate::config::usable`]. An error lists all problems
-/// in the files.
+/// From weakest to strongest, the layers are the modules, the configuration file, and `document`, which is the
+/// value of [`raptor_store::document::Document::config_layer`]. The file is `explicit` if that is given, and
+/// otherwise the optional `mutable_config.json` in `home`.
+///
+/// # Errors
+///
+/// Fails with all problems if the file or a module is unreadable or invalid, or if `explicit` does not exist.
+/// Problems in the document only become warnings: see [`crate::config::usable`].
 pub fn load(
     home: &Home,
     explicit: Option<&Path>,
@@ -43,7 +51,7 @@ pub fn load(
     load_layers(home, read_file(&path, explicit.is_some())?, document)
 }
 
-/// Like [`load`], but as a member without a file of its own sees the configuration.
+/// Loads the configuration like [`load`], but ignores the configuration file, as a member without one would.
 ///
 /// # Errors
 /// Fails if a module of `home` is invalid.
@@ -70,8 +78,10 @@ fn load_layers(
     Ok(loaded)
 }
 
-/// Adds the modules in `layers`. One in a file must be valid. An invalid one in the document, which a newer
-/// version may have written, is skipped and reported.
+/// Adds the modules that are stored in `layers` to `modules`, and returns warnings.
+///
+/// An invalid module in a file is an error. An invalid module in the document, which a newer version may have
+/// written, is skipped with a warning.
 fn add_inline_modules(
     modules: &mut Modules,
     layers: &[Layer],
@@ -81,15 +91,16 @@ fn add_inline_modules(
         let Some(inline) = layer.value.get("modules").and_then(Value::as_object) else { continue };
         let mut problems = Vec::new();
         for (name, value) in inline.iter().filter(|(name, _)| !name.starts_with("_comment")) {
-            // Reading the whole layer reports other types.
+            // A value of the wrong type is reported later, when the whole layer is deserialised.
             let Ok(module) = serde_json::from_value::<InlineModule>(value.clone()) else {
                 continue;
             };
             if let Err(error) = modules.add_inline(name, &module) {
                 let root = FieldPath::root();
                 let text = layer.text.as_deref();
-                let place = ValueLocation { source: &layer.source, text, path: &root };
-                problems.push(place.problem(&root.join("modules").join(name), error.to_string()));
+                let location = ValueLocation { source: &layer.source, text, path: &root };
+                problems
+                    .push(location.problem(&root.join("modules").join(name), error.to_string()));
             }
         }
         match layer.name {
@@ -101,46 +112,61 @@ fn add_inline_modules(
     Ok(warnings)
 }
 
-/// Reads one file as `config check FILE` does: alone, on top of the modules.
+/// Loads the file at `path` on top of the modules, without the document, as `raptor config check FILE` does.
+///
+/// # Errors
+///
+/// Fails if the file is missing or invalid, or if a module of `home` is invalid.
 pub fn check_file(home: &Home, path: &Path) -> Result<LoadedConfig, ConfigError> {
     load(home, Some(path), None)
 }
 
-/// Reads a file to merge into other layers. Each value must be valid for its key, but names may refer to
-/// things in the other layers.
+/// Reads a configuration file that will be merged into other layers.
+///
+/// Names in the file are not resolved, because they may refer to entries in the other layers.
+///
+/// # Errors
+///
+/// Fails if the file is missing or malformed, or contains an unknown key or a value of the wrong type.
 pub fn read_patch(path: &Path) -> Result<Value, ConfigError> {
     let Some(layer) = read_file(path, true)? else { return Ok(Value::Object(Map::new())) };
     let root = FieldPath::root();
-    let place = ValueLocation { source: &layer.source, text: layer.text.as_deref(), path: &root };
-    let (_, problems) = read_strictly::<Config>(&mut strip(&layer.value), place);
+    let location =
+        ValueLocation { source: &layer.source, text: layer.text.as_deref(), path: &root };
+    let (_, problems) = read_strictly::<Config>(&mut strip(&layer.value), location);
     if problems.is_empty() { Ok(layer.value) } else { Err(ConfigError::Invalid(problems)) }
 }
 
+/// Turns the document's settings into a layer, without the sections that only a local file may set.
 fn document_layer(value: Value) -> Layer {
     let mut map = if let Value::Object(map) = value { map } else { Map::new() };
-    // Whoever can write to the document must not choose whose programs this computer trusts.
+    // Write access to the document must not be enough to choose whose binaries this host trusts.
     map.remove("release");
     map.remove("accept");
     let value = Value::Object(map);
     Layer { name: LayerName::Document, source: LayerSource::Document, text: None, value }
 }
 
-/// What the file in `home` refuses, whatever else is wrong with it. One that cannot be parsed refuses all if
-/// it speaks of that.
+/// Reads the `accept` section of the configuration file in `home`, even if the rest of the file is invalid.
+///
+/// To be safe, all permissions are denied if the section is invalid, or if the file cannot be parsed but contains
+/// the word "accept".
 pub fn accept(home: &Home) -> AcceptConfig {
-    let nothing = AcceptConfig { commands: false, hooks: false, tasks: false, upgrades: false };
+    let deny_all = AcceptConfig { commands: false, hooks: false, tasks: false, upgrades: false };
     let path = home.config_file();
-    match read_file(&path, false)
-        .map(|layer| layer.and_then(|it| it.value.get("accept").map(strip)))
-    {
-        Ok(Some(value)) => serde_json::from_value(value).unwrap_or(nothing),
-        Err(_) if std::fs::read_to_string(path).is_ok_and(|text| text.contains("accept")) => {
-            nothing
+    match read_file(&path, false) {
+        Ok(Some(layer)) => match layer.value.get("accept") {
+            Some(section) => serde_json::from_value(strip(section)).unwrap_or(deny_all),
+            None => AcceptConfig::default(),
+        },
+        Err(_) if std::fs::read_to_string(&path).is_ok_and(|text| text.contains("accept")) => {
+            deny_all
         }
         Ok(None) | Err(_) => AcceptConfig::default(),
     }
 }
 
+/// Parses the configuration file at `path` into a layer. Returns `None` if it is missing and `must_exist` is false.
 fn read_file(path: &Path, must_exist: bool) -> Result<Option<Layer>, ConfigError> {
     let content = match read_bounded(path, FILE_SIZE_MAX) {
         Ok(content) => content,
@@ -179,9 +205,9 @@ pub(super) fn parse(text: &str, source: &LayerSource) -> Result<Value, ConfigErr
         let message = message.split(" at line ").next().unwrap_or_default();
         problem(Some(position), format!("not valid JSON: {message}"))
     })?;
-    if let Some((place, number)) = inexact(text) {
+    if let Some((offset, number)) = inexact(text) {
         let what = format!("{number} cannot be stored exactly; write it as a string: \"{number}\"");
-        return Err(problem(Some(Position::of_byte(text, place)), what));
+        return Err(problem(Some(Position::of_byte(text, offset)), what));
     }
     convert_durations(&FieldPath::root(), &mut value);
     if value.is_object() {
@@ -195,33 +221,36 @@ pub(super) fn parse(text: &str, source: &LayerSource) -> Result<Value, ConfigErr
 /// errors; problems in the document are reported, and the invalid values ignored.
 fn resolve(layers: Layers, modules: Modules) -> Result<LoadedConfig, ConfigError> {
     let mut base = Value::Object(Map::new());
-    let (mut problems, mut document) = (Vec::new(), None);
+    let mut problems = Vec::new();
+    let mut document = None;
     for layer in &layers.0 {
         if layer.name == LayerName::Document {
             document = Some(&layer.value);
             continue;
         }
         let root = FieldPath::root();
-        let place =
+        let location =
             ValueLocation { source: &layer.source, text: layer.text.as_deref(), path: &root };
-        problems.extend(read_strictly::<Config>(&mut strip(&layer.value), place).1);
+        problems.extend(read_strictly::<Config>(&mut strip(&layer.value), location).1);
         merge(&mut base, &layer.value);
     }
     if !problems.is_empty() {
         return Err(ConfigError::Invalid(problems));
     }
+
     let variables = modules.variables();
-    let ground = BaseLayers { base: &base, modules: &variables };
-    let nothing = Value::Object(Map::new());
+    let base_layers = BaseLayers { base: &base, modules: &variables };
+    let empty_layer = Value::Object(Map::new());
     let located = |problems: Vec<Problem>| -> Vec<Problem> {
         problems.into_iter().map(|problem| locate(&layers, problem)).collect()
     };
-    let refused = |problems| ConfigError::Invalid(located(problems));
-    let usable = ground.with(document.unwrap_or(&nothing)).map_err(refused)?;
+    let to_error = |problems| ConfigError::Invalid(located(problems));
+    let usable = base_layers.with(document.unwrap_or(&empty_layer)).map_err(to_error)?;
+
     let warnings = located(usable.problems);
     if warnings.iter().any(|problem| problem.source != LayerSource::Document) {
         // The document may have removed something that a file names. Otherwise the file itself is wrong.
-        let (_, problems) = ground.inspect(&nothing);
+        let (_, problems) = base_layers.inspect(&empty_layer);
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(located(problems)));
         }
@@ -229,7 +258,7 @@ fn resolve(layers: Layers, modules: Modules) -> Result<LoadedConfig, ConfigError
     Ok(LoadedConfig { config: usable.config, layers, warnings, modules })
 }
 
-/// Finds the layer that determines the value at a problem's path, and the line there.
+/// Sets the source and position of `problem` to those of the layer that determines the offending value.
 fn locate(layers: &Layers, problem: Problem) -> Problem {
     let mut path = problem.path.clone();
     while !path.is_root() {
@@ -242,22 +271,24 @@ fn locate(layers: &Layers, problem: Problem) -> Problem {
     problem
 }
 
-/// The layers, weakest first.
+/// The kinds of configuration layers, from weakest to strongest. A stronger layer overrides a weaker one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LayerName {
+    /// The modules that are built into the binary.
     Bundled,
-    /// Modules in the home folder.
+    /// The modules that are installed in the home directory or stored in the configuration.
     Installed,
-    /// `mutable_config.json`.
+    /// The local configuration file, usually `mutable_config.json`.
     File,
-    /// `config` in the replicated document.
+    /// The `config` section of the cluster's replicated document.
     Document,
 }
 
 impl LayerName {
+    /// All kinds of layers, from weakest to strongest.
     pub const ALL: [Self; 4] = [Self::Bundled, Self::Installed, Self::File, Self::Document];
 
-    /// The name as `config show --layer` takes it.
+    /// Returns the name that `raptor config show --layer` accepts for this layer.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Bundled => "bundled",
@@ -274,10 +305,11 @@ impl fmt::Display for LayerName {
     }
 }
 
-/// A text that is not a [`LayerName`].
+/// The error for a string that does not name a configuration layer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{name:?} is not a layer; choose bundled, installed, file or document")]
 pub struct UnknownLayer {
+    /// The string that could not be parsed.
     pub name: String,
 }
 
@@ -292,20 +324,25 @@ impl std::str::FromStr for LayerName {
     }
 }
 
+/// The configuration values from a single source, such as a file or a module.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Layer {
+    /// The kind of the layer, which determines its precedence.
     pub name: LayerName,
+    /// The file, module or document that the values come from.
     pub source: LayerSource,
-    /// Its text, if it comes from a file, for line numbers.
+    /// The text of the file, in which line numbers are looked up. It is `None` for other sources.
     pub text: Option<String>,
+    /// The layer's values as a JSON object, which may contain comment keys and nulls.
     pub value: Value,
 }
 
-/// All layers, weakest first.
+/// All layers of a configuration, from weakest to strongest.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Layers(pub Vec<Layer>);
 
 impl Layers {
+    /// Merges all layers into one JSON object, without adding defaults or removing invalid values.
     pub fn merged(&self) -> Value {
         let mut merged = Value::Object(Map::new());
         for layer in &self.0 {
@@ -314,7 +351,7 @@ impl Layers {
         merged
     }
 
-    /// One layer's values; an empty object when there is none.
+    /// Returns the merged values of all layers of the kind `name`, or an empty object if there are none.
     pub fn value(&self, name: LayerName) -> Value {
         let mut value = Value::Object(Map::new());
         for layer in self.0.iter().filter(|layer| layer.name == name) {
@@ -323,8 +360,8 @@ impl Layers {
         value
     }
 
-    /// One layer's values exactly as written, including nulls: for `config show --layer` and for changes to
-    /// the layer.
+    /// Returns the values of the layer `name` exactly as written, including nulls, for showing or editing the layer.
+    /// If there are several layers of that kind, they are merged.
     pub fn value_raw(&self, name: LayerName) -> Value {
         let mut layers = self.0.iter().filter(|layer| layer.name == name);
         match (layers.next(), layers.next()) {
@@ -333,7 +370,7 @@ impl Layers {
         }
     }
 
-    /// The layer that determines the value at `path`: the strongest that sets it.
+    /// Returns the strongest layer that sets the value at `path`, or `None` if no layer sets it.
     pub fn origin(&self, path: &FieldPath) -> Option<&Layer> {
         self.0.iter().rev().find(|layer| path.find(&layer.value).is_some())
     }
@@ -359,14 +396,14 @@ pub fn merge(base: &mut Value, over: &Value) {
     }
 }
 
-const COMMENT: &str = "_comment";
+const COMMENT_PREFIX: &str = "_comment";
 
-/// `value` without comments and without nulls, which only have a meaning in a merge.
+/// Returns a copy of `value` without `_comment` keys, and without nulls, which only have a meaning in a merge.
 pub fn strip(value: &Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(
             map.iter()
-                .filter(|(key, value)| !key.starts_with(COMMENT) && !value.is_null())
+                .filter(|(key, value)| !key.starts_with(COMMENT_PREFIX) && !value.is_null())
                 .map(|(key, value)| (key.clone(), strip(value)))
                 .collect(),
         ),

@@ -1,11 +1,11 @@
-//! Modules: folders with a manifest and files. Some are built into this program; a module of the same name in
-//! the home folder replaces a built-in one completely.
+//! Loads modules. A module is a directory with a manifest and other files. Some modules are built into the binary,
+//! and a module of the same name in the home directory replaces a built-in one completely.
 //!
 //! A module can also be packed into the configuration, so that every member gets it. [`ordered`] sorts
-//! modules so that each runs after those that it requires.
+//! modules so that each runs after the modules that it requires.
 
 pub(crate) mod manifest;
-pub mod variable;
+pub(crate) mod variable;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,37 +26,48 @@ use crate::config::module::manifest::{ComputeTypeManifest, Manifest, Provisionin
 use crate::config::module::variable::Variable;
 
 pub use manifest::{ClientVariableError, ModuleClient, ModuleServer};
-pub use variable::VariableValues;
+pub(crate) use variable::VariableValues;
 
 static BUNDLED_COMPUTE_TYPES: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../../compute_types");
 static BUNDLED_PROVISIONING: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../../provisioning");
 
-/// Largest file of a module, in bytes.
+/// The maximum size of one file of a module, in bytes.
 const FILE_SIZE_MAX: u64 = 64 * 1024 * 1024;
 
+/// The maximum number of files in a module's directory.
 const FILE_COUNT_MAX: usize = 10_000;
 
-/// Most bytes of all files of one module: with base64 it fits into one update of the document.
+/// The maximum total size of the files of an [`InlineModule`], in bytes. Encoded as base64, they still fit into one
+/// update of the document.
 pub(crate) const INLINE_BYTES_MAX: usize = 512 * 1024;
 
+/// The maximum number of files in an [`InlineModule`].
 const INLINE_FILES_MAX: usize = 500;
 
+/// The contents of a module's files, keyed by their path relative to the module's directory.
 pub type Files = BTreeMap<String, Cow<'static, [u8]>>;
 
+/// A loaded module: its validated manifest of type `M`, and the contents of all its files.
 #[derive(Debug, Clone)]
 pub struct Module<M> {
+    /// The parsed content of `module.toml` or `module.json`.
     pub manifest: M,
+    /// The place that the manifest was loaded from: the binary, a file or the document.
     pub source: LayerSource,
     files: Files,
 }
 
-pub type ComputeTypeModule = Module<ComputeTypeManifest>;
+/// A module that defines a compute type by choosing a driver and its default settings.
+pub(crate) type ComputeTypeModule = Module<ComputeTypeManifest>;
 
+/// A module with steps that set up software on a machine.
 pub type ProvisioningModule = Module<ProvisioningManifest>;
 
+/// The declarations of variables, keyed by the name of the provisioning module and then by variable name.
 pub type ModuleVariables = BTreeMap<String, BTreeMap<String, Variable>>;
 
 impl<M> Module<M> {
+    /// Returns the content of the file at the relative path `name`, or `None` if the module has no such file.
     pub fn file(&self, name: &str) -> Option<&[u8]> {
         self.files.get(name).map(AsRef::as_ref)
     }
@@ -66,14 +77,14 @@ impl<M> Module<M> {
     }
 }
 
-/// All modules. Installed ones replace built-in ones of the same name.
+/// All available modules. An installed module replaces a built-in module of the same name.
 #[derive(Debug, Clone, Default)]
 pub struct Modules {
     compute_types: BTreeMap<String, ComputeTypeModule>,
     provisioning: BTreeMap<String, ProvisioningModule>,
 }
 
-/// Why a module in the configuration cannot be used.
+/// The reason why a module that is stored in the configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AddModuleError {
     #[error(transparent)]
@@ -85,16 +96,20 @@ pub(crate) enum AddModuleError {
 }
 
 impl Modules {
-    /// Reads the modules of this program and those in `home`.
+    /// Loads the modules that are built into the binary, and those that are installed in `home`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a module's files cannot be read, or if its manifest is missing or invalid.
     pub fn load(home: &Home) -> Result<Self, ConfigError> {
-        let folder = home.modules_folder();
+        let directory = home.modules_folder();
         Ok(Self {
-            compute_types: load_kind(&BUNDLED_COMPUTE_TYPES, &folder.join("compute_types"))?,
-            provisioning: load_kind(&BUNDLED_PROVISIONING, &folder.join("provisioning"))?,
+            compute_types: load_kind(&BUNDLED_COMPUTE_TYPES, &directory.join("compute_types"))?,
+            provisioning: load_kind(&BUNDLED_PROVISIONING, &directory.join("provisioning"))?,
         })
     }
 
-    /// Adds a module from the configuration. It replaces one of the same name.
+    /// Adds a module that is stored in the configuration, replacing any module of the same kind and name.
     pub(crate) fn add_inline(
         &mut self,
         name: &str,
@@ -114,12 +129,13 @@ impl Modules {
         Ok(())
     }
 
+    /// Returns the provisioning module called `name`, or `None` if there is none.
     pub fn provisioning(&self, name: &str) -> Option<&ProvisioningModule> {
         self.provisioning.get(name)
     }
 
     #[cfg(test)]
-    pub fn compute_type(&self, name: &str) -> Option<&ComputeTypeModule> {
+    pub(crate) fn compute_type(&self, name: &str) -> Option<&ComputeTypeModule> {
         self.compute_types.get(name)
     }
 
@@ -127,19 +143,21 @@ impl Modules {
         self.provisioning.keys().cloned().collect()
     }
 
+    /// Returns the variables that each provisioning module declares.
     pub fn variables(&self) -> ModuleVariables {
         let modules = self.provisioning.values().map(|module| &module.manifest);
         modules.map(|manifest| (manifest.name.clone(), manifest.variables.clone())).collect()
     }
 
-    /// One layer for each module, built-in ones first, with the module as its source.
+    /// Returns one configuration layer for each compute type and server type that a module defines. The layers of
+    /// built-in modules come first.
     pub fn layers(&self) -> Vec<Layer> {
         let compute_types = self.compute_types.values().map(|module| {
             let manifest = &module.manifest;
             let mut values = manifest.config.clone();
             values.insert("driver".to_owned(), Value::from(manifest.driver.as_str()));
             values.insert("description".to_owned(), Value::from(manifest.description.as_str()));
-            (&module.source, entry("compute_types", &manifest.name, values))
+            (&module.source, layer_with_entry("compute_types", &manifest.name, values))
         });
         // Each provisioning module is also a server type of its own. Users can define others.
         let usable = self.provisioning.values().filter(|module| !module.manifest.library);
@@ -148,7 +166,7 @@ impl Modules {
             let mut values = Map::new();
             values.insert("description".to_owned(), Value::from(manifest.description.as_str()));
             values.insert("modules".to_owned(), Value::from(vec![manifest.name.as_str()]));
-            (&module.source, entry("server_types", &manifest.name, values))
+            (&module.source, layer_with_entry("server_types", &manifest.name, values))
         });
         let mut layers: Vec<Layer> = compute_types
             .chain(server_types)
@@ -167,54 +185,65 @@ impl Modules {
     }
 }
 
-/// The modules in a folder: the folder itself, or those below its `provisioning` and `compute_types`. Each
-/// with its name, kind and files.
-pub fn found_in(folder: &Path) -> Result<Vec<(String, &'static str, Files)>, ConfigError> {
-    let files = collect_installed(folder)?;
-    if let Some(found) = manifest::identify(&files, |name| LayerSource::File(folder.join(name)))? {
-        return Ok(vec![(found.0, found.1, files)]);
+/// Returns the name, kind and files of each module in `directory`.
+///
+/// If the directory has a manifest, it is itself the only module. Otherwise the modules are the subdirectories of
+/// its `provisioning` and `compute_types` directories.
+///
+/// # Errors
+///
+/// Fails if a file cannot be read, or if the directory's own manifest lacks a name or a known kind.
+pub fn found_in(directory: &Path) -> Result<Vec<(String, &'static str, Files)>, ConfigError> {
+    let files = read_module_files(directory)?;
+    if let Some((name, kind)) =
+        manifest::identify(&files, |name| LayerSource::File(directory.join(name)))?
+    {
+        return Ok(vec![(name, kind, files)]);
     }
+
     let mut found = Vec::new();
-    for (kind, below) in
+    for (kind, subdirectory) in
         [(ProvisioningManifest::KIND, "provisioning"), (ComputeTypeManifest::KIND, "compute_types")]
     {
-        let below = folder.join(below);
-        for name in folder_names(&below)? {
-            found.push((name.clone(), kind, collect_installed(&below.join(&name))?));
+        let parent = directory.join(subdirectory);
+        for name in subdirectory_names(&parent)? {
+            found.push((name.clone(), kind, read_module_files(&parent.join(&name))?));
         }
     }
     Ok(found)
 }
 
-fn entry(section: &str, name: &str, values: Map<String, Value>) -> Value {
+/// Builds the JSON object `{section: {name: values}}`.
+fn layer_with_entry(section: &str, name: &str, values: Map<String, Value>) -> Value {
     let named = Map::from_iter([(name.to_owned(), Value::Object(values))]);
     Value::Object(Map::from_iter([(section.to_owned(), Value::Object(named))]))
 }
 
+/// Loads all modules of one kind, keyed by name. A module in `installed` replaces its namesake in `bundled`.
 fn load_kind<M: Manifest>(
     bundled: &'static Dir<'static>,
     installed: &Path,
 ) -> Result<BTreeMap<String, Module<M>>, ConfigError> {
     let mut modules = BTreeMap::new();
-    for folder in bundled.dirs() {
-        let name = folder.path().to_string_lossy().into_owned();
+    for directory in bundled.dirs() {
+        let name = directory.path().to_string_lossy().into_owned();
         let mut files = Files::new();
-        collect_bundled(folder, folder.path(), &mut files);
+        collect_bundled(directory, directory.path(), &mut files);
         let source = LayerSource::Bundled(name.clone());
         let module = manifest::open(&name, |_| source.clone(), files)?;
         modules.insert(name, module);
     }
-    for name in folder_names(installed)? {
-        let folder = installed.join(&name);
-        let files = collect_installed(&folder)?;
-        let module = manifest::open(&name, |file| LayerSource::File(folder.join(file)), files)?;
+    for name in subdirectory_names(installed)? {
+        let directory = installed.join(&name);
+        let files = read_module_files(&directory)?;
+        let module = manifest::open(&name, |file| LayerSource::File(directory.join(file)), files)?;
         modules.insert(name, module);
     }
     Ok(modules)
 }
 
-fn collect_bundled(folder: &'static Dir<'static>, root: &Path, files: &mut Files) {
-    for entry in folder.entries() {
+fn collect_bundled(directory: &'static Dir<'static>, root: &Path, files: &mut Files) {
+    for entry in directory.entries() {
         match entry {
             DirEntry::Dir(inner) => collect_bundled(inner, root, files),
             DirEntry::File(file) => {
@@ -225,15 +254,16 @@ fn collect_bundled(folder: &'static Dir<'static>, root: &Path, files: &mut Files
     }
 }
 
-fn folder_names(folder: &Path) -> Result<Vec<String>, FileError> {
-    let entries = match fs::read_dir(folder) {
+/// Returns the sorted names of the subdirectories that are not hidden. A missing directory counts as empty.
+fn subdirectory_names(directory: &Path) -> Result<Vec<String>, FileError> {
+    let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(FileError::new("read", folder)(error)),
+        Err(error) => return Err(FileError::new("read", directory)(error)),
     };
     let mut names = Vec::new();
     for entry in entries {
-        let entry = entry.map_err(FileError::new("read", folder))?;
+        let entry = entry.map_err(FileError::new("read", directory))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if entry.path().is_dir() && !name.starts_with('.') {
             names.push(name);
@@ -243,13 +273,17 @@ fn folder_names(folder: &Path) -> Result<Vec<String>, FileError> {
     Ok(names)
 }
 
-/// Files of the modules installed in `home`, by path below `modules/`.
+/// Returns the contents of all files of the modules installed in `home`, keyed by their path relative to `modules/`.
+///
+/// # Errors
+///
+/// Fails if a file cannot be read, or if a module has too many or too large files.
 pub fn installed_files(home: &Home) -> Result<BTreeMap<String, Vec<u8>>, ConfigError> {
     let mut found = BTreeMap::new();
     for kind in ["compute_types", "provisioning"] {
-        let folder = home.modules_folder().join(kind);
-        for module in folder_names(&folder)? {
-            for (name, content) in collect_installed(&folder.join(&module))? {
+        let directory = home.modules_folder().join(kind);
+        for module in subdirectory_names(&directory)? {
+            for (name, content) in read_module_files(&directory.join(&module))? {
                 found.insert(format!("{kind}/{module}/{name}"), content.into_owned());
             }
         }
@@ -257,41 +291,57 @@ pub fn installed_files(home: &Home) -> Result<BTreeMap<String, Vec<u8>>, ConfigE
     Ok(found)
 }
 
-/// Reads a module's files. Links are not followed, so a module contains only its own files.
-fn collect_installed(folder: &Path) -> Result<Files, FileError> {
+/// Reads the files of a module, except hidden ones. Symbolic links are not followed, so that a module contains
+/// only its own files.
+fn read_module_files(directory: &Path) -> Result<Files, FileError> {
     let mut files = Files::new();
     let visible = |entry: &walkdir::DirEntry| {
         entry.depth() == 0 || !entry.file_name().to_string_lossy().starts_with('.')
     };
-    for entry in WalkDir::new(folder).max_depth(16).into_iter().filter_entry(visible) {
-        let entry = entry.map_err(|error| FileError::new("read", folder)(error.into()))?;
+    for entry in WalkDir::new(directory).max_depth(16).into_iter().filter_entry(visible) {
+        let entry = entry.map_err(|error| FileError::new("read", directory)(error.into()))?;
         if !entry.file_type().is_file() {
             continue;
         }
         if files.len() >= FILE_COUNT_MAX {
-            let why = format!("more than {FILE_COUNT_MAX} files");
-            return Err(FileError::new("read", folder)(io::Error::other(why)));
+            let message = format!("more than {FILE_COUNT_MAX} files");
+            return Err(FileError::new("read", directory)(io::Error::other(message)));
         }
         let content = read_bounded(entry.path(), FILE_SIZE_MAX)?;
-        let name = entry.path().strip_prefix(folder).unwrap_or(entry.path());
+        let name = entry.path().strip_prefix(directory).unwrap_or(entry.path());
         files.insert(name.to_string_lossy().into_owned(), Cow::Owned(content));
     }
     Ok(files)
 }
 
+/// The reason why provisioning modules cannot be sorted by their requirements.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OrderError {
-    #[error("there is no provisioning module {name:?}{}{}", optional(" (required by ", by.as_ref(), ")"), optional("; did you mean ", nearest.as_ref(), "?"))]
-    Missing { name: String, by: Option<String>, nearest: Option<String> },
+    /// A requested or required module does not exist.
+    #[error("there is no provisioning module {name:?}{}{}", surround(" (required by ", by.as_ref(), ")"), surround("; did you mean ", nearest.as_ref(), "?"))]
+    Missing {
+        /// The name of the missing module.
+        name: String,
+        /// The module that requires the missing one, or `None` if it was requested directly.
+        by: Option<String>,
+        /// The existing module with the most similar name, if any is similar enough.
+        nearest: Option<String>,
+    },
+    /// These modules form a dependency cycle. The first name is repeated at the end.
     #[error("provisioning modules require each other: {}", .0.join(" -> "))]
     Circle(Vec<String>),
 }
 
-fn optional(before: &str, what: Option<&String>, after: &str) -> String {
-    what.map(|what| format!("{before}{what}{after}")).unwrap_or_default()
+/// Returns `text` between `before` and `after`, or an empty string if there is no text.
+fn surround(before: &str, text: Option<&String>, after: &str) -> String {
+    text.map(|text| format!("{before}{text}{after}")).unwrap_or_default()
 }
 
-/// The modules `names` and everything that they require, each once.
+/// Returns the modules `names` and all modules that they require, each once and after its own requirements.
+///
+/// # Errors
+///
+/// Fails if a module does not exist, or if the requirements form a cycle.
 pub fn ordered<'m>(
     modules: &'m Modules,
     names: &[String],
@@ -303,10 +353,12 @@ pub fn ordered<'m>(
     Ok(walk.done)
 }
 
+/// The state of a depth-first traversal that sorts provisioning modules by their requirements.
 struct DependencyWalk<'m> {
     modules: &'m Modules,
-    /// The chain of requirements to the current module.
+    /// The names of the modules whose requirements are being visited, outermost first.
     path: Vec<String>,
+    /// The modules that have been visited completely, in the order in which they must run.
     done: Vec<&'m ProvisioningModule>,
 }
 
@@ -338,46 +390,64 @@ impl DependencyWalk<'_> {
     }
 }
 
-/// A module inside the configuration; `raptor module install` writes it.
+/// A module whose files are stored in the configuration itself. `raptor module install` writes this entry.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 #[cfg_attr(test, schemars(rename = "CarriedModule"))]
 pub struct InlineModule {
-    /// `provisioning` or `compute_type`.
+    /// The kind of the module, which is `provisioning` or `compute_type`.
     pub kind: String,
-    /// Where it was installed from.
+    /// The location that the module was installed from.
     pub source: String,
-    /// The commit, if it came from a git repository.
+    /// The commit that the module was installed from, if its source is a Git repository.
     pub revision: Option<String>,
-    /// SHA-256 over the names and contents of its files.
+    /// The SHA-256 digest of the names and contents of the module's files, in hexadecimal.
     pub sha256: String,
-    /// Its files in base64, by path in the module's folder.
+    /// The contents of the module's files in base64, keyed by their path in the module's directory. There can be at
+    /// most 500 files, with at most 512 KiB in total.
     pub files: BTreeMap<String, String>,
 }
 
+/// A failure to pack or unpack an [`InlineModule`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InlineModuleError {
+    /// The module has too many files or bytes to be stored in the configuration.
     #[error(
         "{files} files of {bytes} bytes in total; the limit is {INLINE_FILES_MAX} files of {INLINE_BYTES_MAX} bytes in total"
     )]
-    TooLarge { files: usize, bytes: usize },
-    /// A file is not base64, or its path leads out of the folder.
+    TooLarge {
+        /// The number of files in the module.
+        files: usize,
+        /// The total size of the files, in bytes.
+        bytes: usize,
+    },
+    /// The file with this path is not valid base64, or its path is not a plain relative path.
     #[error("the file {0:?} is damaged")]
     Damaged(String),
     /// The files differ from those that were installed.
     #[error("the SHA-256 of its files is {found}, not {expected}")]
-    OtherContent { expected: String, found: String },
+    OtherContent {
+        /// The digest that was recorded when the module was installed.
+        expected: String,
+        /// The digest of the files as they are now.
+        found: String,
+    },
 }
 
 impl InlineModule {
+    /// Encodes a module's `files` for storage in the configuration, and records their digest.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there are more than 500 files, or if they have more than 512 KiB in total.
     pub fn pack(
         kind: &str,
         source: &str,
         revision: Option<String>,
         files: &Files,
     ) -> Result<Self, InlineModuleError> {
-        bounded(files.len(), files.values().map(|content| content.len()).sum())?;
+        check_inline_size(files.len(), files.values().map(|content| content.len()).sum())?;
         let encoded = files
             .iter()
             .map(|(name, content)| (name.clone(), data_encoding::BASE64.encode(content)));
@@ -390,16 +460,22 @@ impl InlineModule {
         })
     }
 
+    /// Decodes the module's files, and verifies their digest.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the files exceed the size limits, have an invalid path or encoding, or do not match `sha256`.
     pub fn unpack(&self) -> Result<Files, InlineModuleError> {
         let encoded: usize = self.files.values().map(String::len).sum();
-        bounded(self.files.len(), encoded / 4 * 3)?;
+        check_inline_size(self.files.len(), encoded / 4 * 3)?;
         let mut files = Files::new();
         for (name, text) in &self.files {
-            let plain = !name.contains('\0')
+            let is_plain_path = !name.contains('\0')
                 && name.split('/').all(|part| !matches!(part, "" | "." | ".."));
-            let content = data_encoding::BASE64.decode(text.as_bytes());
-            let content = content.ok().filter(|_| plain);
-            let content = content.ok_or_else(|| InlineModuleError::Damaged(name.clone()))?;
+            let content = match data_encoding::BASE64.decode(text.as_bytes()) {
+                Ok(content) if is_plain_path => content,
+                _ => return Err(InlineModuleError::Damaged(name.clone())),
+            };
             files.insert(name.clone(), Cow::Owned(content));
         }
         let found = digest(&files);
@@ -410,14 +486,16 @@ impl InlineModule {
     }
 }
 
-fn bounded(files: usize, bytes: usize) -> Result<(), InlineModuleError> {
+fn check_inline_size(files: usize, bytes: usize) -> Result<(), InlineModuleError> {
     if files <= INLINE_FILES_MAX && bytes <= INLINE_BYTES_MAX {
         return Ok(());
     }
     Err(InlineModuleError::TooLarge { files, bytes })
 }
 
-/// A length precedes every part, so that two different modules never give the same bytes.
+/// Returns the hexadecimal SHA-256 digest of the names and contents of `files`.
+///
+/// Each part is prefixed with its length, so that two different modules never produce the same input.
 fn digest(files: &Files) -> String {
     let mut hash = Sha256::new();
     hash.update(b"raptor/1 module files");

@@ -1,4 +1,4 @@
-//! Finds the edits of `mutable_config.json` that a cluster does not have yet (decision 55). Pure.
+//! Finds the edits of `mutable_config.json` that a cluster does not have yet (decision 55). This module does no I/O.
 //!
 //! This is a three-way merge of the file and the cluster's document. Their common ancestor is the baseline: for
 //! each key, the last value on which both agreed.
@@ -9,18 +9,21 @@ use std::fmt;
 use raptor_model::{FieldChange, FieldPath};
 use serde_json::Value;
 
-/// A key that the operator has changed in the file. `None` stands for a key that is not set.
+/// A key that the operator has changed in the configuration file, but not yet applied to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingEdit {
+    /// The path of the key, such as `fleet.max`.
     pub path: FieldPath,
+    /// The value in the file, or `None` if the file does not set the key.
     pub in_file: Option<Value>,
+    /// The value in the cluster's document, or `None` if the document does not set the key.
     pub in_cluster: Option<Value>,
-    /// Whether the key has been changed in the cluster, too.
+    /// Whether the key has also been changed in the cluster since the file and the cluster last agreed.
     pub is_conflict: bool,
 }
 
 impl PendingEdit {
-    /// The change that gives a configuration the file's value.
+    /// Returns the change that applies this edit: it sets the key to the file's value, or unsets it.
     pub fn change(&self) -> FieldChange {
         let path = self.path.clone();
         match &self.in_file {
@@ -61,7 +64,7 @@ pub fn pending_edits(baseline: &mut Value, file: &Value, cluster: &Value) -> Vec
         let in_baseline = path.find(&ancestor);
         let in_file = path.find(file);
         let in_cluster = path.find(cluster);
-        // An object in the file says only that it exists. Its keys have paths of their own.
+        // For an object, only its existence is compared here. Its keys are compared under their own paths.
         let agrees_with = |other: Option<&Value>| {
             in_file == other
                 || (in_file.is_some_and(Value::is_object) && other.is_some_and(Value::is_object))
@@ -86,8 +89,8 @@ pub fn pending_edits(baseline: &mut Value, file: &Value, cluster: &Value) -> Vec
     edits
 }
 
-/// The paths of all values that have no keys. An empty entry, such as a server type, counts; an empty section
-/// does not.
+/// Returns the paths of all values in `layer` that have no keys below them. An empty entry, such as a server type,
+/// counts as a leaf, but an empty top-level section does not.
 pub fn leaves(layer: &Value) -> BTreeSet<FieldPath> {
     let mut leaves = BTreeSet::new();
     let mut unvisited = vec![(FieldPath::root(), layer)];
@@ -122,7 +125,8 @@ mod tests {
 
                     let is_pending = file != before && file != cluster;
                     let conflicts: Vec<bool> = edits.iter().map(|edit| edit.is_conflict).collect();
-                    assert_eq!(conflicts, Vec::from_iter(is_pending.then_some(cluster != before)));
+                    let expected = if is_pending { vec![cluster != before] } else { Vec::new() };
+                    assert_eq!(conflicts, expected);
                     assert_eq!(baseline, layer(if is_pending { before } else { file }));
                 }
             }

@@ -1,4 +1,7 @@
-//! The configuration as Rust types. Their doc comments are the descriptions in `raptor config schema`.
+//! The configuration as Rust types.
+//!
+//! The doc comments of these types are written for users: they become the descriptions in `raptor config schema`
+//! and in the reference of settings. After a change, a test updates `schema/schema.json`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,65 +18,73 @@ use serde_json::{Map, Value};
 
 use crate::config::module::InlineModule;
 
+/// The only value of the setting `version` that this build accepts.
 pub(crate) const CONFIG_VERSION: u32 = 1;
 
-/// The configuration of raptor. Every layer may contain any part of it; keys that begin with `_comment` are
-/// ignored everywhere.
+/// The configuration of raptor. It is merged from several layers, and each layer may set any part of it. Keys
+/// that begin with `_comment` are ignored everywhere.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Version of this file's format: 1.
+    /// The version of the configuration format. It must be 1.
     pub version: u32,
-    /// The cluster that `spawn` creates.
+    /// Settings for the new cluster that `raptor spawn` creates if there is no cluster yet.
     pub cluster: ClusterConfig,
-    /// Default compute type of `spawn`.
+    /// The compute type that `raptor spawn` uses if you do not name one. It must be a key of `compute_types`.
     pub default_compute_type: String,
-    /// Default server type of new machines.
+    /// The server type that new machines get if you do not name one. It must be a key of `server_types`.
     pub default_server_type: String,
-    /// Ways to get machines, by name.
+    /// The compute types, keyed by name. A compute type says where and how raptor creates machines.
     pub compute_types: BTreeMap<String, ComputeType>,
-    /// What machines can be set up to be, by name.
+    /// The server types, keyed by name. A server type lists the modules that provision a new machine.
     pub server_types: BTreeMap<String, ServerType>,
-    /// Modules inside the configuration, by name; `raptor module install` writes them.
+    /// The modules that are stored in the configuration itself, keyed by name. `raptor module install` writes them.
     pub modules: BTreeMap<String, InlineModule>,
-    /// Files that all members keep, by name; `raptor artefact add` writes them.
+    /// The files of which every member keeps a copy, keyed by name. `raptor artefact add` writes these entries.
+    /// There can be at most 64.
     pub artefacts: BTreeMap<String, Artefact>,
-    /// The encrypted overlay network.
+    /// Settings for the mesh, the encrypted overlay network between the members.
     pub mesh: MeshConfig,
-    /// DNS names of the members.
+    /// Settings for the DNS server that resolves the names of the members.
     pub dns: DnsConfig,
-    /// How members detect which others are running.
+    /// Settings for failure detection, by which members find out which other members are running.
     pub membership: MembershipConfig,
-    /// SSH connections to machines.
+    /// Settings for the SSH connections that raptor opens to machines.
     pub ssh: SshConfig,
-    /// How machines are created.
+    /// Limits that apply while raptor creates machines.
     pub spawn: SpawnConfig,
-    /// How machines are provisioned.
+    /// Timeouts, preconditions and module variables for provisioning machines.
     pub provision: ProvisionConfig,
-    /// Where raptor downloads its program for other processors. Only this computer's own file can set this.
+    /// Settings for downloading raptor's binary for other CPU architectures. They can only be set in the local
+    /// configuration file, not in the replicated document.
     pub release: ReleaseConfig,
-    /// Rules for how many machines to keep running, by name. Only rules in the replicated document count.
+    /// The scaling rules, keyed by name. A rule says how many machines to keep running. Only rules in the
+    /// replicated document take effect.
     pub rules: ScalingRules,
-    /// Limits for the whole fleet. Only limits in the replicated document count.
+    /// Limits and delays for creating and destroying machines automatically. Only values in the replicated
+    /// document take effect.
     pub fleet: FleetLimits,
-    /// Automatic backups, and the targets of `raptor backup`.
+    /// The schedule of automatic backups, and the backup targets that they and `raptor backup` write to.
     pub backup: BackupConfig,
-    /// Certificates of services that are published as `https`.
+    /// Settings for the TLS certificates of services that are published as `https`.
     pub certificates: CertificatesConfig,
-    /// The gateways, which open the ports of services. Only settings in the replicated document count.
+    /// Settings for the gateways, the reverse proxies that open the published ports of services. Only values in
+    /// the replicated document take effect.
     pub gateway: GatewayConfig,
-    /// Metrics for Prometheus. Only settings in the replicated document count.
+    /// Settings for the Prometheus metrics endpoint. Only values in the replicated document take effect.
     pub metrics: MetricsConfig,
-    /// Copies of volumes. Only settings in the replicated document count.
+    /// Settings for the replication of volumes. Only values in the replicated document take effect.
     pub volumes: VolumesConfig,
-    /// Commands to run after events, by name.
+    /// The hooks, keyed by name. A hook is a shell command that runs after an event in the cluster.
     pub hooks: Hooks,
-    /// Who is told about problems; `raptor notify` writes this. Only settings in the replicated document count.
+    /// Settings for notifications about problems, which `raptor notify` writes. Only values in the replicated
+    /// document take effect.
     pub notify: NotifyConfig,
-    /// What this machine lets the cluster do on it. Only its own file can set this.
+    /// The permissions that this machine grants to the rest of the cluster. They can only be set in the machine's
+    /// own configuration file.
     pub accept: AcceptConfig,
-    /// Your own values: stored and replicated, and otherwise ignored by raptor.
+    /// Any values of your own. raptor stores and replicates them, but does not interpret them.
     pub user: Map<String, Value>,
 }
 
@@ -111,36 +122,39 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The hooks that this machine's agent runs.
+    /// Returns the hooks that this machine's agent may run, which is none if `accept.hooks` is false.
     pub fn accepted_hooks(&self) -> Hooks {
         if self.accept.hooks { self.hooks.clone() } else { Hooks::new() }
     }
 }
 
-/// What this machine lets the cluster do on it. The agent reads this when it starts.
+/// The permissions that a machine grants to the rest of the cluster. The agent reads them when it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 #[allow(clippy::struct_excessive_bools)] // They are independent settings.
 pub struct AcceptConfig {
-    /// Whether other members may run programs, open terminals and connect to ports here, and whether the
-    /// agent creates machines, makes backups and calls notification targets.
+    /// Whether other members may run commands, open terminals and connect to ports on this machine. If false, this
+    /// machine's agent also does not create machines, make backups or send notifications.
     pub commands: bool,
-    /// Whether the agent runs hooks.
+    /// Whether this machine's agent runs the hooks of the configuration.
     pub hooks: bool,
-    /// Whether it starts tasks of apps.
+    /// Whether this machine's agent starts tasks of apps.
     pub tasks: bool,
-    /// Whether `raptor upgrade` may replace raptor here. It may not either while any of the others is false.
+    /// Whether `raptor upgrade` may replace the raptor binary on this machine. Upgrades are also rejected if
+    /// `accept.commands`, `accept.hooks` or `accept.tasks` is false.
     pub upgrades: bool,
 }
 
 impl AcceptConfig {
-    /// Whoever chooses the program can do all that the other settings refuse.
+    /// Returns whether the cluster may replace this machine's binary.
+    ///
+    /// This requires all permissions, because whoever chooses the binary can bypass the other restrictions.
     pub fn takes_upgrades(self) -> bool {
         self == Self::default()
     }
 
-    /// What both accept.
+    /// Returns only the permissions that both `self` and `other` grant.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self {
@@ -158,17 +172,18 @@ impl Default for AcceptConfig {
     }
 }
 
-/// The JSON Schema of the configuration, which a test generates from the types.
+/// Returns the JSON Schema of the configuration, which a test generates from the types in this module.
 pub fn schema() -> Value {
     serde_json::from_str(include_str!("schema/schema.json")).unwrap_or_default()
 }
 
-/// The cluster that `spawn` creates.
+/// Settings for the new cluster that `raptor spawn` creates if there is no cluster yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterConfig {
-    /// Its name: 1 to 63 of a-z, 0-9 and inner hyphens.
+    /// The name of a new cluster. It has 1 to 63 lower-case letters, digits and hyphens, and must not begin or end
+    /// with a hyphen.
     #[cfg_attr(test, schemars(with = "String"))]
     pub name: Name,
 }
@@ -180,16 +195,18 @@ impl Default for ClusterConfig {
     }
 }
 
-/// Backups of all that is needed to restore the cluster, encrypted for the recovery key.
+/// Settings for backups. A backup contains everything that is needed to restore the cluster, and is encrypted
+/// for the recovery key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupConfig {
-    /// Milliseconds between two automatic backups; 0 turns them off.
+    /// The interval between automatic backups, in milliseconds. It must be at least 1000, or 0 to turn automatic
+    /// backups off.
     pub every_ms: u64,
-    /// Number of backups to keep at each target. 1 to 10000.
+    /// The number of backups to keep at each backup target, from 1 to 10000.
     pub keep: u32,
-    /// Where backups are stored, by name.
+    /// The backup targets, keyed by name. A backup target is a directory or server that stores backups.
     pub targets: BTreeMap<String, BackupTarget>,
 }
 
@@ -199,78 +216,86 @@ impl Default for BackupConfig {
     }
 }
 
-/// A place for backups.
+/// A directory or server that stores backups.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupTarget {
-    /// A folder, or an address: `http(s)://`, `webdav(s)://`, `s3://`, `sftp://`, `couchdb(s)://`.
+    /// The location of the backups. It is the path of a directory, or a URL that begins with `http(s)://`,
+    /// `webdav(s)://`, `s3://`, `sftp://` or `couchdb(s)://`.
     pub url: String,
-    /// The cluster's secret with the credentials.
+    /// The name of the cluster secret that contains the credentials for this backup target.
     pub secret: Option<String>,
-    /// Whether it also gets the snapshots of volumes, the project folders of apps, and their local images.
-    /// Every full member must reach it.
+    /// Whether this backup target also receives the snapshots of volumes, the project directories of apps, and
+    /// their local images. If true, every full member must be able to reach the target.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub volumes: bool,
 }
 
-/// Who is told about problems.
+/// Settings for notifications about problems in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct NotifyConfig {
-    /// The URLs that get messages or heartbeats, by name.
+    /// The notification targets, keyed by name. A notification target is a URL that receives messages or heartbeats.
     pub targets: BTreeMap<String, NotifyTarget>,
-    /// No messages are sent before this time, such as `2030-01-31T12:00:00Z`.
+    /// The time until which raptor sends no notification messages, such as `2030-01-31T12:00:00Z`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schemars(with = "Option<String>"))]
     pub muted_until: Option<Timestamp>,
 }
 
-/// A URL that gets messages or heartbeats.
+/// A URL that receives notification messages or heartbeats.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct NotifyTarget {
-    /// What the URL expects.
+    /// The format of the HTTP requests that raptor sends to this notification target.
     pub format: NotifyFormat,
-    /// The cluster's secret that holds the URL.
+    /// The name of the cluster secret that contains the URL of this notification target.
     pub secret: String,
 }
 
-/// The encrypted overlay network.
+/// Settings for the mesh, the encrypted overlay network between the members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct MeshConfig {
-    /// UDP address and port of the agent. A `local` machine uses a free port instead.
+    /// The IP address and UDP port on which the agent listens for other members. A `local` machine uses a free port
+    /// instead.
     #[cfg_attr(test, schemars(with = "String"))]
     pub listen: SocketAddr,
-    /// Number of rings that link the members: each member has at most twice as many links. 1 to 8.
+    /// The number of rings in which the members are linked, from 1 to 8. Each member has at most two links per ring.
     pub rings: u8,
-    /// Milliseconds between two pings on an idle link.
+    /// The interval between pings on an idle link, in milliseconds, from 50 to 3600000 (one hour).
     pub ping_interval_ms: u64,
-    /// Milliseconds without an answer after which a link is down.
+    /// The time without a response after which a link counts as down, in milliseconds. It must be greater than
+    /// `mesh.ping_interval_ms`, and at most 86400000 (one day).
     pub link_timeout_ms: u64,
-    /// Largest IP packet between two members, in bytes with headers. The agent finds out what each path
-    /// supports, up to this size. 576 to 9000.
+    /// The size of the largest IP packet between two members, in bytes including headers, from 576 to 9000. The
+    /// agent discovers the MTU of each path, up to this size.
     pub mtu: u16,
-    /// The network from which members get their IPv4 addresses, /8 to /30. Members whose address is outside
-    /// a new one get another at once. Only the shared configuration counts.
+    /// The range from which members get their IPv4 addresses in the mesh, in CIDR notation with a prefix from /8 to
+    /// /30. If you change it, members outside the new range get a new address at once. Only the value in the
+    /// replicated document takes effect.
     pub ipv4_range: String,
-    /// The network interface through which any program reaches the members.
+    /// Settings for the network interface through which any process on a machine can reach the members.
     pub interface: InterfaceConfig,
-    /// Whether an agent asks its router to forward a port to it (PCP, NAT-PMP or `UPnP`), so that members
-    /// elsewhere can connect. Removed when the agent stops. Takes effect at its next start.
+    /// Whether the agent asks its router to forward a port to it (with PCP, NAT-PMP or `UPnP`), so that members in
+    /// other networks can connect. The port mapping is removed when the agent stops. A change takes effect when the
+    /// agent next starts.
     pub port_mapping: bool,
-    /// The network between the members.
+    /// The kind of network that connects the members: raptor's own mesh, or an existing network such as a VPN.
     pub engine: MeshEngine,
-    /// For the engine `external`: the interface's name (`tun0`) or its address range (`200::/7`).
+    /// The existing network to use if `mesh.engine` is `external`. It is the name of an interface, such as `tun0`,
+    /// or an address range, such as `200::/7`.
     pub network: String,
-    /// Which links this machine has: `full`, `outbound` (it dials others, and nobody dials it) or `leaf`
-    /// (one link, to `mesh.parent`). Only the machine's own file can set this.
+    /// The way this machine links to other members. With `full` it opens and accepts connections, with `outbound` it
+    /// only opens them, and with `leaf` it has a single link to `mesh.parent`. This can only be set in the machine's
+    /// own configuration file.
     pub link_mode: LinkMode,
-    /// The member that a `leaf` machine links to. Only the machine's own file can set this.
+    /// The name of the member that this machine links to if `mesh.link_mode` is `leaf`. This can only be set in the
+    /// machine's own configuration file.
     pub parent: String,
 }
 
@@ -293,30 +318,30 @@ impl Default for MeshConfig {
     }
 }
 
-/// The network between the members.
+/// The kind of network that connects the members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum MeshEngine {
-    /// Raptor's own mesh, over any networks that the machines have.
+    /// The members form raptor's own mesh, over any networks that their machines have.
     Raptor,
-    /// Only one existing network, such as yggdrasil, `WireGuard` or Tailscale: members listen at their
-    /// address in it (`mesh.network`).
+    /// The members use only the existing network that `mesh.network` names, such as Yggdrasil, `WireGuard` or
+    /// Tailscale. Each member listens on its address in that network.
     External,
 }
 
-/// DNS names of the members: `NODE.raptor` and `NODE.CLUSTER.raptor`.
+/// Settings for the DNS server that resolves the names of the members, `NODE.raptor` and `NODE.CLUSTER.raptor`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct DnsConfig {
-    /// Whether an agent answers DNS queries for them.
-    #[serde(deserialize_with = "or_bool")]
+    /// Whether the agent runs a DNS server for the names of the members: `auto`, `on` or `off`.
+    #[serde(deserialize_with = "deserialize_mode")]
     pub enabled: DnsMode,
-    /// Address and port of the DNS server, for UDP and TCP.
+    /// The IP address and port on which the agent's DNS server listens, for both UDP and TCP.
     #[cfg_attr(test, schemars(with = "String"))]
     pub listen: SocketAddr,
-    /// How the system's resolver is configured to ask the agent.
+    /// The method by which the agent makes the system's resolver use its DNS server: `auto`, `resolved` or `off`.
     pub resolver: DnsResolver,
 }
 
@@ -330,44 +355,44 @@ impl Default for DnsConfig {
     }
 }
 
-/// When an agent answers DNS queries.
+/// The condition under which an agent runs its DNS server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum DnsMode {
-    /// If it has permission, except on `local` machines, which share their computer.
+    /// The agent runs its DNS server if it has permission, except on `local` machines, which share a host.
     Auto,
-    /// Always; `raptor status` reports what prevents it.
+    /// The agent always tries to run its DNS server. If it cannot, `raptor status` reports the reason.
     On,
-    /// Never.
+    /// The agent does not run a DNS server.
     Off,
 }
 
-/// How the system's resolver is configured to ask the agent.
+/// The method by which an agent makes the system's resolver use its DNS server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum DnsResolver {
-    /// Through systemd-resolved if it runs, for the mesh interface; otherwise in `/etc/resolv.conf`, which is
-    /// restored when the agent stops.
+    /// The agent configures systemd-resolved for the mesh interface if that service is running. Otherwise it edits
+    /// `/etc/resolv.conf`, and restores the file when it stops.
     Auto,
-    /// Only through systemd-resolved.
+    /// The agent configures only systemd-resolved, and never edits `/etc/resolv.conf`.
     Resolved,
-    /// Not at all.
+    /// The agent leaves the system's resolver unchanged.
     Off,
 }
 
-/// The network interface of a machine in the mesh.
+/// Settings for the network interface that connects a machine to the mesh.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct InterfaceConfig {
-    /// Its name: 1 to 15 letters, digits, `-`, `_` or `.`.
+    /// The name of the mesh's network interface. It has 1 to 15 letters, digits, `-`, `_` or `.`.
     pub name: String,
-    /// Whether an agent creates it.
-    #[serde(deserialize_with = "or_bool")]
+    /// Whether the agent creates the mesh's network interface: `auto`, `on` or `off`.
+    #[serde(deserialize_with = "deserialize_mode")]
     pub enabled: InterfaceMode,
-    /// Whether `raptor status` names a problem when the machine's own firewall drops packets from members.
+    /// Whether `raptor status` reports a problem if the machine's own firewall drops packets from other members.
     pub check_firewall: bool,
 }
 
@@ -377,29 +402,31 @@ impl Default for InterfaceConfig {
     }
 }
 
-/// When an agent creates the network interface.
+/// The condition under which an agent creates the mesh's network interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum InterfaceMode {
-    /// If it has permission, except on `local` machines, which share their computer.
+    /// The agent creates the interface if it has permission, except on `local` machines, which share a host.
     Auto,
-    /// Always; `raptor status` reports what prevents it.
+    /// The agent always tries to create the interface. If it cannot, `raptor status` reports the reason.
     On,
-    /// Never.
+    /// The agent does not create a network interface.
     Off,
 }
 
-/// How members detect which others are running.
+/// Settings for failure detection, by which members find out which other members are running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct MembershipConfig {
-    /// Milliseconds between two probes of a random member.
+    /// The interval at which each member probes a random other member, in milliseconds, from 50 to 3600000 (one hour).
     pub probe_period_ms: u64,
-    /// Milliseconds to wait for an answer before other members are asked to probe; less than the period.
+    /// The time that a member waits for the response to a probe before it asks other members to probe too, in
+    /// milliseconds. It must be at least 10, and less than `membership.probe_period_ms`.
     pub probe_timeout_ms: u64,
-    /// Milliseconds in which a suspected member can prove that it is running.
+    /// The time that a member suspected of having failed gets to prove that it is running, in milliseconds, from 50
+    /// to 86400000 (one day).
     pub suspicion_ms: u64,
 }
 
@@ -409,20 +436,22 @@ impl Default for MembershipConfig {
     }
 }
 
-/// SSH connections to machines. Raptor uses your own `ssh`, so `~/.ssh/config` applies, too.
+/// Settings for SSH connections to machines. raptor runs your own `ssh` command, so `~/.ssh/config` applies too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct SshConfig {
-    /// Milliseconds that an SSH login may take, and that its shell and sudo may take to start a command.
+    /// The timeout for an SSH login, and for the remote shell and sudo to start a command, in milliseconds, from 100
+    /// to 3600000 (one hour).
     pub connect_timeout_ms: u64,
-    /// Most connections to set up at the same time. 1 to 1024.
+    /// The maximum number of SSH connections that raptor sets up at the same time, from 1 to 1024.
     pub concurrent_handshakes: u16,
-    /// Secret key to use besides your own.
+    /// The path of a private SSH key that raptor uses in addition to your own keys.
     pub identity_file: Option<PathBuf>,
-    /// Configuration file for `ssh` instead of `~/.ssh/config`.
+    /// The path of a configuration file that `ssh` reads instead of `~/.ssh/config`.
     pub config_file: Option<PathBuf>,
-    /// More options for `ssh`, as in `ssh_config(5)`: name and value.
+    /// Additional options for `ssh`. Each key is the name of an option in `ssh_config(5)`, such as
+    /// `ServerAliveInterval`.
     pub options: BTreeMap<String, String>,
 }
 
@@ -438,14 +467,14 @@ impl Default for SshConfig {
     }
 }
 
-/// How machines are created.
+/// Limits that apply while raptor creates machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct SpawnConfig {
-    /// Most machines to create at the same time. 1 to 1024.
+    /// The maximum number of machines that raptor creates at the same time, from 1 to 1024.
     pub concurrent: u16,
-    /// Milliseconds until a new machine must be ready.
+    /// The time within which a new machine must become ready, in milliseconds, from 1000 to 86400000 (one day).
     pub timeout_ms: u64,
 }
 
@@ -455,20 +484,22 @@ impl Default for SpawnConfig {
     }
 }
 
-/// How machines are provisioned.
+/// Timeouts, preconditions and module variables for provisioning machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct ProvisionConfig {
-    /// Milliseconds for provisioning one machine.
+    /// The timeout for provisioning one machine, in milliseconds, from 1000 to 604800000 (seven days).
     pub timeout_ms: u64,
-    /// Milliseconds for one step, unless its module sets another limit.
+    /// The timeout for one provisioning step, in milliseconds, from 1000 to 604800000 (seven days). A module can set
+    /// its own timeout for a step.
     pub step_timeout_ms: u64,
-    /// Megabytes that must be free on a machine before it is provisioned.
+    /// The free disk space that a machine must have before raptor provisions it, in MiB.
     pub free_disk_mb: u64,
-    /// Most milliseconds between a machine's clock and this one's.
+    /// The largest allowed difference between the clock of a new machine and the clock of the machine that provisions
+    /// it, in milliseconds, from 1000 to 86400000 (one day).
     pub clock_skew_ms: u64,
-    /// Values of provisioning modules' variables, by module.
+    /// The values of the variables of provisioning modules, keyed by module name and then by variable name.
     pub variables: BTreeMap<String, Map<String, Value>>,
 }
 
@@ -484,35 +515,39 @@ impl Default for ProvisionConfig {
     }
 }
 
-/// Where raptor downloads its program for other processors.
+/// Settings for downloading raptor's binary for other CPU architectures.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct ReleaseConfig {
-    /// Address of the folder with a release's files; `{version}` stands for the version. Empty: as built in.
+    /// The URL of the directory that contains the files of a raptor release. `{version}` in the URL is replaced by
+    /// the version. If it is empty, raptor uses the URL that it was built with.
     pub url: String,
-    /// The SSH public key that signs releases. Empty: as built in.
+    /// The SSH public key with which raptor verifies the signature of a release. If it is empty, raptor uses the key
+    /// that it was built with.
     pub public_key: String,
 }
 
 impl SshConfig {
+    /// Returns the setting `ssh.connect_timeout_ms` as a duration.
     pub fn connect_timeout(&self) -> Duration {
         Duration::from_millis(self.connect_timeout_ms)
     }
 }
 
-/// A way to get machines.
+/// A source of machines: a driver together with its settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct ComputeType {
-    /// The driver: `local`, `docker`, `vagrant`, `plugin`, or a cloud such as `digitalocean`.
+    /// The driver that creates the machines: `local`, `docker`, `vagrant`, `plugin`, or a cloud provider such as
+    /// `digitalocean`.
     pub driver: String,
-    /// Whether it may be used.
+    /// Whether raptor may create machines of this compute type.
     pub available: bool,
-    /// A description for people.
+    /// A free-form description of this compute type, which raptor shows to users.
     pub description: String,
-    /// Settings of the driver.
+    /// The remaining keys of the compute type, which are the settings of its driver.
     #[serde(flatten)]
     pub parameters: Map<String, Value>,
 }
@@ -528,67 +563,74 @@ impl Default for ComputeType {
     }
 }
 
-/// What a machine is set up to be.
+/// A recipe for provisioning machines: a list of modules and the values of their variables.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct ServerType {
-    /// A description for people.
+    /// A free-form description of this server type, which raptor shows to users.
     pub description: String,
-    /// Provisioning modules, in the order in which they run.
+    /// The names of the provisioning modules of this server type, in the order in which they run.
     pub modules: Vec<String>,
-    /// Values of the modules' variables, by module; they override `provision.variables`.
+    /// The values of module variables for this server type, keyed by module name and then by variable name. They
+    /// override `provision.variables`.
     pub variables: BTreeMap<String, Map<String, Value>>,
 }
 
-/// The gateways, which open the ports of services.
+/// Settings for the gateways, the reverse proxies that open the published ports of services.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct GatewayConfig {
-    /// Addresses or ranges of proxies that may say whom they forward for. Loopback always may.
+    /// The IP addresses or address ranges of proxies, such as a CDN, that are trusted to report the address of the
+    /// original client. Loopback addresses are always trusted.
     #[cfg_attr(test, schemars(with = "Vec<String>"))]
     pub trusted_proxies: Vec<AddressRange>,
-    /// The ports on which connections of these proxies begin with a header of the PROXY protocol.
+    /// The ports on which connections from trusted proxies begin with a PROXY protocol header.
     pub proxy_protocol_ports: Vec<u16>,
 }
 
-/// Metrics for Prometheus.
+/// Settings for the Prometheus metrics endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct MetricsConfig {
-    /// The TCP port on 127.0.0.1 at which each full member serves the metrics of all members; 0 opens no port.
+    /// The TCP port on 127.0.0.1 on which each full member serves the metrics of all members, from 1 to 65535. The
+    /// value 0 turns the endpoint off.
     pub port: u16,
 }
 
-/// Copies of volumes.
+/// Settings for the replication of volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct VolumesConfig {
-    /// The most bytes per second that a member sends to its standbys; 0: no limit.
+    /// The maximum rate at which a member sends volume data to its standbys, in bytes per second. The value 0 means
+    /// no limit.
     pub max_rate: u64,
 }
 
+/// The URL of Let's Encrypt's production ACME directory.
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
-/// Certificates of services that are published as `https`.
+/// Settings for the TLS certificates of services that are published as `https`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct CertificatesConfig {
-    /// Who issues them.
+    /// The certificate authority that issues the TLS certificates of services: `acme` or `internal`.
     pub issuer: CertificateIssuer,
-    /// URL of the ACME server's directory.
+    /// The `https://` URL of the ACME server's directory. The default is that of Let's Encrypt.
     pub directory: String,
-    /// Root certificate of a private ACME server, as PEM; empty for public ones.
+    /// The root certificate of a private ACME server, in PEM format. Leave it empty for a public server.
     pub directory_root: String,
-    /// E-mail address that the ACME server may write to; may be empty.
+    /// The email address at which the operator of the ACME server can contact you. It may be empty.
     pub contact: String,
-    /// Port on which machines listen for HTTP requests to port 80, if a router forwards that to another port.
+    /// The port on which machines listen for the HTTP requests that visitors send to port 80, from 1 to 65535. Change
+    /// it if a router forwards port 80 to another port.
     pub http_port: u16,
-    /// The same for port 443.
+    /// The port on which machines listen for the HTTPS requests that visitors send to port 443, from 1 to 65535. Change
+    /// it if a router forwards port 443 to another port. It must differ from `certificates.http_port`.
     pub https_port: u16,
 }
 
@@ -605,48 +647,52 @@ impl Default for CertificatesConfig {
     }
 }
 
-/// Who issues certificates.
+/// The certificate authority that issues the TLS certificates of services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum CertificateIssuer {
-    /// An ACME server such as Let's Encrypt. Names such as `shop.local` get theirs from the cluster.
+    /// An ACME server such as Let's Encrypt issues the certificates. Private names such as `shop.local` get their
+    /// certificates from the cluster's own authority instead.
     Acme,
-    /// The cluster's own authority. Visitors must trust what `raptor service certificates --root` prints.
+    /// The cluster's own certificate authority issues all certificates. Visitors must trust the root certificate that
+    /// `raptor service certificates --root` prints.
     Internal,
 }
 
+/// The maximum size of an artefact, in bytes.
 pub const ARTEFACT_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
+/// The maximum number of artefacts in a cluster.
 pub const ARTEFACTS_MAX: usize = 64;
 
-/// A file that all members keep; `raptor artefact add` writes it.
+/// A file of which every member keeps a copy. `raptor artefact add` writes this entry.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct Artefact {
-    /// SHA-256 of its bytes, in hexadecimal.
+    /// The SHA-256 digest of the artefact's content, as 64 lower-case hexadecimal digits.
     pub sha256: String,
-    /// Size in bytes.
+    /// The size of the artefact in bytes, at most 268435456 (256 MiB).
     pub bytes: u64,
-    /// For a raptor program: its architecture, such as `aarch64`.
+    /// The CPU architecture, such as `aarch64`, if the artefact is a raptor binary.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
-    /// For a raptor program: its version.
+    /// The version of raptor, if the artefact is a raptor binary.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The secret that decrypts it; absent when it is not encrypted.
+    /// The name of the cluster secret that decrypts the artefact. It is absent if the artefact is not encrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sealed_with: Option<String>,
 }
 
-/// Whether `text` is a SHA-256 of 64 lower-case hexadecimal digits.
+/// Returns whether `text` is a SHA-256 digest written as 64 lower-case hexadecimal digits.
 pub(crate) fn is_digest(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// Reads such a setting: true is `on`, false is `off`.
-fn or_bool<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+/// Deserialises an `auto`/`on`/`off` setting, and also accepts `true` for `on` and `false` for `off`.
+fn deserialize_mode<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: DeserializeOwned,
@@ -674,8 +720,8 @@ mod tests {
     use crate::compute::vagrant::VagrantSettings;
     use crate::compute::{DRIVERS, LOCAL_DRIVER};
 
-    /// The schema of [`Config`], in which a compute type also has the settings of its driver.
-    fn generated() -> Value {
+    /// Generates the schema of [`Config`], in which a compute type also has the settings of its driver.
+    fn generate_schema() -> Value {
         let mut generator = schemars::SchemaGenerator::default();
         let drivers = [
             (vec![LOCAL_DRIVER], generator.subschema_for::<LocalSettings>()),
@@ -694,7 +740,7 @@ mod tests {
         for (names, reference) in drivers {
             let reference = Value::from(reference);
             let pointer = reference["$ref"].as_str().unwrap().trim_start_matches('#');
-            // The keys that all compute types have stand beside those of the driver.
+            // A compute type has the common keys, such as `driver`, in the same object as the driver's settings.
             schema.pointer_mut(pointer).unwrap()["additionalProperties"] = json!(true);
             let chosen = json!({"properties": {"driver": {"enum": names}}, "required": ["driver"]});
             cases.push(json!({"if": chosen, "then": reference}));
@@ -703,10 +749,10 @@ mod tests {
         schema
     }
 
-    /// `config set` finds the type of a setting without knowing the driver.
+    /// The types must agree because `config set` looks up the type of a setting without knowing the driver.
     #[test]
     fn setting_has_the_same_type_in_all_drivers() {
-        let schema = generated();
+        let schema = generate_schema();
         let mut types = BTreeMap::new();
         for driver in ["Docker", "Vagrant", "Plugin", "Cloud"] {
             let settings = &schema["$defs"][format!("{driver}Settings")]["properties"];
@@ -719,7 +765,7 @@ mod tests {
 
     #[test]
     fn schema_file_matches_the_types() {
-        let schema = generated();
+        let schema = generate_schema();
         if schema != super::schema() {
             let path = concat!(env!("CARGO_MANIFEST_DIR"), "/config/schema/schema.json");
             std::fs::write(path, format!("{schema:#}\n")).unwrap();
@@ -729,7 +775,7 @@ mod tests {
 
     #[test]
     fn mode_setting_accepts_booleans_and_lists_choices_for_other_values() {
-        let read = |value: Value| or_bool::<_, InterfaceMode>(value);
+        let read = |value: Value| deserialize_mode::<_, InterfaceMode>(value);
         assert_eq!(read(json!(false)).unwrap(), InterfaceMode::Off);
         assert_eq!(read(json!(true)).unwrap(), InterfaceMode::On);
         assert_eq!(read(json!("auto")).unwrap(), InterfaceMode::Auto);

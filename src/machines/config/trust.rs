@@ -1,6 +1,6 @@
-//! Which settings of the document a command needs its user's trust for, and which of them this home trusts.
+//! Decides which settings of the document a user must trust before a command acts on them, and records that trust.
 //!
-//! Every full member can write the document, and a command runs with the keys and files of a person. So a
+//! Every full member can write the document, but a command runs with the keys and files of its user. So a
 //! setting needs trust unless it is listed here as harmless.
 
 use std::collections::BTreeSet;
@@ -15,10 +15,12 @@ use serde_json::{Value, json};
 use crate::config::artefact_store::digest_of;
 use crate::config::home::Home;
 
-/// Sections, and those of their keys that make no command run a program, read or delete a file, or send a
-/// credential. The document's `release` and `accept` are never used.
+/// The settings that need no trust, as pairs of a section and its space-separated keys.
+///
+/// None of them can make a command start a process, read or delete a file, or send a credential. `release` and
+/// `accept` are listed because their values in the document are never used.
 const HARMLESS: [(&str, &str); 15] = [
-    // They choose among types, which need trust themselves.
+    // These only choose among types, which need trust themselves.
     ("", "default_compute_type default_server_type"),
     ("", "version user rules fleet notify release accept"),
     ("cluster", "name"),
@@ -36,8 +38,8 @@ const HARMLESS: [(&str, &str); 15] = [
     ("gateway", "trusted_proxies proxy_protocol_ports"),
 ];
 
-/// Sections whose entries are trusted one by one. An entry is trusted as a whole: a hook without its
-/// predicate, or a token with another address, is something else.
+/// The sections whose entries are trusted individually. An entry is trusted only as a whole, because a hook
+/// without its predicate, or a token with another address, would behave differently.
 const COLLECTIONS: [&str; 7] = [
     "artefacts",
     "backup.targets",
@@ -48,35 +50,40 @@ const COLLECTIONS: [&str; 7] = [
     "server_types",
 ];
 
-/// Hexadecimal digits: too many to find two values with one digest.
+/// The number of hexadecimal digits in a setting's digest, which is enough to make collisions infeasible.
 pub const DIGEST_LENGTH: usize = 40;
 
-/// A value that needs trust.
+/// A value from the document that the user must trust before a command acts on it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Setting {
+    /// The path of the value in the configuration, such as `hooks.deploy`.
     pub path: FieldPath,
+    /// The complete value. Any change to it requires trust again.
     pub value: Value,
 }
 
 impl Setting {
+    /// Creates the setting whose path consists of `keys`.
     pub fn new(keys: &[&str], value: Value) -> Self {
         Self { path: keys.iter().fold(FieldPath::root(), |path, key| path.join(*key)), value }
     }
 
-    /// A program of an upgrade.
+    /// Creates a pseudo-setting that stands for the raptor binary with this digest, so that an upgrade can be trusted.
     pub fn program(sha256: &str) -> Self {
         Self::new(&["program"], json!(sha256))
     }
 
+    /// Returns the first key of the path, such as `hooks` for `hooks.deploy`.
     pub fn section(&self) -> &str {
         self.path.keys().first().map_or("", String::as_str)
     }
 
-    /// The name of an entry in its section.
+    /// Returns the second key of the path, such as `deploy` for `hooks.deploy`, or `None` for a whole section.
     pub fn name(&self) -> Option<&str> {
         self.path.keys().get(1).map(String::as_str)
     }
 
+    /// Returns the truncated SHA-256 digest of the path and the value, under which trust is recorded.
     pub fn digest(&self) -> String {
         let mut digest = digest_of(json!([self.path.keys(), self.value]).to_string().as_bytes());
         digest.truncate(DIGEST_LENGTH);
@@ -84,19 +91,21 @@ impl Setting {
     }
 }
 
-/// All that needs trust in a layer of the configuration.
+/// Returns all settings in the configuration `layer` that need the user's trust.
 pub fn settings(layer: &Value) -> Vec<Setting> {
     let mut found = Vec::new();
     collect(&FieldPath::root(), layer, &mut found);
     found
 }
 
+/// Adds to `found` the settings in `value`, the object at the path `section`, that need trust.
 fn collect(section: &FieldPath, value: &Value, found: &mut Vec<Setting>) {
     let name = section.to_string();
     for (key, value) in value.as_object().into_iter().flatten() {
-        let lists_key =
-            |(of, keys): &(&str, &str)| *of == name && keys.split(' ').any(|it| it == key);
-        // A drill turns this computer's hooks off in this way.
+        let lists_key = |(listed_section, keys): &(&str, &str)| {
+            *listed_section == name && keys.split(' ').any(|listed_key| listed_key == key)
+        };
+        // A drill sets hooks to null to turn off those of this host.
         let removes_hook = name == "hooks" && value.is_null();
         if key.starts_with("_comment") || removes_hook || HARMLESS.iter().any(lists_key) {
             continue;
@@ -112,7 +121,7 @@ fn collect(section: &FieldPath, value: &Value, found: &mut Vec<Setting>) {
     }
 }
 
-/// `layer` without these of its settings.
+/// Returns a copy of `layer` from which `settings` are removed.
 pub fn without(layer: &Value, settings: &[Setting]) -> Value {
     let mut layer = layer.clone();
     for Setting { path, .. } in settings {
@@ -122,21 +131,26 @@ pub fn without(layer: &Value, settings: &[Setting]) -> Value {
     layer
 }
 
-/// The digests of what this home trusts. A file that cannot be read trusts nothing.
+/// Returns the digests of the settings that the user of `home` trusts. If the file is unreadable, nothing is trusted.
 pub fn trusted(home: &Home) -> BTreeSet<String> {
     let text = fs::read_to_string(home.trusted_file()).unwrap_or_default();
     text.lines().map(str::to_owned).collect()
 }
 
+/// Records in `home` that the user trusts the settings with these `digests`.
+///
+/// # Errors
+///
+/// Fails if the home directory cannot be created, or if the file of trusted digests cannot be written.
 pub fn remember(home: &Home, digests: impl IntoIterator<Item = String>) -> Result<(), FileError> {
     let known = trusted(home);
-    let new: Vec<String> = digests.into_iter().filter(|it| !known.contains(it)).collect();
+    let new: Vec<String> = digests.into_iter().filter(|digest| !known.contains(digest)).collect();
     if new.is_empty() {
         return Ok(());
     }
     create_folder(home.root())?;
     let path = home.trusted_file();
-    // One write at the end, so that commands need no lock.
+    // Append all digests in a single write, so that concurrent commands need no lock.
     let file = File::options().append(true).create(true).mode(0o600).open(&path);
     file.and_then(|mut file| file.write_all((new.join("\n") + "\n").as_bytes()))
         .map_err(FileError::new("write", &path))

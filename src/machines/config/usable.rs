@@ -1,9 +1,9 @@
 //! Uses as much of the document's configuration as possible.
 //!
 //! Two valid writes may contradict each other after the document merges them, and an older version may have
-//! written something that this one refuses. Neither may stop a member or a command. So invalid values are
-//! ignored and reported, and the rest is used. What is ignored depends only on the layers: members with the
-//! same layers ignore the same values.
+//! written something that this version rejects. Neither may stop a member or a command. So invalid values are
+//! ignored and reported, and the rest is used. Which values are ignored depends only on the layers: members with
+//! the same layers ignore the same values.
 
 use raptor_model::{FieldChange, FieldPath};
 use serde_json::{Map, Value};
@@ -15,75 +15,83 @@ use crate::config::module::ModuleVariables;
 use crate::config::schema::Config;
 use crate::config::validate::validate;
 
-/// Sections whose invalid entries are ignored completely: half a rule would not do what its author wanted.
+/// The sections in which one invalid value causes its whole entry to be ignored. Half of a rule, for example,
+/// would not do what its author wanted.
 const WHOLE_ENTRIES: [&str; 5] = ["rules", "hooks", "server_types", "modules", "artefacts"];
 
-/// After this many faults, whole sections are ignored, to limit the work.
+/// The number of faults after which whole sections are ignored instead of single values, to limit the work.
 const FAULTS_MAX: usize = 100;
 
-/// Most values to try when the cause of a fault is in another section.
+/// The maximum number of values to try removing in the search for the cause of one fault.
 const CANDIDATES_MAX: usize = 1_000;
 
-/// A valid configuration, and the problems in the document.
+/// A valid configuration, together with the problems that were found in the document.
 pub(super) struct UsableConfig {
     pub(super) config: Config,
     pub(super) problems: Vec<Problem>,
 }
 
-/// Everything below the document: the valid layers, merged, and the modules.
+/// The part of the configuration that lies below the document's layer and is known to be valid.
 #[derive(Clone, Copy)]
 pub(super) struct BaseLayers<'g> {
+    /// The merged values of the modules and the configuration file.
     pub(super) base: &'g Value,
+    /// The variables that each provisioning module declares.
     pub(super) modules: &'g ModuleVariables,
 }
 
 impl BaseLayers<'_> {
-    /// Merges the document's `layer` into the configuration. The error has the problems that do not come from
-    /// the document.
+    /// Merges the document's `layer` on top of the base layers, and leaves out the values that are invalid.
+    ///
+    /// # Errors
+    ///
+    /// Returns the remaining problems if removing values from `layer` cannot fix them.
     pub(super) fn with(self, layer: &Value) -> Result<UsableConfig, Vec<Problem>> {
         let mut layer = layer.clone();
         let mut ignored: Vec<Problem> = Vec::new();
         loop {
             let (config, problems) = self.inspect(&layer);
-            let is_typed = match config {
+            let has_valid_types = match config {
                 Some(mut config) if !problems.iter().any(Problem::is_fault) => {
-                    settle(&mut config);
+                    resolve_rule_conflicts(&mut config);
                     ignored.extend(problems.into_iter().map(|problem| with_fix(&layer, problem)));
                     return Ok(UsableConfig { config, problems: ignored });
                 }
                 config => config.is_some(),
             };
+
             let has_too_many_faults = ignored.len() > FAULTS_MAX;
-            let before = ignored.len();
+            let ignored_before = ignored.len();
             for fault in problems.iter().filter(|problem| problem.is_fault()) {
-                let path = match (has_too_many_faults, is_typed) {
-                    (true, _) => section(&layer, fault),
+                let path = match (has_too_many_faults, has_valid_types) {
+                    (true, _) => section_of(&layer, fault),
                     // A value of a wrong type is itself the cause.
-                    (false, false) => entry(&layer, &fault.path),
-                    (false, true) => self.culprit(&layer, fault),
+                    (false, false) => path_to_ignore(&layer, &fault.path),
+                    (false, true) => self.find_cause(&layer, fault),
                 };
                 let Some(path) = path else { continue };
                 remove(&mut layer, &path);
                 ignored.push(Problem { mend: Some(FieldChange::Unset { path }), ..fault.clone() });
-                if is_typed {
+                if has_valid_types {
                     // The other faults may have had the same cause.
                     break;
                 }
             }
-            if ignored.len() == before {
+            if ignored.len() == ignored_before {
                 return Err(problems);
             }
         }
     }
 
-    /// The configuration with `layer`, and its problems. While a value has a wrong type, there is no
-    /// configuration, and nothing else is checked.
+    /// Merges `layer` on top of the base layers, and returns the resulting configuration and its problems.
+    ///
+    /// If a value has the wrong type, the configuration is `None` and no other checks run.
     pub(super) fn inspect(self, layer: &Value) -> (Option<Config>, Vec<Problem>) {
         let mut merged = self.base.clone();
         merge(&mut merged, layer);
         let root = FieldPath::root();
-        let place = ValueLocation { source: &LayerSource::Merged, text: None, path: &root };
-        match read_strictly::<Config>(&mut strip(&merged), place) {
+        let location = ValueLocation { source: &LayerSource::Merged, text: None, path: &root };
+        match read_strictly::<Config>(&mut strip(&merged), location) {
             (Some(config), problems) if problems.is_empty() => {
                 let problems = validate(&config, self.modules);
                 (Some(config), problems)
@@ -92,27 +100,39 @@ impl BaseLayers<'_> {
         }
     }
 
-    /// The value to remove from `layer` to fix `fault`: the one at its path, else one next to it, else one
-    /// elsewhere.
-    fn culprit(self, layer: &Value, fault: &Problem) -> Option<FieldPath> {
-        let helps = |path: &FieldPath| {
-            let mut less = layer.clone();
-            remove(&mut less, path);
-            let (config, problems) = self.inspect(&less);
-            let is_same = |problem: &Problem| problem.is_fault() && problem.path == fault.path;
-            config.is_some() && !problems.iter().any(is_same)
-        };
-        let section = section(layer, fault);
-        let beside = section.iter().flat_map(|section| below(layer, section));
-        let elsewhere = below(layer, &FieldPath::root());
-        let deeper = elsewhere.clone().into_iter().flat_map(|section| below(layer, &section));
-        let own = entry(layer, &fault.path).into_iter();
-        let near = own.chain(beside).chain(section.clone());
-        near.chain(deeper).chain(elsewhere).take(CANDIDATES_MAX).find(helps)
+    /// Returns the path of a value whose removal from `layer` fixes `fault`, or `None` if none was found.
+    ///
+    /// The search starts at the fault's own path, continues in its section, and then tries all other sections.
+    fn find_cause(self, layer: &Value, fault: &Problem) -> Option<FieldPath> {
+        let section = section_of(layer, fault);
+        let siblings = section.iter().flat_map(|section| child_paths(layer, section));
+        let all_sections = child_paths(layer, &FieldPath::root());
+        let all_entries =
+            all_sections.clone().into_iter().flat_map(|section| child_paths(layer, &section));
+
+        path_to_ignore(layer, &fault.path)
+            .into_iter()
+            .chain(siblings)
+            .chain(section.clone())
+            .chain(all_entries)
+            .chain(all_sections)
+            .take(CANDIDATES_MAX)
+            .find(|path| self.is_fixed_by_removing(layer, path, fault))
+    }
+
+    /// Returns whether `fault` disappears when the value at `path` is removed from `layer`.
+    fn is_fixed_by_removing(self, layer: &Value, path: &FieldPath, fault: &Problem) -> bool {
+        let mut reduced = layer.clone();
+        remove(&mut reduced, path);
+
+        let (config, problems) = self.inspect(&reduced);
+        let is_same = |problem: &Problem| problem.is_fault() && problem.path == fault.path;
+        config.is_some() && !problems.iter().any(is_same)
     }
 }
 
-/// The `sections` as only the document sets them, with defaults for missing or invalid values.
+/// Returns a configuration with the given `sections` of the document's `layer`, ignoring all local files.
+/// Missing or invalid values get their defaults.
 ///
 /// Every member with the same document gets the same result, whatever files it has.
 pub fn of_document(layer: &Value, sections: &[&str]) -> Config {
@@ -122,52 +142,68 @@ pub fn of_document(layer: &Value, sections: &[&str]) -> Config {
             selected.insert((*section).to_owned(), value.clone());
         }
     }
-    // Rules may name compute types that only files define. The default ones must exist.
+    // A rule may name a compute type that only a file defines, but validation requires the default types to exist.
     let base = serde_json::json!({ "compute_types": { "local": { "driver": "local" } },
         "server_types": { "headless": {} } });
     let layers = BaseLayers { base: &base, modules: &ModuleVariables::new() };
     layers.with(&Value::Object(selected)).map(|usable| usable.config).unwrap_or_default()
 }
 
-/// The problems that a write adds: those in `after` that are not in `before`. Each side is a document's layer
-/// and its problems. An old problem counts as new if the write changes its value.
+/// Returns the problems that a write introduces, which are those in `after` that are not in `before`.
+///
+/// Each argument is the document's layer together with its problems. An old problem counts as new if the write
+/// changes both the offending value and the problem's message.
 pub fn added(before: (&Value, &[Problem]), after: (&Value, Vec<Problem>)) -> Vec<Problem> {
-    let ((before, known), (after, found)) = (before, after);
-    let is_known = |problem: &Problem| {
-        let is_as_it_was = problem.path.find(before) == problem.path.find(after);
-        let is_same = |known: &Problem| {
-            known.path == problem.path && (is_as_it_was || known.what == problem.what)
-        };
-        // When an entry is ignored completely, its first fault hides the others.
-        let is_behind = |known: &Problem| {
-            is_as_it_was && is_whole(&problem.path) && whole(&known.path) == whole(&problem.path)
-        };
-        known.iter().any(|known| is_same(known) || is_behind(known))
-    };
-    found.into_iter().filter(|problem| !is_known(problem)).collect()
+    let (old_layer, old_problems) = before;
+    let (new_layer, mut new_problems) = after;
+
+    new_problems.retain(|problem| {
+        let is_unchanged = problem.path.find(old_layer) == problem.path.find(new_layer);
+        !old_problems.iter().any(|old| accounts_for(old, problem, is_unchanged))
+    });
+    new_problems
 }
 
-/// The section of a fault, if `layer` has it.
-fn section(layer: &Value, fault: &Problem) -> Option<FieldPath> {
+/// Returns whether the problem `old` shows that the problem `new` already existed before a write.
+/// `is_unchanged` says whether the write left the value at `new.path` as it was.
+fn accounts_for(old: &Problem, new: &Problem, is_unchanged: bool) -> bool {
+    if old.path == new.path && (is_unchanged || old.what == new.what) {
+        return true;
+    }
+    // When an entry is ignored completely, its first fault hides the others.
+    is_unchanged
+        && is_in_whole_entry(&new.path)
+        && enclosing_entry(&old.path) == enclosing_entry(&new.path)
+}
+
+/// Returns the path of the top-level section that contains `fault`, or `None` if `layer` lacks that section.
+fn section_of(layer: &Value, fault: &Problem) -> Option<FieldPath> {
     let section = FieldPath::root().join(fault.path.keys().first()?);
-    section.find(layer).is_some().then_some(section)
+    section.find(layer)?;
+    Some(section)
 }
 
-/// The paths directly below `path`, if that is an object; without the user's own values.
-fn below(layer: &Value, path: &FieldPath) -> Vec<FieldPath> {
+/// Returns the paths of the keys of the object at `path`, except for the section `user`.
+fn child_paths(layer: &Value, path: &FieldPath) -> Vec<FieldPath> {
     let object = path.find(layer).and_then(Value::as_object);
     let paths = object.into_iter().flat_map(Map::keys).map(|key| path.join(key));
     paths.filter(|path| path.keys() != ["user"]).collect()
 }
 
-/// What is ignored when the value at `path` is invalid; none if the layer does not set it.
-fn entry(layer: &Value, path: &FieldPath) -> Option<FieldPath> {
-    if is_whole(path) { holder(layer, &whole(path)) } else { holder(layer, path) }
+/// Returns the path to remove from `layer` if the value at `path` is invalid, or `None` if `layer` does not set it.
+fn path_to_ignore(layer: &Value, path: &FieldPath) -> Option<FieldPath> {
+    if is_in_whole_entry(path) {
+        removable_path(layer, &enclosing_entry(path))
+    } else {
+        removable_path(layer, path)
+    }
 }
 
-/// Path of the value at `path`, or of the list that contains it.
-fn holder(layer: &Value, path: &FieldPath) -> Option<FieldPath> {
-    let (mut here, mut depth) = (layer, 0);
+/// Returns `path` itself, or the path of the list that contains the value, because a list is only removed as a
+/// whole. Returns `None` if `layer` does not set the value.
+fn removable_path(layer: &Value, path: &FieldPath) -> Option<FieldPath> {
+    let mut here = layer;
+    let mut depth = 0;
     for key in path.keys() {
         let Value::Object(map) = here else { break };
         here = map.get(key)?;
@@ -177,8 +213,8 @@ fn holder(layer: &Value, path: &FieldPath) -> Option<FieldPath> {
     FieldPath::from_keys(keys).ok().filter(|path| !path.is_root())
 }
 
-/// Whether `path` is in an entry that is ignored completely.
-fn is_whole(path: &FieldPath) -> bool {
+/// Returns whether `path` is inside an entry, such as a rule, that is ignored as a whole if any part is invalid.
+fn is_in_whole_entry(path: &FieldPath) -> bool {
     match path.keys() {
         [section, key, _, ..] if has_targets(section) => key == "targets",
         [section, _, ..] => WHOLE_ENTRIES.contains(&section.as_str()),
@@ -186,13 +222,13 @@ fn is_whole(path: &FieldPath) -> bool {
     }
 }
 
-/// Whether the entries of `section` are one level deeper, under the key `targets`.
+/// Returns whether the entries of `section` are one level deeper, under the key `targets`.
 fn has_targets(section: &str) -> bool {
     matches!(section, "backup" | "notify")
 }
 
-/// The entry that contains `path`.
-fn whole(path: &FieldPath) -> FieldPath {
+/// Returns the path of the entry that contains `path`, such as `rules.web` for `rules.web.min`.
+fn enclosing_entry(path: &FieldPath) -> FieldPath {
     let depth = if path.keys().first().is_some_and(|section| has_targets(section)) { 3 } else { 2 };
     FieldPath::from_keys(path.keys().iter().take(depth).cloned()).unwrap_or_default()
 }
@@ -202,21 +238,22 @@ fn remove(layer: &mut Value, path: &FieldPath) {
     let _ = FieldChange::Unset { path: path.clone() }.apply(layer);
 }
 
-/// A problem that is not ignored, with the change that fixes it.
+/// Makes `problem` suggest removing the offending value from `layer`, unless it already suggests a fix.
 fn with_fix(layer: &Value, problem: Problem) -> Problem {
-    let is_selection = problem.path.keys().last().is_some_and(|key| key == "select");
-    let unset = || {
-        // A rule without its selector would count every machine.
-        let place = if is_selection { whole(&problem.path) } else { problem.path.clone() };
-        Some(FieldChange::Unset { path: holder(layer, &place)? })
-    };
-    let mend = problem.mend.clone().or_else(unset);
+    if problem.mend.is_some() {
+        return problem;
+    }
+
+    // A rule without its selector would count every machine, so the whole rule must be removed.
+    let is_selector = problem.path.keys().last().is_some_and(|key| key == "select");
+    let target = if is_selector { enclosing_entry(&problem.path) } else { problem.path.clone() };
+    let mend = removable_path(layer, &target).map(|path| FieldChange::Unset { path });
     Problem { mend, ..problem }
 }
 
-/// Resolves contradictions within rules: so that no needed machine is removed, and none is created that would
-/// not count.
-fn settle(config: &mut Config) {
+/// Resolves contradictions within each rule, so that no needed machine is removed, and no machine is created that
+/// the rule would not count.
+fn resolve_rule_conflicts(config: &mut Config) {
     for rule in config.rules.values_mut() {
         rule.max = rule.max.map(|max| max.max(rule.min));
         if let Some(only) = rule.compute_type().map(str::to_owned) {

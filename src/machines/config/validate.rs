@@ -23,44 +23,63 @@ use crate::config::schema::{
     ARTEFACT_BYTES_MAX, ARTEFACTS_MAX, CONFIG_VERSION, Config, MeshEngine, is_digest,
 };
 
+/// The largest allowed value of `fleet.max`.
 const MACHINES_MAX: u32 = 100_000;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// All problems in `config`. `modules` are the existing provisioning modules. The problems have no source
-/// yet: the caller knows which layer sets each path.
+/// Returns all problems in `config`. `modules` contains the variables of the existing provisioning modules.
+///
+/// The problems do not name their source yet, because only the caller knows which layer sets each path.
 pub(super) fn validate(config: &Config, modules: &ModuleVariables) -> Vec<Problem> {
-    let mut check = Validator { problems: Vec::new() };
+    let mut validator = Validator { problems: Vec::new() };
     if config.version != CONFIG_VERSION {
-        check.refuse(&["version"], format!("this build reads version {CONFIG_VERSION}"));
+        validator.reject(&["version"], format!("this build reads version {CONFIG_VERSION}"));
     }
-    let (compute_types, server_types) = (config.compute_types.keys(), config.server_types.keys());
-    let key = ["default_compute_type"];
-    check.name(&key, "compute type", &config.default_compute_type, compute_types);
-    check.name(&["default_server_type"], "server type", &config.default_server_type, server_types);
-    check.compute_types(config);
+
+    validator.check_name(
+        &["default_compute_type"],
+        "compute type",
+        &config.default_compute_type,
+        config.compute_types.keys(),
+    );
+    validator.check_name(
+        &["default_server_type"],
+        "server type",
+        &config.default_server_type,
+        config.server_types.keys(),
+    );
+    validator.check_compute_types(config);
+
     for (name, server_type) in &config.server_types {
         for (index, module) in server_type.modules.iter().enumerate() {
             let index = index.to_string();
             let path = ["server_types", name.as_str(), "modules", index.as_str()];
-            check.reference(&path, "provisioning module", module, modules.keys());
+            validator.check_reference(&path, "provisioning module", module, modules.keys());
         }
-        check.variables(&["server_types", name, "variables"], &server_type.variables, modules);
+        validator.check_variables(
+            &["server_types", name, "variables"],
+            &server_type.variables,
+            modules,
+        );
     }
-    check.variables(&["provision", "variables"], &config.provision.variables, modules);
-    check.ranges(config);
-    check.rules(config);
-    check.fleet(config);
-    check.artefacts(config);
-    check.backup(config);
-    check.notify(config);
-    check.certificates(config);
-    check.hooks(config);
-    check.problems
+    validator.check_variables(&["provision", "variables"], &config.provision.variables, modules);
+
+    validator.check_mesh(config);
+    validator.check_timeouts_and_concurrency(config);
+    validator.check_rules(config);
+    validator.check_fleet(config);
+    validator.check_artefacts(config);
+    validator.check_backup(config);
+    validator.check_notify(config);
+    validator.check_certificates(config);
+    validator.check_hooks(config);
+    validator.problems
 }
 
-fn is_range(text: &str) -> bool {
+/// Returns whether `text` is an IPv4 or IPv6 address range in CIDR notation.
+fn is_cidr_range(text: &str) -> bool {
     let Some((address, length)) = text.split_once('/') else { return false };
     let longest = match address.parse::<std::net::IpAddr>() {
         Ok(address) if address.is_ipv4() => 32,
@@ -70,66 +89,77 @@ fn is_range(text: &str) -> bool {
     length.parse::<u8>().is_ok_and(|length| length <= longest)
 }
 
-pub(super) struct Validator {
+/// Collects the problems that the checks of one configuration find.
+struct Validator {
     problems: Vec<Problem>,
 }
 
 impl Validator {
-    pub(super) fn refuse(&mut self, path: &[&str], what: String) {
+    /// Reports that the value at `path` is invalid, with the message `what`.
+    fn reject(&mut self, path: &[&str], what: String) {
         let root = FieldPath::root();
-        let place = ValueLocation { source: &LayerSource::Merged, text: None, path: &root };
+        let location = ValueLocation { source: &LayerSource::Merged, text: None, path: &root };
         let path = FieldPath::from_keys(path.iter().copied()).unwrap_or_default();
-        self.problems.push(place.problem(&path, what));
+        self.problems.push(location.problem(&path, what));
     }
 
-    fn artefacts(&mut self, config: &Config) {
+    fn check_artefacts(&mut self, config: &Config) {
         for (name, artefact) in &config.artefacts {
             if !is_digest(&artefact.sha256) {
                 let what = "expected 64 lower-case hexadecimal digits".to_owned();
-                self.refuse(&["artefacts", name, "sha256"], what);
+                self.reject(&["artefacts", name, "sha256"], what);
             }
             if artefact.bytes > ARTEFACT_BYTES_MAX {
                 let what = format!("expected at most {ARTEFACT_BYTES_MAX}");
-                self.refuse(&["artefacts", name, "bytes"], what);
+                self.reject(&["artefacts", name, "bytes"], what);
             }
         }
         if config.artefacts.len() > ARTEFACTS_MAX {
-            // Artefacts added at the same time may exceed the limit. No member deletes any for that.
+            // Artefacts that were added concurrently may exceed the limit. This is only a conflict, so that no member
+            // deletes an artefact because of it.
             let last = config.artefacts.keys().last().cloned().unwrap_or_default();
             let path = FieldPath::root().join("artefacts").join(last);
             let what = format!("expected at most {ARTEFACTS_MAX}");
-            self.conflict(&["artefacts"], what, FieldChange::Unset { path });
+            self.report_conflict(&["artefacts"], what, FieldChange::Unset { path });
         }
     }
 
-    /// Values of modules' variables: they must be declared and valid.
-    fn variables(&mut self, above: &[&str], settings: &VariableValues, modules: &ModuleVariables) {
+    /// Checks that each variable in `settings`, which is at the path `parent`, is declared and has a valid value.
+    fn check_variables(
+        &mut self,
+        parent: &[&str],
+        settings: &VariableValues,
+        modules: &ModuleVariables,
+    ) {
         for (module, values) in settings {
-            let above = [above, &[module.as_str()]].concat();
-            self.reference(&above, "provisioning module", module, modules.keys());
+            let parent = [parent, &[module.as_str()]].concat();
+            self.check_reference(&parent, "provisioning module", module, modules.keys());
             let Some(variables) = modules.get(module) else { continue };
             for (name, value) in values {
-                let path = [above.as_slice(), &[name.as_str()]].concat();
-                self.reference(&path, "variable", name, variables.keys());
-                let declared = variables.get(name).filter(|_| !value.is_null());
-                if let Some(fault) = declared.and_then(|variable| variable.fault(value)) {
-                    self.refuse(&path, fault.to_string());
+                let path = [parent.as_slice(), &[name.as_str()]].concat();
+                self.check_reference(&path, "variable", name, variables.keys());
+                if !value.is_null()
+                    && let Some(variable) = variables.get(name)
+                    && let Some(fault) = variable.fault(value)
+                {
+                    self.reject(&path, fault.to_string());
                 }
             }
         }
     }
 
-    /// Reports two valid values that contradict each other; `mend` fixes it.
-    pub(super) fn conflict(&mut self, path: &[&str], what: String, mend: FieldChange) {
-        self.refuse(path, what);
+    /// Reports two valid values that contradict each other. `mend` is the change that would resolve the conflict.
+    fn report_conflict(&mut self, path: &[&str], what: String, mend: FieldChange) {
+        self.reject(path, what);
         if let Some(problem) = self.problems.last_mut() {
             problem.severity = Severity::Conflict;
             problem.mend = Some(mend);
         }
     }
 
-    /// Checks a name that may be defined later.
-    fn reference<'n>(
+    /// Reports a dangling reference if `name` is not in `known`. The value is still used, because the name may be
+    /// defined later.
+    fn check_reference<'n>(
         &mut self,
         path: &[&str],
         noun: &str,
@@ -137,13 +167,14 @@ impl Validator {
         known: impl IntoIterator<Item = &'n String>,
     ) {
         let before = self.problems.len();
-        self.name(path, noun, name, known);
+        self.check_name(path, noun, name, known);
         for problem in self.problems.iter_mut().skip(before) {
             problem.severity = Severity::Dangling;
         }
     }
 
-    fn name<'n>(
+    /// Rejects the value at `path` if `name` is not in `known`. `noun` says in the message what the name refers to.
+    fn check_name<'n>(
         &mut self,
         path: &[&str],
         noun: &str,
@@ -154,84 +185,88 @@ impl Validator {
         if known.iter().any(|other| other == name) {
             return;
         }
-        self.refuse(path, format!("there is no {noun} {name:?}"));
+        self.reject(path, format!("there is no {noun} {name:?}"));
         if let Some(problem) = self.problems.last_mut() {
             problem.nearest = nearest(name, known.iter().map(String::as_str));
             problem.known = known;
         }
     }
 
-    pub(super) fn range(&mut self, path: [&str; 2], value: u64, least: u64, most: u64) {
+    /// Rejects the setting at `path` unless `value` is between `least` and `most`, inclusive.
+    fn check_range(&mut self, path: [&str; 2], value: u64, least: u64, most: u64) {
         if !(least..=most).contains(&value) {
-            self.refuse(&path, format!("expected {least} to {most}, found {value}"));
+            self.reject(&path, format!("expected {least} to {most}, found {value}"));
         }
     }
 
-    fn backup(&mut self, config: &Config) {
-        self.range(["backup", "keep"], config.backup.keep.into(), 1, 10_000);
+    fn check_backup(&mut self, config: &Config) {
+        self.check_range(["backup", "keep"], config.backup.keep.into(), 1, 10_000);
         if config.backup.every_ms != 0 {
-            self.range(["backup", "every_ms"], config.backup.every_ms, 1_000, u64::MAX);
+            self.check_range(["backup", "every_ms"], config.backup.every_ms, 1_000, u64::MAX);
         }
         for (name, target) in &config.backup.targets {
             if target.url.is_empty() {
-                self.refuse(&["backup", "targets", name, "url"], "it is empty".to_owned());
+                self.reject(&["backup", "targets", name, "url"], "it is empty".to_owned());
             }
         }
     }
 
-    fn notify(&mut self, config: &Config) {
+    fn check_notify(&mut self, config: &Config) {
         for (name, target) in &config.notify.targets {
             if let Err(error) = name.parse::<Name>() {
-                self.refuse(&["notify", "targets", name], error.to_string());
+                self.reject(&["notify", "targets", name], error.to_string());
             }
             if let Err(error) = target.secret.parse::<Name>() {
-                self.refuse(&["notify", "targets", name, "secret"], error.to_string());
+                self.reject(&["notify", "targets", name, "secret"], error.to_string());
             }
         }
     }
 
-    fn compute_types(&mut self, config: &Config) {
+    fn check_compute_types(&mut self, config: &Config) {
         for (name, compute_type) in &config.compute_types {
             let parameters = &compute_type.parameters;
             match compute_type.driver.as_str() {
-                LOCAL_DRIVER => self.parameters::<LocalSettings>(name, parameters),
-                "docker" => self.parameters::<DockerSettings>(name, parameters),
-                "vagrant" => self.parameters::<VagrantSettings>(name, parameters),
-                "plugin" => self.parameters::<PluginSettings>(name, parameters),
+                LOCAL_DRIVER => self.check_parameters::<LocalSettings>(name, parameters),
+                "docker" => self.check_parameters::<DockerSettings>(name, parameters),
+                "vagrant" => self.check_parameters::<VagrantSettings>(name, parameters),
+                "plugin" => self.check_parameters::<PluginSettings>(name, parameters),
                 cloud if CLOUDS.contains(&cloud) => {
-                    self.parameters::<CloudSettings>(name, parameters);
+                    self.check_parameters::<CloudSettings>(name, parameters);
                 }
                 "" => {
                     let what = format!("the driver is missing: one of {}", DRIVERS.join(", "));
-                    self.refuse(&["compute_types", name], what);
+                    self.reject(&["compute_types", name], what);
                 }
                 other => {
                     let path = ["compute_types", name.as_str(), "driver"];
                     let drivers = DRIVERS.map(str::to_owned);
-                    self.name(&path, "driver", other, &drivers);
+                    self.check_name(&path, "driver", other, &drivers);
                 }
             }
         }
     }
 
-    fn parameters<T: DeserializeOwned>(&mut self, name: &str, parameters: &Map<String, Value>) {
+    /// Checks that the `parameters` of the compute type `name` are valid for `T`, the settings of its driver.
+    fn check_parameters<T: DeserializeOwned>(
+        &mut self,
+        name: &str,
+        parameters: &Map<String, Value>,
+    ) {
         let path = FieldPath::root().join("compute_types").join(name);
-        let place = ValueLocation { source: &LayerSource::Merged, text: None, path: &path };
-        let (_, problems) = read::<T>(&mut Value::Object(parameters.clone()), place);
+        let location = ValueLocation { source: &LayerSource::Merged, text: None, path: &path };
+        let (_, problems) = read::<T>(&mut Value::Object(parameters.clone()), location);
         self.problems.extend(problems);
     }
 
-    fn ranges(&mut self, config: &Config) {
-        const HOUR_MS: u64 = 3_600_000;
-        const DAY_MS: u64 = 24 * HOUR_MS;
+    fn check_mesh(&mut self, config: &Config) {
         let mesh = &config.mesh;
-        self.range(["mesh", "rings"], mesh.rings.into(), 1, 8);
-        self.range(["mesh", "ping_interval_ms"], mesh.ping_interval_ms, 50, HOUR_MS);
+        self.check_range(["mesh", "rings"], mesh.rings.into(), 1, 8);
+        self.check_range(["mesh", "ping_interval_ms"], mesh.ping_interval_ms, 50, HOUR_MS);
         let least = mesh.ping_interval_ms.saturating_add(1);
-        self.range(["mesh", "link_timeout_ms"], mesh.link_timeout_ms, least, DAY_MS);
-        self.range(["mesh", "mtu"], mesh.mtu.into(), 576, 9_000);
+        self.check_range(["mesh", "link_timeout_ms"], mesh.link_timeout_ms, least, DAY_MS);
+        self.check_range(["mesh", "mtu"], mesh.mtu.into(), 576, 9_000);
         if let Err(error) = mesh.ipv4_range.parse::<Ipv4Range>() {
-            self.refuse(&["mesh", "ipv4_range"], error.to_string());
+            self.reject(&["mesh", "ipv4_range"], error.to_string());
         }
         let interface = &mesh.interface.name;
         let is_name = (1..=15).contains(&interface.len())
@@ -240,159 +275,188 @@ impl Validator {
             && interface != "..";
         if !is_name {
             let what = format!("{interface:?} is not a valid name for a network interface");
-            self.refuse(&["mesh", "interface", "name"], what);
+            self.reject(&["mesh", "interface", "name"], what);
         }
         if mesh.engine == MeshEngine::External && mesh.network.is_empty() {
             let what = "the engine \"external\" needs the name of an interface or an address range";
-            self.refuse(&["mesh", "network"], what.to_owned());
+            self.reject(&["mesh", "network"], what.to_owned());
         }
-        if mesh.network.contains('/') && !is_range(&mesh.network) {
+        if mesh.network.contains('/') && !is_cidr_range(&mesh.network) {
             let what = format!("{:?} is not an address range such as 200::/7", mesh.network);
-            self.refuse(&["mesh", "network"], what);
+            self.reject(&["mesh", "network"], what);
         }
         if mesh.link_mode == LinkMode::Leaf && mesh.parent.is_empty() {
             let what = "the link mode \"leaf\" needs the name of a member".to_owned();
-            self.refuse(&["mesh", "parent"], what);
+            self.reject(&["mesh", "parent"], what);
         }
         if !mesh.parent.is_empty() && mesh.parent.parse::<Name>().is_err() {
             let what = format!("{:?} is not a valid member name", mesh.parent);
-            self.refuse(&["mesh", "parent"], what);
+            self.reject(&["mesh", "parent"], what);
         }
-        let membership = &config.membership;
-        self.range(["membership", "probe_period_ms"], membership.probe_period_ms, 50, HOUR_MS);
-        let most = membership.probe_period_ms.saturating_sub(1).max(10);
-        self.range(["membership", "probe_timeout_ms"], membership.probe_timeout_ms, 10, most);
-        self.range(["membership", "suspicion_ms"], membership.suspicion_ms, 50, DAY_MS);
-        let ssh = &config.ssh;
-        self.range(["ssh", "connect_timeout_ms"], ssh.connect_timeout_ms, 100, HOUR_MS);
-        self.range(["ssh", "concurrent_handshakes"], ssh.concurrent_handshakes.into(), 1, 1024);
-        self.range(["spawn", "concurrent"], config.spawn.concurrent.into(), 1, 1024);
-        self.range(["spawn", "timeout_ms"], config.spawn.timeout_ms, 1000, DAY_MS);
-        let provision = &config.provision;
-        self.range(["provision", "timeout_ms"], provision.timeout_ms, 1000, 7 * DAY_MS);
-        self.range(["provision", "step_timeout_ms"], provision.step_timeout_ms, 1000, 7 * DAY_MS);
-        self.range(["provision", "clock_skew_ms"], provision.clock_skew_ms, 1000, DAY_MS);
     }
 
-    pub(super) fn hooks(&mut self, config: &Config) {
+    fn check_timeouts_and_concurrency(&mut self, config: &Config) {
+        let membership = &config.membership;
+        self.check_range(
+            ["membership", "probe_period_ms"],
+            membership.probe_period_ms,
+            50,
+            HOUR_MS,
+        );
+        let most = membership.probe_period_ms.saturating_sub(1).max(10);
+        self.check_range(["membership", "probe_timeout_ms"], membership.probe_timeout_ms, 10, most);
+        self.check_range(["membership", "suspicion_ms"], membership.suspicion_ms, 50, DAY_MS);
+
+        let ssh = &config.ssh;
+        self.check_range(["ssh", "connect_timeout_ms"], ssh.connect_timeout_ms, 100, HOUR_MS);
+        self.check_range(
+            ["ssh", "concurrent_handshakes"],
+            ssh.concurrent_handshakes.into(),
+            1,
+            1024,
+        );
+        self.check_range(["spawn", "concurrent"], config.spawn.concurrent.into(), 1, 1024);
+        self.check_range(["spawn", "timeout_ms"], config.spawn.timeout_ms, 1000, DAY_MS);
+
+        let provision = &config.provision;
+        self.check_range(["provision", "timeout_ms"], provision.timeout_ms, 1000, 7 * DAY_MS);
+        self.check_range(
+            ["provision", "step_timeout_ms"],
+            provision.step_timeout_ms,
+            1000,
+            7 * DAY_MS,
+        );
+        self.check_range(["provision", "clock_skew_ms"], provision.clock_skew_ms, 1000, DAY_MS);
+    }
+
+    fn check_hooks(&mut self, config: &Config) {
         for (name, hook) in &config.hooks {
             if let Err(error) = name.parse::<Name>() {
-                self.refuse(&["hooks", name], format!("invalid name of a hook: {error}"));
+                self.reject(&["hooks", name], format!("invalid name of a hook: {error}"));
             }
             if hook.command.trim().is_empty() {
-                self.refuse(&["hooks", name, "command"], "a hook needs a command".to_owned());
+                self.reject(&["hooks", name, "command"], "a hook needs a command".to_owned());
             }
             if !(1..=DAY_MS).contains(&hook.timeout_ms) {
                 let what = format!("{} is not between 1 and {DAY_MS}", hook.timeout_ms);
-                self.refuse(&["hooks", name, "timeout_ms"], what);
+                self.reject(&["hooks", name, "timeout_ms"], what);
             }
         }
     }
 
-    pub(super) fn certificates(&mut self, config: &Config) {
+    fn check_certificates(&mut self, config: &Config) {
         let settings = &config.certificates;
-        let refuse = |check: &mut Self, key: &str, what: String| {
-            check.refuse(&["certificates", key], what);
+        let reject = |validator: &mut Self, key: &str, what: String| {
+            validator.reject(&["certificates", key], what);
         };
+
         let is_url =
             settings.directory.strip_prefix("https://").is_some_and(|rest| !rest.is_empty());
         if !is_url || settings.directory.contains(char::is_whitespace) {
             let what = format!("{:?} is no https:// address", settings.directory);
-            refuse(self, "directory", what);
+            reject(self, "directory", what);
         }
         let root = settings.directory_root.as_bytes();
         if !root.is_empty() && CertificateDer::from_pem_slice(root).is_err() {
-            refuse(self, "directory_root", "it is no certificate in PEM format".to_owned());
+            reject(self, "directory_root", "it is no certificate in PEM format".to_owned());
         }
         let is_address = |(user, host): (&str, &str)| !user.is_empty() && host.contains('.');
         let contact = &settings.contact;
         let is_contact = contact.split_once('@').is_some_and(is_address)
             && !contact.contains([' ', ',', ':', '?']);
         if !contact.is_empty() && !is_contact {
-            refuse(self, "contact", format!("{contact:?} is no e-mail address"));
+            reject(self, "contact", format!("{contact:?} is no e-mail address"));
         }
         if settings.http_port == settings.https_port {
-            refuse(self, "https_port", "it must differ from http_port".to_owned());
+            reject(self, "https_port", "it must differ from http_port".to_owned());
         }
         for (key, port) in [("http_port", settings.http_port), ("https_port", settings.https_port)]
         {
-            self.range(["certificates", key], port.into(), 1, u16::MAX.into());
+            self.check_range(["certificates", key], port.into(), 1, u16::MAX.into());
         }
     }
 
     /// Checks that every rule can be fulfilled and does not contradict itself.
-    pub(super) fn rules(&mut self, config: &Config) {
+    fn check_rules(&mut self, config: &Config) {
         for (name, rule) in &config.rules {
-            let refuse = |check: &mut Self, key: &str, what: String| {
-                check.refuse(&["rules", name, key], what);
+            let reject = |validator: &mut Self, key: &str, what: String| {
+                validator.reject(&["rules", name, key], what);
             };
             if let Err(error) = name.parse::<Name>() {
-                self.refuse(&["rules", name], format!("invalid name of a rule: {error}"));
+                self.reject(&["rules", name], format!("invalid name of a rule: {error}"));
             }
             if let Some(max) = rule.max.filter(|max| *max < rule.min) {
                 let what = format!("{max} is less than min, which is {}", rule.min);
                 let value = Value::from(rule.min);
-                let mend = FieldChange::Set { path: place(name, "max"), value };
-                self.conflict(&["rules", name, "max"], what, mend);
+                let mend = FieldChange::Set { path: rule_setting_path(name, "max"), value };
+                self.report_conflict(&["rules", name, "max"], what, mend);
             }
             if rule.min > config.fleet.max {
                 let most = config.fleet.max;
                 let what = format!("fleet.max allows {most} machines, not {}", rule.min);
                 let mend = if rule.min > MACHINES_MAX {
-                    FieldChange::Set { path: place(name, "min"), value: Value::from(most) }
+                    FieldChange::Set {
+                        path: rule_setting_path(name, "min"),
+                        value: Value::from(most),
+                    }
                 } else {
                     let path = FieldPath::root().join("fleet").join("max");
                     FieldChange::Set { path, value: Value::from(rule.min) }
                 };
-                self.conflict(&["rules", name, "min"], what, mend);
+                self.report_conflict(&["rules", name, "min"], what, mend);
             }
             if rule.ttl_ms.is_some_and(|ttl| ttl < 1_000) {
-                refuse(self, "ttl_ms", "expected at least 1000".to_owned());
+                reject(self, "ttl_ms", "expected at least 1000".to_owned());
             }
             if rule.cooldown_ms > DAY_MS {
-                refuse(self, "cooldown_ms", format!("expected 0 to {DAY_MS}"));
+                reject(self, "cooldown_ms", format!("expected 0 to {DAY_MS}"));
             }
-            self.selection(config, name, rule);
+            self.check_selection(config, name, rule);
             for (index, compute_type) in rule.compute_types.iter().enumerate() {
                 if compute_type == AUTO {
                     continue;
                 }
                 let index = index.to_string();
                 let path = ["rules", name.as_str(), "compute_types", index.as_str()];
-                self.reference(&path, "compute type", compute_type, config.compute_types.keys());
+                self.check_reference(
+                    &path,
+                    "compute type",
+                    compute_type,
+                    config.compute_types.keys(),
+                );
             }
         }
     }
 
-    /// Checks that a machine can be created that the rule counts.
-    fn selection(&mut self, config: &Config, name: &str, rule: &ScalingRule) {
+    /// Checks that it is possible to create a machine that matches the selector of the rule `name`.
+    fn check_selection(&mut self, config: &Config, name: &str, rule: &ScalingRule) {
         let path = ["rules", name, "select"];
         if let Some(word) = rule.select.names().first() {
             let what = format!("{word:?}: a rule selects by KEY=VALUE, not by name");
-            self.refuse(&path, what);
+            self.reject(&path, what);
         }
         if let Some(key) = rule.select.keys().find(|key| UNSELECTABLE_WORDS.contains(key)) {
-            self.refuse(&path, format!("a rule cannot select by {key}"));
+            self.reject(&path, format!("a rule cannot select by {key}"));
         }
         if let Some(compute_type) = rule.compute_type() {
-            self.reference(&path, "compute type", compute_type, config.compute_types.keys());
+            self.check_reference(&path, "compute type", compute_type, config.compute_types.keys());
             if rule.compute_types.iter().any(|listed| listed != compute_type) {
                 let what = format!(
                     "the rule selects only {compute_type}, but compute_types lists others: remove \
                      compute_types"
                 );
-                let mend = FieldChange::Unset { path: place(name, "compute_types") };
-                self.conflict(&path, what, mend);
+                let mend = FieldChange::Unset { path: rule_setting_path(name, "compute_types") };
+                self.report_conflict(&path, what, mend);
             }
         }
         if let Some(server_type) = rule.server_type() {
-            self.reference(&path, "server type", server_type, config.server_types.keys());
+            self.check_reference(&path, "server type", server_type, config.server_types.keys());
         }
     }
 
-    pub(super) fn fleet(&mut self, config: &Config) {
+    fn check_fleet(&mut self, config: &Config) {
         let fleet = &config.fleet;
-        self.range(["fleet", "max"], fleet.max.into(), 1, MACHINES_MAX.into());
+        self.check_range(["fleet", "max"], fleet.max.into(), 1, MACHINES_MAX.into());
         for (key, value, least) in [
             ("replace_after_ms", fleet.replace_after_ms, 0),
             ("mass_failure_hold_ms", fleet.mass_failure_hold_ms, 1_000),
@@ -405,12 +469,12 @@ impl Validator {
             ("adopt_after_ms", fleet.adopt_after_ms, 1_000),
             ("ttl_warning_ms", fleet.ttl_warning_ms, 0),
         ] {
-            self.range(["fleet", key], value, least, 7 * DAY_MS);
+            self.check_range(["fleet", key], value, least, 7 * DAY_MS);
         }
     }
 }
 
-fn place(rule: &str, key: &str) -> FieldPath {
+fn rule_setting_path(rule: &str, key: &str) -> FieldPath {
     FieldPath::root().join("rules").join(rule).join(key)
 }
 
@@ -421,10 +485,10 @@ mod tests {
     use crate::config::home::Home;
     use crate::config::load::load;
 
-    /// All problems and warnings about a document's layer, in one text.
+    /// Loads `layer` as the document's layer, and returns all problems and warnings as one string.
     fn problems(layer: &Value) -> String {
-        let folder = tempfile::tempdir().unwrap();
-        match load(&Home::new(folder.path()), None, Some(layer)) {
+        let directory = tempfile::tempdir().unwrap();
+        match load(&Home::new(directory.path()), None, Some(layer)) {
             Ok(loaded) => loaded.warnings.iter().map(ToString::to_string).collect(),
             Err(error) => error.to_string(),
         }

@@ -1,5 +1,5 @@
-//! What differs between providers: paths, words, answers, and the SSH keys that some want registered before
-//! they create a machine. `cloud.rs` does the rest.
+//! The interface that each cloud provider implements, and helpers for reading responses and for the SSH keys that
+//! some providers require to be registered in advance. The provider-independent logic is in `cloud.rs`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -17,20 +17,22 @@ use crate::compute::Catalog;
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::tags::{TagFilter, Tags};
 
+/// The operations of one cloud provider's API. Implementations do not wait for machines to start or disappear.
 #[async_trait]
 pub(super) trait CloudApi: Send + Sync {
-    /// Checks the token and returns the name of its account.
+    /// Checks that the provider accepts the token, and returns a short description of the account for users.
     async fn account(&self) -> Result<String, CloudCause>;
 
-    /// Requests a machine once and returns its id.
-    async fn create(&self, order: &CreateRequest<'_>) -> Result<String, CloudCause>;
+    /// Sends one request to create a machine, and returns the provider's id for the machine.
+    async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause>;
 
-    /// The machine with this id; none when the provider does not know it.
+    /// Returns the server with this id, or `None` if the provider does not know it or raptor did not create it.
     async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause>;
 
+    /// Returns the servers whose tags match `filter`, in any order.
     async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause>;
 
-    /// Destroys a machine. Returns whether the provider knew it.
+    /// Requests the deletion of a server. Returns `false` if the provider does not know the id.
     async fn delete(&self, id: &str) -> Result<bool, CloudCause>;
 
     /// Removes what remains of a destroyed machine, such as its tags.
@@ -38,46 +40,53 @@ pub(super) trait CloudApi: Send + Sync {
         Ok(())
     }
 
+    /// Returns the regions, sizes and images that the provider offers.
     async fn catalog(&self) -> Result<Catalog, CloudCause>;
 }
 
+/// The data that a provider needs to create one machine.
 pub(super) struct CreateRequest<'a> {
     pub(super) spec: &'a MachineSpec,
-    /// Its unique name at the provider.
+    /// The unique name that the machine gets at the provider.
     pub(super) name: String,
     pub(super) tags: Tags,
+    /// The cloud-init configuration, which contains the machine's private host key.
     pub(super) user_data: Zeroizing<String>,
 }
 
+/// The lifecycle state of a server at a cloud provider.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ServerState {
-    /// It is being created, or boots.
+    /// The server is being created or is booting.
     Starting,
     Running,
-    /// It exists and does not run.
+    /// The server exists, but is powered off or suspended.
     Stopped,
-    /// It is being removed, or is only still listed.
+    /// The server is being removed, or has been removed but is still listed.
     Gone,
 }
 
+/// A virtual machine at a cloud provider that has raptor's tags.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Server {
+    /// The id that the provider has assigned to the server.
     pub(super) id: String,
     pub(super) tags: Tags,
     pub(super) state: ServerState,
-    /// When it was created: any text that sorts by time.
+    /// The creation time in the provider's own format, which must sort chronologically as a string.
     pub(super) created: String,
-    /// Public addresses, the preferred one first.
+    /// The public IP addresses of the server, with the preferred address first.
     pub(super) addresses: Vec<IpAddr>,
 }
 
 impl Server {
+    /// Orders servers from oldest to newest. Servers with the same creation time are ordered by id.
     pub(super) fn by_age(&self, other: &Self) -> Ordering {
         (&self.created, self.id.len(), &self.id).cmp(&(&other.created, other.id.len(), &other.id))
     }
 }
 
-/// A JSON number or string as text: providers use both for ids.
+/// Converts a JSON string or number to a string, because providers use both for ids. Other values become empty.
 pub(super) fn text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
@@ -86,54 +95,59 @@ pub(super) fn text(value: &Value) -> String {
     }
 }
 
-/// A configured string as a number, if it is one.
+/// Converts a configured id to a JSON number if it is numeric, and otherwise to a JSON string.
 pub(super) fn number(text: &str) -> Value {
     text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from)
 }
 
-/// The items of a JSON list; none if it is not a list.
+/// Iterates over the items of a JSON list. Any other value counts as an empty list.
 pub(super) fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// Public addresses, in their order and without prefix lengths.
+/// Parses IP addresses, ignoring any prefix length. Invalid and unspecified addresses (`0.0.0.0`) are skipped.
 pub(super) fn addresses<'t>(texts: impl IntoIterator<Item = &'t str>) -> Vec<IpAddr> {
     let parsed =
         texts.into_iter().filter_map(|text| text.split('/').next()?.parse::<IpAddr>().ok());
     parsed.filter(|address| !address.is_unspecified()).collect()
 }
 
-pub(super) fn lacks(request: &str, what: &str) -> CloudCause {
+/// Creates the error for a response to `request` that lacks the field `what`.
+pub(super) fn missing_field_error(request: &str, what: &str) -> CloudCause {
     CloudCause::Answer { request: request.to_owned(), why: format!("it has no {what}") }
 }
 
-/// A number without its fraction; 0 for anything else.
+/// Rounds `number` to the nearest integer from 0 to 10^15.
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // Clamped to what fits.
-pub(super) fn whole(number: f64) -> u64 {
+pub(super) fn round_to_u64(number: f64) -> u64 {
     number.round().clamp(0.0, 1e15) as u64
 }
 
+/// The operations of a provider that requires SSH keys to be registered before a machine can use them.
 #[async_trait]
 pub(super) trait SshKeyApi: Send + Sync {
-    /// Registers a key and returns its id.
+    /// Registers the public `key` under `name`, and returns the provider's id for it.
     async fn register(&self, name: &str, key: &str) -> Result<String, CloudCause>;
 
-    /// All registered keys: id and key.
+    /// Returns the id and the public key of every key that is registered with the provider.
     async fn registered(&self) -> Result<Vec<(String, String)>, CloudCause>;
 }
 
+/// Remembers the ids of the SSH keys that are registered with a provider.
 #[derive(Default)]
 pub(super) struct SshKeyCache {
+    /// The provider's id for each public key.
     known: Mutex<BTreeMap<String, String>>,
 }
 
 impl SshKeyCache {
-    /// The ids of `keys`. Unknown keys are registered. If the provider has a key already, or may have it, its
-    /// id is looked up.
+    /// Returns the provider's ids for `keys`, and registers the keys that are not in the cache.
+    ///
+    /// If a registration fails because the key exists, or its outcome is unknown, the id is looked up instead.
     pub(super) async fn ids(
         &self,
         keys: &[String],
-        ring: &dyn SshKeyApi,
+        api: &dyn SshKeyApi,
     ) -> Result<Vec<String>, CloudCause> {
         let mut known = self.known.lock().await;
         let mut ids = Vec::new();
@@ -142,13 +156,13 @@ impl SshKeyCache {
                 ids.push(id.clone());
                 continue;
             }
-            let id = match ring.register(&name_of(key), key).await {
+            let id = match api.register(&registration_name(key), key).await {
                 Ok(id) if !id.is_empty() => id,
-                Ok(_) => return Err(lacks("the registration of an SSH key", "id")),
+                Ok(_) => return Err(missing_field_error("the registration of an SSH key", "id")),
                 Err(cause) if cause.is_uncertain() || matches!(cause, CloudCause::Taken { .. }) => {
-                    let listed = ring.registered().await?;
+                    let listed = api.registered().await?;
                     let mut listed = listed.into_iter();
-                    match listed.find(|(_, other)| body_of(other) == body_of(key)) {
+                    match listed.find(|(_, other)| without_comment(other) == without_comment(key)) {
                         Some((id, _)) => id,
                         None => return Err(cause),
                     }
@@ -162,13 +176,13 @@ impl SshKeyCache {
     }
 }
 
-/// Type and key, without the comment.
-fn body_of(key: &str) -> Vec<&str> {
+/// Returns the type and the base64 data of a public SSH key, without its comment.
+fn without_comment(key: &str) -> Vec<&str> {
     key.split_ascii_whitespace().take(2).collect()
 }
 
-/// The key's name at the provider: the same for everybody who has the key.
-fn name_of(key: &str) -> String {
-    let hash = digest::digest(&digest::SHA256, body_of(key).join(" ").as_bytes());
+/// Returns the name under which `key` is registered. It depends only on the key, so all members use the same name.
+fn registration_name(key: &str) -> String {
+    let hash = digest::digest(&digest::SHA256, without_comment(key).join(" ").as_bytes());
     format!("raptor-{}", &HEXLOWER.encode(hash.as_ref())[..16])
 }

@@ -1,5 +1,5 @@
-//! The HTTP client of all cloud drivers. It signs requests, repeats them where that is harmless, and turns
-//! refusals into error causes. Its token is read when first needed, and never logged.
+//! The HTTP client of all cloud drivers. It authenticates requests, retries them where that is safe, and turns
+//! error responses into a [`CloudCause`]. The API token is read when it is first needed, and is never logged.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -19,29 +19,37 @@ use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::error::{self, CloudCause, ErrorKind};
 use crate::compute::{SecretLookup, private_file};
 
-/// Longest answer to read: a page of the longest lists has some hundred KiB.
-const ANSWER_SIZE_MAX: usize = 16 * 1024 * 1024;
+/// The maximum size of a response body, in bytes. A page of the longest lists has a few hundred KiB.
+const RESPONSE_SIZE_MAX: usize = 16 * 1024 * 1024;
 
 const PAGES_MAX: u32 = 500;
 
-/// Longest token: AWS session tokens are the longest, with about 1.5 KiB.
+/// The maximum size of a token file, in bytes. AWS session tokens are the longest tokens, with about 1.5 KiB.
 const TOKEN_LENGTH_MAX: u64 = 8 * 1024;
 
+/// A request to a provider's JSON API.
 #[derive(Debug, Clone)]
 pub(super) struct Request {
     pub(super) method: Method,
-    /// Path below the API's address.
+    /// The path relative to the base URL of the API, starting with a slash.
     pub(super) path: String,
     pub(super) query: Vec<(&'static str, String)>,
     pub(super) headers: Vec<(&'static str, String)>,
     pub(super) body: Option<Value>,
+    /// Whether the request is idempotent, so that it may be sent again if its outcome is unknown.
     pub(super) is_repeatable: bool,
 }
 
 impl Request {
     fn new(method: Method, path: impl Into<String>, is_repeatable: bool) -> Self {
-        let (query, headers) = (Vec::new(), Vec::new());
-        Self { method, path: path.into(), query, headers, body: None, is_repeatable }
+        Self {
+            method,
+            path: path.into(),
+            query: Vec::new(),
+            headers: Vec::new(),
+            body: None,
+            is_repeatable,
+        }
     }
 
     pub(super) fn get(path: impl Into<String>) -> Self {
@@ -52,7 +60,7 @@ impl Request {
         Self::new(Method::DELETE, path, true)
     }
 
-    /// Creates something: repeating it may create two.
+    /// Creates a `POST` request. It is not retried if its outcome is unknown, because that could create a duplicate.
     pub(super) fn post(path: impl Into<String>, body: Value) -> Self {
         Self { body: Some(body), ..Self::new(Method::POST, path, false) }
     }
@@ -67,28 +75,35 @@ impl Request {
         self
     }
 
-    /// Method and path, for people.
+    /// Returns the method and the path for use in messages, such as `GET /servers`.
     fn title(&self) -> String {
         format!("{} {}", self.method, self.path)
     }
 }
 
+/// Describes how a provider splits a list into pages.
 pub(super) struct Paging {
+    /// The key in the response under which the items of a page are listed.
     pub(super) items: &'static str,
+    /// The query parameter that selects a page, by number or by cursor.
     pub(super) page: &'static str,
-    /// Parameter for the page size, and its highest value.
+    /// The query parameter for the page size and its highest value, or `None` if the size cannot be chosen.
     pub(super) size: Option<(&'static str, &'static str)>,
-    /// Computes the next page from an answer and the page's number.
+    /// Returns the value of `page` for the next page, given a response and its page number, or `None` at the end.
     pub(super) next: fn(&Value, u32) -> Option<String>,
 }
 
+/// The environment variables in which a provider's API token is conventionally stored.
 pub(super) struct TokenSource {
+    /// The names of the variables, in the order in which they are tried.
     pub(super) variables: &'static [&'static str],
-    /// Their names, for people.
+    /// The text that names these variables in error messages.
     pub(super) named: &'static str,
 }
 
+/// An HTTP client for one provider's API, with authentication and retries.
 pub(super) struct ApiClient {
+    /// The base URL of the API, without a trailing slash.
     base: String,
     source: TokenSource,
     settings: CloudSettings,
@@ -99,7 +114,7 @@ pub(super) struct ApiClient {
 }
 
 impl ApiClient {
-    /// Uses `settings.api`, or else `api`. Reads and opens nothing yet.
+    /// Creates a client for the URL `settings.api`, or else `api`. It does not read the token or connect yet.
     pub(super) fn new(
         api: &str,
         source: TokenSource,
@@ -108,8 +123,15 @@ impl ApiClient {
         policy: RetryPolicy,
     ) -> Self {
         let base = settings.api.as_deref().unwrap_or(api).trim_end_matches('/').to_owned();
-        let (token, http) = (OnceLock::new(), OnceLock::new());
-        Self { base, source, settings, environment, token, http, policy }
+        Self {
+            base,
+            source,
+            settings,
+            environment,
+            token: OnceLock::new(),
+            http: OnceLock::new(),
+            policy,
+        }
     }
 
     pub(super) fn base(&self) -> &str {
@@ -125,9 +147,10 @@ impl ApiClient {
         Ok(self.token.get_or_init(|| read))
     }
 
+    /// Sends `request` with the API token, and parses the response as JSON. An empty body becomes `null`.
     pub(super) async fn json(&self, request: Request) -> Result<Value, CloudCause> {
         let token = self.token()?;
-        let answer = self
+        let response = self
             .send(request.is_repeatable, &request.title(), &|http| {
                 let mut builder = http.request(request.method.clone(), self.url(&request.path));
                 builder = builder.query(&request.query).bearer_auth(token.reveal());
@@ -141,10 +164,10 @@ impl ApiClient {
             })
             .await
             .map_err(|cause| redacted(cause, token))?;
-        if answer.is_empty() {
+        if response.is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_slice(&answer).map_err(|error| CloudCause::Answer {
+        serde_json::from_slice(&response).map_err(|error| CloudCause::Answer {
             request: request.title(),
             why: error.to_string(),
         })
@@ -154,19 +177,19 @@ impl ApiClient {
         format!("{}{path}", self.base)
     }
 
-    /// Like [`Self::json`]; none when the provider does not know the object.
+    /// Sends `request` like [`Self::json`], but returns `None` if the provider reports that the object does not exist.
     pub(super) async fn json_if_exists(
         &self,
         request: Request,
     ) -> Result<Option<Value>, CloudCause> {
         match self.json(request).await {
-            Ok(answer) => Ok(Some(answer)),
+            Ok(response) => Ok(Some(response)),
             Err(CloudCause::Absent { .. }) => Ok(None),
             Err(cause) => Err(cause),
         }
     }
 
-    /// All items of a list, page by page.
+    /// Fetches every page of the list that `request` asks for, and returns all items.
     pub(super) async fn all(
         &self,
         request: Request,
@@ -175,17 +198,17 @@ impl ApiClient {
         let mut items = Vec::new();
         let mut page: Option<String> = None;
         for number in 1..=PAGES_MAX {
-            let mut asked = request.clone();
+            let mut page_request = request.clone();
             if let Some((key, value)) = paging.size {
-                asked = asked.query(key, value);
+                page_request = page_request.query(key, value);
             }
             if let Some(page) = page {
-                asked = asked.query(paging.page, page);
+                page_request = page_request.query(paging.page, page);
             }
-            let title = asked.title();
-            let mut answer = self.json(asked).await?;
-            let next = (paging.next)(&answer, number);
-            let Some(Value::Array(listed)) = answer.get_mut(paging.items).map(Value::take) else {
+            let title = page_request.title();
+            let mut response = self.json(page_request).await?;
+            let next = (paging.next)(&response, number);
+            let Some(Value::Array(listed)) = response.get_mut(paging.items).map(Value::take) else {
                 let why = format!("it has no list {:?}", paging.items);
                 return Err(CloudCause::Answer { request: title, why });
             };
@@ -198,7 +221,8 @@ impl ApiClient {
         Ok(items)
     }
 
-    /// Sends the request that `build` creates, and repeats it until it succeeds or cannot succeed.
+    /// Sends the request that `build` creates, retries it according to the policy, and returns the response body.
+    /// `title` names the request in messages.
     pub(super) async fn send(
         &self,
         is_repeatable: bool,
@@ -207,27 +231,28 @@ impl ApiClient {
     ) -> Result<Vec<u8>, CloudCause> {
         let http = self.http()?;
         let mut attempts = 0;
-        // The delay depends on the response, so `adjust` chooses it.
+        // The delay depends on the response, so the backoff iterator is empty and `adjust` supplies each delay.
         (|| self.attempt(build(http), title))
             .retry(std::iter::empty::<Duration>())
-            .adjust(|(reason, _), _| {
+            .adjust(|failure, _| {
                 attempts += 1;
-                next(&self.policy, *reason, is_repeatable, attempts, chance())
+                retry_delay(&self.policy, failure.reason, is_repeatable, attempts, random_jitter())
             })
-            .notify(
-                |(_, cause), wait| tracing::debug!(request = title, %cause, ?wait, "asking again"),
-            )
+            .notify(|FailedAttempt { cause, .. }, wait| {
+                tracing::debug!(request = title, %cause, ?wait, "asking again");
+            })
             .await
-            .map_err(|(_, cause)| cause)
+            .map_err(|failure| failure.cause)
     }
 
+    /// Sends a request once, and returns the body of a successful response.
     async fn attempt(
         &self,
         builder: reqwest::RequestBuilder,
         title: &str,
-    ) -> Result<Vec<u8>, (RetryReason, CloudCause)> {
-        let sent = builder.timeout(self.policy.answer_timeout).send().await;
-        let response = sent.map_err(|error| self.unsent(title, &error))?;
+    ) -> Result<Vec<u8>, FailedAttempt> {
+        let sent = builder.timeout(self.policy.response_timeout).send().await;
+        let response = sent.map_err(|error| self.classify_send_error(title, &error))?;
         let status = response.status().as_u16();
         let wait = {
             let header =
@@ -238,15 +263,17 @@ impl ApiClient {
         if (200..300).contains(&status) {
             return body.map_err(|error| {
                 let why = error.to_string();
-                (RetryReason::Unknown, CloudCause::Unanswered { request: title.to_owned(), why })
+                let cause = CloudCause::Unanswered { request: title.to_owned(), why };
+                FailedAttempt { reason: RetryReason::Unknown, cause }
             });
         }
-        Err(refused(status, &body.unwrap_or_default(), wait, title))
+        Err(classify_error_response(status, &body.unwrap_or_default(), wait, title))
     }
 
-    /// Only a failed connection proves that the provider did not get the request.
-    fn unsent(&self, title: &str, error: &reqwest::Error) -> (RetryReason, CloudCause) {
-        let why = words(error);
+    /// Classifies a request that got no response. Only a failure to build the request or to connect proves that the
+    /// provider has not received it.
+    fn classify_send_error(&self, title: &str, error: &reqwest::Error) -> FailedAttempt {
+        let why = describe_error(error);
         if error.is_connect() || error.is_builder() {
             let host = Url::parse(&self.base).ok();
             let host = host.and_then(|url| url.host_str().map(str::to_owned)).unwrap_or_default();
@@ -255,9 +282,11 @@ impl ApiClient {
             } else {
                 RetryReason::NotDone { wait: None }
             };
-            return (reason, CloudCause::Unreachable { host, why });
+            return FailedAttempt { reason, cause: CloudCause::Unreachable { host, why } };
         }
-        (RetryReason::Unknown, CloudCause::Unanswered { request: title.to_owned(), why })
+
+        let cause = CloudCause::Unanswered { request: title.to_owned(), why };
+        FailedAttempt { reason: RetryReason::Unknown, cause }
     }
 
     fn http(&self) -> Result<&reqwest::Client, CloudCause> {
@@ -271,20 +300,28 @@ impl ApiClient {
 
 fn http_client(base: &str) -> Result<reqwest::Client, CloudCause> {
     let unreachable = |why| CloudCause::Unreachable { host: base.to_owned(), why };
-    let stays_here = Url::parse(base).is_ok_and(|url| http::is_loopback(&url));
-    let builder = http::client(stays_here).map_err(|error| unreachable(error.to_string()))?;
-    builder.build().map_err(|error| unreachable(words(&error)))
+    let is_loopback = Url::parse(base).is_ok_and(|url| http::is_loopback(&url));
+    let builder = http::client(is_loopback).map_err(|error| unreachable(error.to_string()))?;
+    builder.build().map_err(|error| unreachable(describe_error(&error)))
 }
 
-fn refused(
+/// A failed attempt to send a request, with the information that decides about a retry.
+struct FailedAttempt {
+    reason: RetryReason,
+    cause: CloudCause,
+}
+
+/// Classifies an error response. `wait` is the delay that its headers ask for, if any.
+fn classify_error_response(
     status: u16,
     body: &[u8],
     wait: Option<Duration>,
     title: &str,
-) -> (RetryReason, CloudCause) {
-    let message = error::read_error(status, body);
-    let (request, message, kind) = (title.to_owned(), message.message, message.kind);
-    match kind {
+) -> FailedAttempt {
+    let error::CloudError { kind, message } = error::read_error(status, body);
+    let request = title.to_owned();
+
+    let (reason, cause) = match kind {
         ErrorKind::Busy => {
             let after = wait.unwrap_or_default();
             (RetryReason::NotDone { wait }, CloudCause::RateLimited { after })
@@ -300,13 +337,14 @@ fn refused(
         ErrorKind::Refused => {
             (RetryReason::Refused, CloudCause::Refused { request, status, message })
         }
-    }
+    };
+    FailedAttempt { reason, cause }
 }
 
-/// Why the body of a response cannot be read.
+/// The reason why the body of a response cannot be read.
 #[derive(Debug, thiserror::Error)]
 enum BodyError {
-    #[error("{}", words(.0))]
+    #[error("{}", describe_error(.0))]
     Transfer(reqwest::Error),
     #[error("the answer is too large")]
     TooLarge,
@@ -315,7 +353,7 @@ enum BodyError {
 async fn read_bounded(mut response: reqwest::Response) -> Result<Vec<u8>, BodyError> {
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(BodyError::Transfer)? {
-        if body.len() + chunk.len() > ANSWER_SIZE_MAX {
+        if body.len() + chunk.len() > RESPONSE_SIZE_MAX {
             return Err(BodyError::TooLarge);
         }
         body.extend_from_slice(&chunk);
@@ -323,12 +361,12 @@ async fn read_bounded(mut response: reqwest::Response) -> Result<Vec<u8>, BodyEr
     Ok(body)
 }
 
-/// An error and its causes in one line, without the address: its query may contain secrets.
-fn words(error: &reqwest::Error) -> String {
+/// Describes `error` in one line by its innermost cause. The URL is left out, because its query may contain secrets.
+fn describe_error(error: &reqwest::Error) -> String {
     if error.is_timeout() { "it timed out".to_owned() } else { error::one_line(&innermost(error)) }
 }
 
-/// Removes the token from an error: the provider may have repeated it, and errors are logged.
+/// Removes the token from an error, because the provider may have echoed it and errors are logged.
 fn redacted(cause: CloudCause, token: &SecretString) -> CloudCause {
     let clean = |message: String| token.redact(&message);
     match cause {
@@ -351,24 +389,24 @@ fn redacted(cause: CloudCause, token: &SecretString) -> CloudCause {
     }
 }
 
-/// A number in 0..1.
-fn chance() -> f64 {
+/// Returns a random number that is at least 0 and less than 1.
+fn random_jitter() -> f64 {
     let mut byte = [0; 1];
-    // Without randomness, all clients wait equally long: slower, but correct.
+    // Without randomness all clients wait equally long, which is slower but still correct.
     let _ = getrandom::fill(&mut byte);
     f64::from(byte[0]) / 256.0
 }
 
 type VariableLookup = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
-/// Sources of tokens other than files.
+/// Provides access to the environment variables and the cluster secrets that may contain an API token.
 pub(super) struct TokenSources {
     variables: VariableLookup,
     secrets: SecretLookup,
 }
 
 impl TokenSources {
-    /// Uses variables by name, and the cluster's secrets.
+    /// Creates the sources from a function that reads an environment variable, and a lookup of cluster secrets.
     pub(super) fn new(
         variables: impl Fn(&str) -> Option<String> + Send + Sync + 'static,
         secrets: SecretLookup,
@@ -381,7 +419,8 @@ impl TokenSources {
     }
 }
 
-/// The token in the first of `variables` that is set, or else the one in `settings`.
+/// Returns the token in the first of the environment `variables` that is set, or else in the secret or file that
+/// `settings` name. `named` describes the variables in the error message.
 pub(super) fn read_token(
     variables: &[&str],
     named: &'static str,
@@ -396,18 +435,19 @@ pub(super) fn read_token(
     stored_token(named, settings, environment, 1)
 }
 
-/// The secret in an environment variable; none if it is empty or not set.
+/// Returns the token in the environment variable `name`, or `None` if the variable is blank or not set.
 pub(super) fn token_variable(
     name: &str,
     environment: &TokenSources,
 ) -> Result<Option<SecretString>, CloudCause> {
     let given = environment.variable(name).map(Zeroizing::new);
     let Some(text) = given.filter(|text| !text.chars().all(is_invisible)) else { return Ok(None) };
-    let refuse = |why| CloudCause::TokenVariable { variable: name.to_owned(), why };
-    text_decoding::token(&text, 1).map(|token| Some(SecretString::new(token))).map_err(refuse)
+    let reject = |why| CloudCause::TokenVariable { variable: name.to_owned(), why };
+    text_decoding::token(&text, 1).map(|token| Some(SecretString::new(token))).map_err(reject)
 }
 
-/// The secret or file that `settings` name, with at most `words` words.
+/// Reads the token from the cluster secret that `settings` name, or else from the file. The token may consist of
+/// up to `words` words.
 pub(super) fn stored_token(
     named: &'static str,
     settings: &CloudSettings,
@@ -416,9 +456,9 @@ pub(super) fn stored_token(
 ) -> Result<SecretString, CloudCause> {
     match (&settings.token_secret, &settings.token_file) {
         (Some(name), _) => {
-            let refuse = |why| CloudCause::TokenSecret { name: name.clone(), why };
-            let text = (environment.secrets)(name).map_err(|error| refuse(error.into()))?;
-            let token = text_decoding::token(&text, words).map_err(|error| refuse(error.into()))?;
+            let reject = |why| CloudCause::TokenSecret { name: name.clone(), why };
+            let text = (environment.secrets)(name).map_err(|error| reject(error.into()))?;
+            let token = text_decoding::token(&text, words).map_err(|error| reject(error.into()))?;
             Ok(SecretString::new(token))
         }
         (None, Some(file)) => read_token_file(file, words),
@@ -426,39 +466,41 @@ pub(super) fn stored_token(
     }
 }
 
-/// Reads a file that nobody else may read.
+/// Reads a token of up to `words` words from a file that only its owner may access.
 fn read_token_file(path: &Path, words: usize) -> Result<SecretString, CloudCause> {
-    let refuse = |why| CloudCause::TokenFile { path: path.to_owned(), why };
-    let text = private_file::read(path, TOKEN_LENGTH_MAX).map_err(|error| refuse(error.into()))?;
-    let token = text_decoding::token(&text, words).map_err(|error| refuse(error.into()))?;
+    let reject = |why| CloudCause::TokenFile { path: path.to_owned(), why };
+    let text = private_file::read(path, TOKEN_LENGTH_MAX).map_err(|error| reject(error.into()))?;
+    let token = text_decoding::token(&text, words).map_err(|error| reject(error.into()))?;
     Ok(SecretString::new(token))
 }
 
+/// The timeouts, retry limits and polling intervals of a cloud driver.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RetryPolicy {
-    /// Attempts for one request, including the first.
+    /// The maximum number of attempts for one request, including the first.
     pub(super) attempts: u32,
-    /// Wait before the second attempt; it doubles each time.
+    /// The delay before the second attempt, which doubles for each further attempt.
     pub(super) backoff: Duration,
-    /// Longest wait. If the provider asks for more, the request fails.
+    /// The longest delay before a retry. If the provider asks for a longer delay, the request fails.
     pub(super) wait_max: Duration,
-    pub(super) answer_timeout: Duration,
-    /// Time between two checks of a machine that is being created or destroyed.
+    /// The timeout for a single HTTP request.
+    pub(super) response_timeout: Duration,
+    /// The interval between two checks of a machine that is being created or destroyed.
     pub(super) poll: Duration,
-    /// Time until a created machine must appear in lists and by its id.
+    /// How long a new machine may take to appear in the provider's lists and under its id.
     pub(super) settle: Duration,
-    /// Time until a machine must run, or be destroyed.
+    /// How long a machine may take to start running, or to be destroyed.
     pub(super) ready: Duration,
 }
 
 impl RetryPolicy {
-    /// For real providers; `ready` limits the start of a machine.
+    /// Returns the policy for real providers, in which a machine may take `ready` to start or to be destroyed.
     pub(super) fn with_boot_time(ready: Duration) -> Self {
         Self {
             attempts: 6,
             backoff: Duration::from_millis(500),
             wait_max: Duration::from_secs(60),
-            answer_timeout: Duration::from_secs(60),
+            response_timeout: Duration::from_secs(60),
             poll: Duration::from_secs(2),
             settle: Duration::from_secs(20),
             ready,
@@ -466,30 +508,33 @@ impl RetryPolicy {
     }
 }
 
+/// The kind of a failed attempt, which decides whether the request may be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RetryReason {
-    /// Nothing was done: the provider did not get it, or refused it for the moment.
+    /// The request had no effect, because the provider did not receive it or rejected it temporarily.
     NotDone {
-        /// How long the provider asks to wait.
+        /// The delay that the provider asks for before a retry, if it names one.
         wait: Option<Duration>,
     },
-    /// It may have been done: there was no answer, or the provider failed.
+    /// The request may have had an effect, because there was no response or the provider failed.
     Unknown,
-    /// It was refused, and would be refused again.
+    /// The request was rejected, and a retry would be rejected too.
     Refused,
 }
 
-/// The wait before the next attempt; none if there should be none. `attempt` counts from 1; `chance` is in
-/// 0..1. A request that may have succeeded is only repeated if that is harmless.
+/// Returns the delay before the next attempt, or `None` if the request must not be retried.
+///
+/// `attempt` is the number of the failed attempt, starting at 1, and `jitter` is a random number from 0 to 1. A
+/// request that may have succeeded is only retried if it `is_repeatable`.
 ///
 /// The wait is random in the upper half of a doubling interval ("equal jitter", M. Brooker, AWS Architecture
 /// Blog 2015), so that clients that failed together do not retry together.
-pub(super) fn next(
+pub(super) fn retry_delay(
     policy: &RetryPolicy,
     reason: RetryReason,
     is_repeatable: bool,
     attempt: u32,
-    chance: f64,
+    jitter: f64,
 ) -> Option<Duration> {
     if attempt >= policy.attempts {
         return None;
@@ -500,7 +545,7 @@ pub(super) fn next(
         RetryReason::Unknown | RetryReason::Refused => return None,
     };
     let span = backoff(policy.backoff, policy.wait_max, attempt - 1);
-    let drawn = span.mul_f64(0.5 + 0.5 * chance.clamp(0.0, 1.0));
+    let drawn = span.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0));
     match requested {
         Some(requested) if requested > policy.wait_max => None,
         Some(requested) => Some(requested.saturating_add(drawn.min(policy.backoff))),
@@ -508,8 +553,8 @@ pub(super) fn next(
     }
 }
 
-/// The wait that the headers ask for: `Retry-After` in seconds, or the time at which the rate limit resets
-/// (seconds since 1970 at DigitalOcean, Hetzner and Linode).
+/// Returns the delay that a response's headers ask for: `Retry-After` in seconds, or the time until the rate limit
+/// resets. DigitalOcean, Hetzner and Linode give that reset as seconds since 1970, and `unix_seconds` is the time now.
 pub(super) fn retry_after<'h>(
     header: impl Fn(&str) -> Option<&'h str>,
     unix_seconds: u64,
@@ -519,7 +564,7 @@ pub(super) fn retry_after<'h>(
         return Some(Duration::from_secs(seconds));
     }
     let reset = number("ratelimit-reset").or_else(|| number("x-ratelimit-reset"))?;
-    // A small number is a duration: some proxies and the draft standard send it.
+    // Some proxies and the draft standard send a duration instead of a time, which is a much smaller number.
     let span = if reset < 1_000_000 { reset } else { reset.saturating_sub(unix_seconds) };
     Some(Duration::from_secs(span))
 }
@@ -539,13 +584,14 @@ mod tests {
             "token" => Ok(Zeroizing::new("from-secret\n".to_owned())),
             _ => Err(VaultError::Unknown.into()),
         });
-        TokenSources::new(move |name| variable.filter(|_| name == "T").map(str::to_owned), secrets)
+        let lookup = move |name: &str| if name == "T" { variable.map(str::to_owned) } else { None };
+        TokenSources::new(lookup, secrets)
     }
 
     #[test]
     fn token_is_read_from_the_environment_then_the_secret_then_the_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("token");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("token");
         fs::write(&file, " from-file\n").unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
         let settings = |secret: Option<&str>, file: Option<&Path>| CloudSettings {
@@ -553,7 +599,8 @@ mod tests {
             token_file: file.map(Path::to_owned),
             ..CloudSettings::default()
         };
-        let (both, only_file) = (settings(Some("token"), Some(&file)), settings(None, Some(&file)));
+        let both = settings(Some("token"), Some(&file));
+        let only_file = settings(None, Some(&file));
         for (variable, settings, expected) in [
             (Some("from-environment\n"), &both, "from-environment"),
             (Some(" "), &both, "from-secret"),
@@ -578,8 +625,8 @@ mod tests {
 
     #[test]
     fn token_file_that_is_empty_or_readable_by_others_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("token");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("token");
         fs::write(&file, "secret").unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
         let error = read_token_file(&file, 1).unwrap_err().to_string();
@@ -587,7 +634,7 @@ mod tests {
         fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
         fs::write(&file, "\n").unwrap();
         assert!(read_token_file(&file, 1).unwrap_err().to_string().contains("it is empty"));
-        assert!(read_token_file(&folder.path().join("none"), 1).is_err());
+        assert!(read_token_file(&directory.path().join("none"), 1).is_err());
     }
 
     #[test]
@@ -603,22 +650,25 @@ mod tests {
 
     #[test]
     fn request_with_unknown_outcome_is_retried_only_if_that_is_safe() {
-        assert!(next(&policy(), RetryReason::Unknown, true, 1, 0.5).is_some());
-        assert_eq!(next(&policy(), RetryReason::Unknown, false, 1, 0.5), None);
-        assert!(next(&policy(), RetryReason::NotDone { wait: None }, false, 1, 0.5).is_some());
-        assert_eq!(next(&policy(), RetryReason::Refused, true, 1, 0.5), None);
-        assert_eq!(next(&policy(), RetryReason::NotDone { wait: None }, true, 6, 0.5), None);
+        assert!(retry_delay(&policy(), RetryReason::Unknown, true, 1, 0.5).is_some());
+        assert_eq!(retry_delay(&policy(), RetryReason::Unknown, false, 1, 0.5), None);
+        assert!(
+            retry_delay(&policy(), RetryReason::NotDone { wait: None }, false, 1, 0.5).is_some()
+        );
+        assert_eq!(retry_delay(&policy(), RetryReason::Refused, true, 1, 0.5), None);
+        assert_eq!(retry_delay(&policy(), RetryReason::NotDone { wait: None }, true, 6, 0.5), None);
     }
 
     #[test]
     fn retry_delay_doubles_up_to_a_limit_and_is_randomised() {
-        let wait =
-            |attempt, chance| next(&policy(), RetryReason::Unknown, true, attempt, chance).unwrap();
+        let wait = |attempt, jitter| {
+            retry_delay(&policy(), RetryReason::Unknown, true, attempt, jitter).unwrap()
+        };
         assert_eq!(wait(1, 0.0), Duration::from_millis(250));
         assert_eq!(wait(1, 1.0), Duration::from_millis(500));
         assert_eq!(wait(3, 1.0), Duration::from_secs(2));
         let many = RetryPolicy { attempts: 100, ..policy() };
-        let last = next(&many, RetryReason::Unknown, true, 99, 1.0).unwrap();
+        let last = retry_delay(&many, RetryReason::Unknown, true, 99, 1.0).unwrap();
         assert_eq!(last, policy().wait_max);
     }
 
@@ -626,15 +676,18 @@ mod tests {
     fn retry_delay_of_the_provider_is_respected_unless_it_is_too_long() {
         let asks_to_wait =
             |seconds| RetryReason::NotDone { wait: Some(Duration::from_secs(seconds)) };
-        let wait = next(&policy(), asks_to_wait(7), false, 1, 0.0).unwrap();
+        let wait = retry_delay(&policy(), asks_to_wait(7), false, 1, 0.0).unwrap();
         assert!((7_000..=7_500).contains(&wait.as_millis()), "{wait:?}");
-        assert_eq!(next(&policy(), asks_to_wait(3_600), false, 1, 0.0), None);
+        assert_eq!(retry_delay(&policy(), asks_to_wait(3_600), false, 1, 0.0), None);
     }
 
     #[test]
     fn retry_delay_is_read_from_the_response_headers() {
         let delay = |name: &'static str, value: &'static str| {
-            retry_after(move |asked| (asked == name).then_some(value), 1_700_000_000)
+            retry_after(
+                move |header| if header == name { Some(value) } else { None },
+                1_700_000_000,
+            )
         };
         assert_eq!(delay("retry-after", "3"), Some(Duration::from_secs(3)));
         assert_eq!(delay("ratelimit-reset", "1700000009"), Some(Duration::from_secs(9)));

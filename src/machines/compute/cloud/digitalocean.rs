@@ -1,6 +1,6 @@
-//! Driver `digitalocean`: droplets. <https://docs.digitalocean.com/reference/api/>
+//! The `digitalocean` driver, which creates droplets. <https://docs.digitalocean.com/reference/api/>
 //!
-//! Nothing prevents two droplets for one request. Their tags tell them apart.
+//! The API cannot prevent two droplets for one request, so duplicates are detected by their tags.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items, lacks,
-    number, text,
+    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items,
+    missing_field_error, number, text,
 };
 use crate::compute::cloud::client::{
     ApiClient, Paging, Request, RetryPolicy, TokenSource, TokenSources,
@@ -48,8 +48,8 @@ impl DigitalOcean {
         self.client.all(Request::get(path), &paging(items)).await
     }
 
-    /// The ids of the keys that may log in. A droplet without keys gets a password, which a person must
-    /// change at the first login.
+    /// Returns DigitalOcean's ids for the SSH `keys`. A droplet without registered keys would get a password that
+    /// must be changed at the first login.
     async fn key_ids(&self, keys: &[String]) -> Result<Vec<Value>, CloudCause> {
         let ids = self.keys.ids(keys, self).await?;
         // Numbers are ids, and strings are fingerprints.
@@ -61,8 +61,8 @@ impl DigitalOcean {
 impl SshKeyApi for DigitalOcean {
     async fn register(&self, name: &str, key: &str) -> Result<String, CloudCause> {
         let body = json!({"name": name, "public_key": key});
-        let answer = self.client.json(Request::post("/v2/account/keys", body)).await?;
-        Ok(text(&answer["ssh_key"]["id"]))
+        let response = self.client.json(Request::post("/v2/account/keys", body)).await?;
+        Ok(text(&response["ssh_key"]["id"]))
     }
 
     async fn registered(&self) -> Result<Vec<(String, String)>, CloudCause> {
@@ -76,18 +76,18 @@ fn paging(items: &'static str) -> Paging {
         items,
         page: "page",
         size: Some(("per_page", "200")),
-        next: |answer, page| {
-            answer["links"]["pages"]["next"].as_str().map(|_| (page + 1).to_string())
+        next: |response, page| {
+            response["links"]["pages"]["next"].as_str().map(|_| (page + 1).to_string())
         },
     }
 }
 
-fn is_tag(tag: &str) -> bool {
-    let sound = |byte: u8| byte.is_ascii_alphanumeric() || b"_:-".contains(&byte);
-    tag.len() <= TAG_LENGTH_MAX && tag.bytes().all(sound)
+fn is_valid_tag(tag: &str) -> bool {
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"_:-".contains(&byte);
+    tag.len() <= TAG_LENGTH_MAX && tag.bytes().all(is_valid)
 }
 
-/// Reads a droplet; none if raptor did not create it.
+/// Converts DigitalOcean's description of a droplet. Returns `None` if raptor did not create the droplet.
 pub(super) fn server(droplet: &Value) -> Option<Server> {
     let tags = items(&droplet["tags"]).filter_map(Value::as_str);
     let networks = &droplet["networks"];
@@ -112,42 +112,44 @@ pub(super) fn server(droplet: &Value) -> Option<Server> {
 #[async_trait]
 impl CloudApi for DigitalOcean {
     async fn account(&self) -> Result<String, CloudCause> {
-        let answer = self.client.json(Request::get("/v2/account")).await?;
-        let account = &answer["account"];
-        let (who, limit) = (text(&account["email"]), text(&account["droplet_limit"]));
+        let response = self.client.json(Request::get("/v2/account")).await?;
+        let account = &response["account"];
+        let who = text(&account["email"]);
+        let limit = text(&account["droplet_limit"]);
         Ok(format!("DigitalOcean account {who}, at most {limit} droplets"))
     }
 
-    async fn create(&self, order: &CreateRequest<'_>) -> Result<String, CloudCause> {
-        let mut tags = order.tags.to_list();
-        tags.extend(tags::label_tags(&order.spec.labels, is_tag));
+    async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause> {
+        let mut tags = creation.tags.to_list();
+        tags.extend(tags::label_tags(&creation.spec.labels, is_valid_tag));
         tags.extend(self.settings.tags.iter().cloned());
         let image = &self.settings.image;
         let mut body = json!({
-            "name": order.name,
-            "region": self.settings.region,
-            "size": self.settings.size,
-            "image": number(image),
-            "ssh_keys": self.key_ids(&order.spec.authorized_keys).await?,
-            "tags": tags,
-            "user_data": order.user_data.as_str(),
-            "ipv6": self.settings.ipv6,
-            // Its console agent would be another way to log in.
-            "with_droplet_agent": false,
-        });
+                    "name": creation.name,
+                    "region": self.settings.region,
+                    "size": self.settings.size,
+                    "image": number(image),
+                    "ssh_keys": self.key_ids(&creation.spec.authorized_keys).await?,
+                    "tags": tags,
+                    "user_data": creation.user_data.as_str(),
+                    "ipv6": self.settings.ipv6,
+        // The droplet agent's web console would be another way to log in.
+                    "with_droplet_agent": false,
+                });
         if let Some(network) = &self.settings.network {
             body["vpc_uuid"] = json!(network);
         }
-        let answer = self.client.json(Request::post("/v2/droplets", body)).await?;
-        match text(&answer["droplet"]["id"]) {
-            id if id.is_empty() => Err(lacks("POST /v2/droplets", "droplet")),
+        let response = self.client.json(Request::post("/v2/droplets", body)).await?;
+        match text(&response["droplet"]["id"]) {
+            id if id.is_empty() => Err(missing_field_error("POST /v2/droplets", "droplet")),
             id => Ok(id),
         }
     }
 
     async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
-        let answer = self.client.json_if_exists(Request::get(format!("/v2/droplets/{id}"))).await?;
-        Ok(answer.and_then(|answer| server(&answer["droplet"])))
+        let response =
+            self.client.json_if_exists(Request::get(format!("/v2/droplets/{id}"))).await?;
+        Ok(response.and_then(|response| server(&response["droplet"])))
     }
 
     async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
@@ -161,7 +163,7 @@ impl CloudApi for DigitalOcean {
         Ok(self.client.json_if_exists(request).await?.is_some())
     }
 
-    /// Tags stay after their droplet: removes those that no other machine can have.
+    /// Deletes the tags that only this droplet can have, because DigitalOcean keeps tags after their droplet is gone.
     async fn forget(&self, server: &Server) -> Result<(), CloudCause> {
         let own = |tag: &String| {
             ["raptor-request_id:", "raptor-key:", "raptor-key-2:"]
@@ -179,16 +181,20 @@ impl CloudApi for DigitalOcean {
         let sizes = self.list("/v2/sizes", "sizes").await?;
         let request = Request::get("/v2/images").query("type", "distribution");
         let images = self.client.all(request, &paging("images")).await?;
-        let there = |offer: &&Value| offer["available"] == true;
+        let is_available = |entry: &&Value| entry["available"] == true;
         Ok(Catalog {
-            regions: regions.iter().filter(there).map(|entry| offer(entry, "name")).collect(),
-            sizes: sizes.iter().filter(there).map(size).collect(),
-            images: images.iter().map(|entry| offer(entry, "description")).collect(),
+            regions: regions
+                .iter()
+                .filter(is_available)
+                .map(|entry| catalog_entry(entry, "name"))
+                .collect(),
+            sizes: sizes.iter().filter(is_available).map(size).collect(),
+            images: images.iter().map(|entry| catalog_entry(entry, "description")).collect(),
         })
     }
 }
 
-fn offer(value: &Value, description: &str) -> CatalogEntry {
+fn catalog_entry(value: &Value, description: &str) -> CatalogEntry {
     CatalogEntry { name: text(&value["slug"]), description: text(&value[description]) }
 }
 

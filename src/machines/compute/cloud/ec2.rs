@@ -1,6 +1,6 @@
-//! Driver `ec2`: instances of Amazon EC2. <https://docs.aws.amazon.com/AWSEC2/latest/APIReference/>
+//! The `ec2` driver, which creates Amazon EC2 instances. <https://docs.aws.amazon.com/AWSEC2/latest/APIReference/>
 //!
-//! A client token prevents two instances for one request.
+//! A client token, which is EC2's idempotency key, prevents two instances for one request.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,7 +16,9 @@ use raptor_sys::sync::lock;
 use roxmltree::{Document, Node};
 
 use crate::compute::cloud::CloudSettings;
-use crate::compute::cloud::api::{CloudApi, CreateRequest, Server, ServerState, addresses, lacks};
+use crate::compute::cloud::api::{
+    CloudApi, CreateRequest, Server, ServerState, addresses, missing_field_error,
+};
 use crate::compute::cloud::client::{self, ApiClient, RetryPolicy, TokenSource, TokenSources};
 use crate::compute::cloud::error::CloudCause;
 use crate::compute::cloud::tags::{self, TagFilter, Tags};
@@ -24,21 +26,22 @@ use crate::compute::{Catalog, CatalogEntry, MachineSize};
 
 const VERSION: &str = "2016-11-15";
 const FORM: &str = "application/x-www-form-urlencoded; charset=utf-8";
-const NAMED: &str = "AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY";
+const CREDENTIAL_VARIABLES: &str = "AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY";
 
-/// Debian's account, whose images are searched by name. <https://wiki.debian.org/Cloud/AmazonEC2Image>
+/// The id of Debian's AWS account, whose images are searched by name. <https://wiki.debian.org/Cloud/AmazonEC2Image>
 const DEBIAN: &str = "136693071363";
 
 const PAGES_MAX: u32 = 200;
 
-/// Most client tokens for one machine request: each names a machine that was created and destroyed.
+/// The maximum number of client tokens for one machine request. Each used token stands for an instance that was
+/// created and destroyed.
 const TOKENS_MAX: u32 = 50;
 
 pub(super) struct Ec2 {
     client: ApiClient,
     settings: CloudSettings,
     environment: Arc<TokenSources>,
-    /// Number of the next client token of a request. The token of a destroyed machine creates nothing.
+    /// The number of the next client token for each request. A destroyed instance's token cannot create another one.
     tokens: Mutex<BTreeMap<RequestId, u32>>,
 }
 
@@ -51,14 +54,14 @@ impl Ec2 {
         policy: RetryPolicy,
     ) -> Self {
         let api = format!("https://ec2.{}.amazonaws.com", settings.region);
-        let source = TokenSource { variables: &[], named: NAMED };
+        let source = TokenSource { variables: &[], named: CREDENTIAL_VARIABLES };
         let client =
             ApiClient::new(&api, source, settings.clone(), Arc::clone(&environment), policy);
         Self { client, settings, environment, tokens: Mutex::default() }
     }
 
-    /// Reads the credentials from the environment, or from a secret or a file with the id, the secret and
-    /// possibly a session token, separated by blanks.
+    /// Reads the AWS credentials from the environment, or else from a secret or file. The secret or file contains the
+    /// access key id, the secret key and an optional session token, separated by whitespace.
     fn credentials(&self) -> Result<Credentials, CloudCause> {
         let set = |name: &str| client::token_variable(name, &self.environment);
         if let (Some(id), Some(secret)) = (set("AWS_ACCESS_KEY_ID")?, set("AWS_SECRET_ACCESS_KEY")?)
@@ -70,7 +73,8 @@ impl Ec2 {
                 session_token,
             });
         }
-        let text = client::stored_token(NAMED, &self.settings, &self.environment, 3)?;
+        let text =
+            client::stored_token(CREDENTIAL_VARIABLES, &self.settings, &self.environment, 3)?;
         let mut words = text.reveal().split_ascii_whitespace();
         let (Some(id), Some(secret)) = (words.next(), words.next()) else {
             return Err(CloudCause::NoPair);
@@ -83,7 +87,8 @@ impl Ec2 {
         })
     }
 
-    async fn act(
+    /// Sends a signed request for the API `action`, such as `RunInstances`, and returns the XML response.
+    async fn send_action(
         &self,
         action: &str,
         mut parameters: QueryParameters,
@@ -92,7 +97,7 @@ impl Ec2 {
         let credentials = self.credentials()?;
         parameters.insert(0, ("Action".to_owned(), action.to_owned()));
         parameters.push(("Version".to_owned(), VERSION.to_owned()));
-        let body = form(&parameters);
+        let body = encode_form(&parameters);
         let url = format!("{}/", self.client.base());
         let host = reqwest::Url::parse(&url).map(|url| http::host_of(&url)).unwrap_or_default();
         let build = |http: &reqwest::Client| {
@@ -120,15 +125,15 @@ impl Ec2 {
             }
             builder.header("authorization", authorization)
         };
-        let answer = self.client.send(is_repeatable, action, &build).await?;
-        String::from_utf8(answer).map_err(|error| CloudCause::Answer {
+        let response = self.client.send(is_repeatable, action, &build).await?;
+        String::from_utf8(response).map_err(|error| CloudCause::Answer {
             request: action.to_owned(),
             why: error.to_string(),
         })
     }
 
-    /// Every page of a list; `read` returns the items of one page.
-    async fn pages<T>(
+    /// Fetches every page of a list, and returns all items. `read` extracts the items from one page.
+    async fn fetch_pages<T>(
         &self,
         action: &str,
         parameters: QueryParameters,
@@ -137,12 +142,12 @@ impl Ec2 {
         let mut items = Vec::new();
         let mut next = String::new();
         for _ in 0..PAGES_MAX {
-            let mut asked = parameters.clone();
+            let mut page_request = parameters.clone();
             if !next.is_empty() {
-                asked.push(("NextToken".to_owned(), std::mem::take(&mut next)));
+                page_request.push(("NextToken".to_owned(), std::mem::take(&mut next)));
             }
-            let answer = self.act(action, asked, true).await?;
-            let document = document(action, &answer)?;
+            let response = self.send_action(action, page_request, true).await?;
+            let document = parse_xml(action, &response)?;
             items.extend(read(&document));
             text(document.root(), "nextToken").clone_into(&mut next);
             if next.is_empty() {
@@ -152,7 +157,7 @@ impl Ec2 {
         Ok(items)
     }
 
-    /// The image's id; for a configured name, the newest of Debian's images.
+    /// Returns the AMI id of the configured image. A name is resolved to Debian's newest image that matches it.
     async fn image(&self) -> Result<String, CloudCause> {
         let name = &self.settings.image;
         if name.starts_with("ami-") {
@@ -160,7 +165,7 @@ impl Ec2 {
         }
         let parameters =
             pairs(&[("Owner.1", DEBIAN), ("Filter.1.Name", "name"), ("Filter.1.Value.1", name)]);
-        let images = self.pages("DescribeImages", parameters, |document| {
+        let images = self.fetch_pages("DescribeImages", parameters, |document| {
             let items = list(document.root(), "imagesSet");
             let part = |item, key| text(item, key).to_owned();
             items
@@ -175,8 +180,13 @@ impl Ec2 {
         })
     }
 
-    fn parameters(&self, order: &CreateRequest<'_>, image: &str, token: &str) -> QueryParameters {
-        let user_data = BASE64.encode(order.user_data.as_bytes());
+    fn run_instances_parameters(
+        &self,
+        request: &CreateRequest<'_>,
+        image: &str,
+        token: &str,
+    ) -> QueryParameters {
+        let user_data = BASE64.encode(request.user_data.as_bytes());
         let mut parameters = pairs(&[
             ("ImageId", image),
             ("InstanceType", &self.settings.size),
@@ -184,7 +194,7 @@ impl Ec2 {
             ("MaxCount", "1"),
             ("ClientToken", token),
             ("UserData", &user_data),
-            // Containers on the machine cannot read the user data.
+            // These options keep containers on the machine from reading the user data.
             ("MetadataOptions.HttpTokens", "required"),
             ("MetadataOptions.HttpPutResponseHopLimit", "1"),
             ("TagSpecification.1.ResourceType", "instance"),
@@ -198,9 +208,9 @@ impl Ec2 {
         if let Some(group) = &self.settings.firewall {
             parameters.extend(pairs(&[("SecurityGroupId.1", group)]));
         }
-        let mut tags = order.tags.pairs();
-        tags.insert("Name".to_owned(), order.name.clone());
-        tags.extend(tags::label_pairs(&order.spec.labels, |_, _| true));
+        let mut tags = request.tags.pairs();
+        tags.insert("Name".to_owned(), request.name.clone());
+        tags.extend(tags::label_pairs(&request.spec.labels, |_, _| true));
         tags.extend(self.settings.tags.iter().map(|tag| (tag.clone(), String::new())));
         for (number, (key, value)) in tags.into_iter().enumerate() {
             let name = format!("TagSpecification.1.Tag.{}", number + 1);
@@ -210,12 +220,14 @@ impl Ec2 {
         parameters
     }
 
-    fn token(&self, request_id: RequestId) -> u32 {
+    /// Returns the number of the client token to use next for `request_id`.
+    fn token_number(&self, request_id: RequestId) -> u32 {
         let tokens = lock(&self.tokens);
         tokens.get(&request_id).copied().unwrap_or_default()
     }
 
-    fn spend(&self, request_id: RequestId) {
+    /// Marks the current client token of `request_id` as used, so that the next attempt gets a new one.
+    fn advance_token(&self, request_id: RequestId) {
         let mut tokens = lock(&self.tokens);
         *tokens.entry(request_id).or_default() += 1;
     }
@@ -224,39 +236,40 @@ impl Ec2 {
 #[async_trait]
 impl CloudApi for Ec2 {
     async fn account(&self) -> Result<String, CloudCause> {
-        let regions = self.pages("DescribeRegions", Vec::new(), regions).await?;
+        let regions = self.fetch_pages("DescribeRegions", Vec::new(), regions).await?;
         Ok(format!("EC2 in {}, one of {} regions", self.settings.region, regions.len()))
     }
 
-    async fn create(&self, order: &CreateRequest<'_>) -> Result<String, CloudCause> {
+    async fn create(&self, request: &CreateRequest<'_>) -> Result<String, CloudCause> {
         let image = self.image().await?;
-        let request_id = order.spec.request_id;
-        while self.token(request_id) < TOKENS_MAX {
-            let token = format!("raptor-{request_id}-{}", self.token(request_id));
-            let parameters = self.parameters(order, &image, &token);
-            let answer = match self.act("RunInstances", parameters, false).await {
-                Ok(answer) => answer,
+        let request_id = request.spec.request_id;
+        while self.token_number(request_id) < TOKENS_MAX {
+            let token = format!("raptor-{request_id}-{}", self.token_number(request_id));
+            let parameters = self.run_instances_parameters(request, &image, &token);
+            let response = match self.send_action("RunInstances", parameters, false).await {
+                Ok(response) => response,
                 Err(cause) => {
-                    // The token was used for another request: its machine appears soon, or was destroyed.
+                    // An earlier call has used the token. Its instance will appear soon, or was destroyed.
                     if matches!(cause, CloudCause::Taken { .. }) {
-                        self.spend(request_id);
+                        self.advance_token(request_id);
                     }
                     return Err(cause);
                 }
             };
-            let document = document("RunInstances", &answer)?;
+            let document = parse_xml("RunInstances", &response)?;
             match instances(&document).pop() {
-                Some(gone) if gone.state == ServerState::Gone => self.spend(request_id),
-                Some(made) => return Ok(made.id),
-                None => return Err(lacks("RunInstances", "instance")),
+                Some(gone) if gone.state == ServerState::Gone => self.advance_token(request_id),
+                Some(instance) => return Ok(instance.id),
+                None => return Err(missing_field_error("RunInstances", "instance")),
             }
         }
         Err(CloudCause::Lost { what: "was created and destroyed too often" })
     }
 
     async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
-        let asked = self.pages("DescribeInstances", pairs(&[("InstanceId.1", id)]), instances);
-        match asked.await {
+        let lookup =
+            self.fetch_pages("DescribeInstances", pairs(&[("InstanceId.1", id)]), instances);
+        match lookup.await {
             Ok(mut found) => Ok(found.pop()),
             Err(CloudCause::Absent { .. }) => Ok(None),
             Err(cause) => Err(cause),
@@ -270,30 +283,30 @@ impl CloudApi for Ec2 {
             ("Filter.1.Value.1", &filter.value()),
             ("MaxResults", "1000"),
         ]);
-        self.pages("DescribeInstances", parameters, instances).await
+        self.fetch_pages("DescribeInstances", parameters, instances).await
     }
 
     async fn delete(&self, id: &str) -> Result<bool, CloudCause> {
-        match self.act("TerminateInstances", pairs(&[("InstanceId.1", id)]), true).await {
+        match self.send_action("TerminateInstances", pairs(&[("InstanceId.1", id)]), true).await {
             Ok(_) => Ok(true),
             Err(CloudCause::Absent { .. }) => Ok(false),
             Err(cause) => Err(cause),
         }
     }
 
-    /// Without prices: another AWS service has them, in files of gigabytes.
+    /// Returns the catalogue without prices, which only another AWS service offers, in files of several gigabytes.
     async fn catalog(&self) -> Result<Catalog, CloudCause> {
-        let regions = self.pages("DescribeRegions", Vec::new(), regions).await?;
+        let regions = self.fetch_pages("DescribeRegions", Vec::new(), regions).await?;
         let current = [("Filter.1.Name", "current-generation"), ("Filter.1.Value.1", "true")];
         let mut parameters = pairs(&current);
         parameters.push(("MaxResults".to_owned(), "100".to_owned()));
-        let sizes = self.pages("DescribeInstanceTypes", parameters, sizes).await?;
+        let sizes = self.fetch_pages("DescribeInstanceTypes", parameters, sizes).await?;
         let debian = pairs(&[
             ("Owner.1", DEBIAN),
             ("Filter.1.Name", "name"),
             ("Filter.1.Value.1", "debian-1*"),
         ]);
-        let images = self.pages("DescribeImages", debian, images).await?;
+        let images = self.fetch_pages("DescribeImages", debian, images).await?;
         Ok(Catalog { regions, sizes, images })
     }
 }
@@ -319,7 +332,7 @@ fn images(document: &roxmltree::Document<'_>) -> Vec<CatalogEntry> {
 
 fn sizes(document: &roxmltree::Document<'_>) -> Vec<MachineSize> {
     let number = |item, list, key| {
-        let found = first(item, list).map(|found| text(found, key));
+        let found = first_element(item, list).map(|found| text(found, key));
         found.and_then(|text| text.parse().ok()).unwrap_or_default()
     };
     let items = list(document.root(), "instanceTypeSet").into_iter();
@@ -338,8 +351,8 @@ fn pairs(pairs: &[(&str, &str)]) -> QueryParameters {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-/// Encodes parameters as a form: all but unreserved characters are escaped (RFC 3986, section 2.3).
-fn form(parameters: &QueryParameters) -> String {
+/// Encodes `parameters` as a form body, escaping all but the unreserved characters (RFC 3986, section 2.3).
+fn encode_form(parameters: &QueryParameters) -> String {
     let mut text = String::new();
     for (key, value) in parameters {
         if !text.is_empty() {
@@ -360,41 +373,42 @@ fn form(parameters: &QueryParameters) -> String {
     text
 }
 
-fn document<'t>(action: &str, text: &'t str) -> Result<Document<'t>, CloudCause> {
+fn parse_xml<'t>(action: &str, text: &'t str) -> Result<Document<'t>, CloudCause> {
     Document::parse(text)
         .map_err(|error| CloudCause::Answer { request: action.to_owned(), why: error.to_string() })
 }
 
-/// The first element of this name below `node`, at any depth.
-fn first<'a, 'i>(node: Node<'a, 'i>, name: &str) -> Option<Node<'a, 'i>> {
+/// Returns the first XML element called `name` below `node`, at any depth.
+fn first_element<'a, 'i>(node: Node<'a, 'i>, name: &str) -> Option<Node<'a, 'i>> {
     node.descendants().find(|below| below.tag_name().name() == name)
 }
 
-/// The text of the first element of this name; empty if there is none.
+/// Returns the trimmed text of the first XML element called `name` below `node`, or an empty string.
 fn text<'a>(node: Node<'a, '_>, name: &str) -> &'a str {
-    first(node, name).and_then(|found| found.text()).unwrap_or_default().trim()
+    first_element(node, name).and_then(|found| found.text()).unwrap_or_default().trim()
 }
 
-/// The `item` elements of the first list of this name.
+/// Returns the `item` children of the first XML element called `name` below `node`.
 fn list<'a, 'i>(node: Node<'a, 'i>, name: &str) -> Vec<Node<'a, 'i>> {
-    let found = first(node, name);
+    let found = first_element(node, name);
     let items = found.into_iter().flat_map(|list| list.children());
     items.filter(|item| item.tag_name().name() == "item").collect()
 }
 
-/// All instances of raptor in an answer, including terminated ones.
+/// Returns the instances in a response that have raptor's tags, including terminated instances.
 fn instances(document: &Document<'_>) -> Vec<Server> {
     let sets = document.descendants().filter(|node| node.tag_name().name() == "instancesSet");
     let items = sets.flat_map(|set| set.children());
     items.filter(|item| item.tag_name().name() == "item").filter_map(instance).collect()
 }
 
+/// Converts the XML description of an instance. Returns `None` if it lacks raptor's tags or a state.
 fn instance(item: Node<'_, '_>) -> Option<Server> {
     let tags: BTreeMap<String, String> = list(item, "tagSet")
         .into_iter()
         .map(|tag| (text(tag, "key").to_owned(), text(tag, "value").to_owned()))
         .collect();
-    let state = first(item, "instanceState").map(|state| text(state, "name"));
+    let state = first_element(item, "instanceState").map(|state| text(state, "name"));
     // A network interface repeats the address; the instance's own element comes first.
     let found = [text(item, "ipAddress"), text(item, "ipv6Address")];
     Some(Server {
@@ -416,11 +430,11 @@ mod tests {
     use super::*;
     use crate::compute::conformance::spec;
 
-    /// Based on the example answer of `DescribeInstances` in the EC2 API reference.
+    /// The XML is based on the example response of `DescribeInstances` in the EC2 API reference.
     #[test]
     fn ec2_instance_is_parsed_from_its_xml_description() {
         let spec = spec("web-1", 1, 2);
-        let answer = format!(
+        let response = format!(
             r#"<DescribeInstancesResponse xmlns="http://ec2.amazonaws.com/doc/2016-11-15/">
   <requestId>8f7724cf-496f-496e-8fe3-example</requestId>
   <reservationSet><item>
@@ -445,7 +459,7 @@ mod tests {
 </DescribeInstancesResponse>"#,
             spec.request_id, spec.cluster
         );
-        let found = instances(&document("DescribeInstances", &answer).unwrap());
+        let found = instances(&parse_xml("DescribeInstances", &response).unwrap());
         assert_eq!(found.len(), 1, "instances without our tags do not count: {found:?}");
         assert_eq!(found[0].id, "i-1234567890abcdef0");
         assert_eq!(
@@ -453,6 +467,6 @@ mod tests {
             (ServerState::Running, spec.request_id)
         );
         assert_eq!(found[0].addresses, ["54.194.252.215".parse::<std::net::IpAddr>().unwrap()]);
-        assert!(document("X", "<!DOCTYPE a [<!ENTITY b \"c\">]><a>&b;</a>").is_err());
+        assert!(parse_xml("X", "<!DOCTYPE a [<!ENTITY b \"c\">]><a>&b;</a>").is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Errors of cloud providers: how their answers are read, and what to do next. Pure.
+//! Classifies the error responses of cloud providers, and suggests what the user can do. This module does no I/O.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,10 +8,12 @@ use serde_json::Value;
 
 use crate::compute::{PrivateFileError, SecretLookupError};
 
+/// The maximum number of characters to show of a provider's error message.
 const MESSAGE_LENGTH_MAX: usize = 300;
 
-/// Codes and words by which the five providers distinguish the errors. Sources: their published API
-/// descriptions, and the error lists of the EC2 API reference.
+// The following lists have the lower-case codes and phrases by which the five providers identify each kind of
+// error. Their sources are the published API descriptions, and the error lists of the EC2 API reference.
+
 const TAKEN: [&str; 6] = [
     "uniqueness_error",
     "must be unique",
@@ -64,7 +66,7 @@ const UNAUTHORIZED: [&str; 7] = [
     "optinrequired",
 ];
 
-/// Why a file or a secret does not provide a token.
+/// The reason why a file or a cluster secret does not provide an API token.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenSourceError {
     #[error(transparent)]
@@ -75,7 +77,7 @@ pub enum TokenSourceError {
     Invalid(#[from] TokenError),
 }
 
-/// Why a provider's API did not do what was asked.
+/// The reason why a request to a cloud provider's API has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CloudCause {
     #[error(
@@ -83,7 +85,7 @@ pub enum CloudCause {
          token_secret nor token_file"
     )]
     NoToken {
-        /// The environment variable, or several.
+        /// The name of the environment variable that should contain the token, or a phrase that names several.
         variables: &'static str,
     },
     #[error("cannot read the token from {path:?}: {why}")]
@@ -92,7 +94,7 @@ pub enum CloudCause {
     TokenSecret { name: String, why: TokenSourceError },
     #[error("cannot use the token in {variable}: {why}")]
     TokenVariable { variable: String, why: TokenError },
-    /// Two words are needed, and there are fewer.
+    /// The stored EC2 credentials lack the access key id or the secret key.
     #[error("expected an access key id and a secret key")]
     NoPair,
     #[error("the provider does not accept the token: {message}")]
@@ -101,41 +103,42 @@ pub enum CloudCause {
     Quota { message: String },
     #[error("the size is sold out in this region: {message}")]
     SoldOut { message: String },
-    /// Too many requests, and the provider asks for a longer wait than raptor accepts.
+    /// The provider's rate limit was hit, and retrying did not help or would take too long.
     #[error("the provider limits requests; it accepts the next one in {} s", after.as_secs())]
     RateLimited { after: Duration },
     #[error("cannot reach the API at {host}: {why}")]
     Unreachable { host: String, why: String },
-    /// There was no answer. The provider may have done it all the same.
+    /// There was no response. The provider may nevertheless have performed the request.
     #[error("no answer to {request}: {why}")]
     Unanswered { request: String, why: String },
-    /// The provider failed. It may have done it all the same.
+    /// The provider reported an internal error. It may nevertheless have performed the request.
     #[error("{request} failed at the provider: {message} (HTTP {status})")]
     Broken { request: String, status: u16, message: String },
     #[error("the provider refuses {request}: {message} (HTTP {status})")]
     Refused { request: String, status: u16, message: String },
-    /// The name or token is used already.
+    /// The name or the client token of the new object is already in use at the provider.
     #[error("the name is already in use at the provider: {message}")]
     Taken { message: String },
     #[error("{request}: not found at the provider: {message}")]
     Absent { request: String, message: String },
-    /// The answer does not match the provider's documentation.
+    /// The response does not match the provider's documentation.
     #[error("cannot read the answer to {request}: {why}")]
     Answer { request: String, why: String },
-    /// The machine was created and cannot be used.
+    /// The machine has disappeared or cannot be completed, although the provider reported no error.
     #[error("the machine {what}")]
     Lost {
-        /// What happened to it: `disappeared during creation`.
+        /// A phrase that says what happened to the machine, such as `disappeared during creation`.
         what: &'static str,
     },
 }
 
 impl CloudCause {
-    /// Whether the request may have succeeded all the same.
+    /// Returns whether the request may have succeeded despite this error.
     pub(super) fn is_uncertain(&self) -> bool {
         matches!(self, Self::Unanswered { .. } | Self::Broken { .. } | Self::Answer { .. })
     }
 
+    /// Returns advice for the user on how to fix the problem.
     pub fn hint(&self) -> String {
         match self {
             Self::NoToken { variables } => {
@@ -187,35 +190,44 @@ impl CloudCause {
     }
 }
 
+/// The category of a provider's error response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ErrorKind {
     Unauthorized,
+    /// A limit of the account has been reached.
     Quota,
+    /// The provider has no capacity for the requested size in the region.
     SoldOut,
+    /// The object that the request names does not exist.
     Absent,
+    /// The name or the client token is already in use.
     Taken,
-    /// Nothing was done; the same request may work later.
+    /// The request had no effect, and may succeed if it is repeated later.
     Busy,
-    /// The provider failed; it may have done it all the same.
+    /// The provider had an internal error, and may nevertheless have performed the request.
     Broken,
+    /// The provider has rejected the request for any other reason.
     Refused,
 }
 
+/// A provider's error response, reduced to a category and a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CloudError {
     pub(super) kind: ErrorKind,
-    /// The provider's message in one line.
+    /// The provider's message and error code, shortened to one line.
     pub(super) message: String,
 }
 
+/// Classifies an error response by its HTTP status and by known phrases in its body.
 pub(super) fn read_error(status: u16, body: &[u8]) -> CloudError {
     let (code, message) = code_and_message(body);
     let message = match (code.is_empty(), message.is_empty()) {
-        (_, true) if code.is_empty() => "no reason given".to_owned(),
-        (_, true) => code.clone(),
+        (true, true) => "no reason given".to_owned(),
+        (false, true) => code.clone(),
         (true, false) => message.clone(),
         (false, false) => format!("{message} ({code})"),
     };
+
     let text = format!("{code} {message}").to_ascii_lowercase();
     let mentions = |words: &[&str]| words.iter().any(|word| text.contains(word));
     let kind = match status {
@@ -235,14 +247,16 @@ pub(super) fn read_error(status: u16, body: &[u8]) -> CloudError {
     CloudError { kind, message: one_line(&message) }
 }
 
-/// Finds code and message in the five formats: `{id,message}`, `{error:{code,message}}`,
-/// `{errors:[{reason,field}]}`, `{error,status}`, and XML `Errors/Error/{Code,Message}`.
+/// Extracts the error code and the message from a response body. A part that is missing is an empty string.
+///
+/// The providers use five formats: `{id,message}`, `{error:{code,message}}`, `{errors:[{reason,field}]}`,
+/// `{error,status}`, and the XML `Errors/Error/{Code,Message}`.
 fn code_and_message(body: &[u8]) -> (String, String) {
-    let Ok(answer) = serde_json::from_slice::<Value>(body) else {
+    let Ok(response) = serde_json::from_slice::<Value>(body) else {
         return from_text(&String::from_utf8_lossy(body));
     };
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    if let Some(errors) = answer["errors"].as_array() {
+    if let Some(errors) = response["errors"].as_array() {
         let reasons: Vec<String> = errors
             .iter()
             .take(5)
@@ -253,19 +267,20 @@ fn code_and_message(body: &[u8]) -> (String, String) {
             .collect();
         return (String::new(), reasons.join("; "));
     }
-    match &answer["error"] {
+    match &response["error"] {
         Value::Object(error) => {
             let part = |key: &str| error.get(key).map(text).unwrap_or_default();
             (part("code"), part("message"))
         }
         Value::String(error) => (String::new(), error.clone()),
-        _ => (text(&answer["id"]), text(&answer["message"])),
+        _ => (text(&response["id"]), text(&response["message"])),
     }
 }
 
+/// Extracts the error code and the message from a body that is not JSON, such as XML or an HTML page.
 fn from_text(text: &str) -> (String, String) {
     let Ok(document) = roxmltree::Document::parse(text) else {
-        // A proxy's page: its title says the most.
+        // This may be a proxy's error page, whose title is the most informative part.
         let title = text.split_once("<title>").and_then(|(_, rest)| rest.split_once("</title>"));
         return (String::new(), title.map_or(text, |(title, _)| title).to_owned());
     };
@@ -279,6 +294,7 @@ fn from_text(text: &str) -> (String, String) {
     }
 }
 
+/// Collapses whitespace and control characters in `text` to single spaces, and truncates a long result.
 pub(super) fn one_line(text: &str) -> String {
     let words: Vec<&str> =
         text.split(|character: char| character.is_whitespace() || character.is_control()).collect();
@@ -297,7 +313,7 @@ mod tests {
         read_error(status, body.as_bytes()).kind
     }
 
-    const ANSWERS: [(u16, &str, ErrorKind, &str); 14] = [
+    const RESPONSES: [(u16, &str, ErrorKind, &str); 14] = [
         (
             401,
             r#"{"id":"unauthorized","message":"Unable to authenticate you"}"#,
@@ -371,7 +387,7 @@ mod tests {
 
     #[test]
     fn error_answers_of_every_provider_are_understood() {
-        for (status, body, expected, message) in ANSWERS {
+        for (status, body, expected, message) in RESPONSES {
             let refusal = read_error(status, body.as_bytes());
             assert_eq!((refusal.kind, refusal.message.as_str()), (expected, message), "{body}");
         }

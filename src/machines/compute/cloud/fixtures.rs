@@ -1,4 +1,4 @@
-//! Parses the example answers that the providers publish.
+//! Tests that the drivers can parse the example responses that the providers publish.
 
 use serde_json::{Value, json};
 
@@ -15,11 +15,15 @@ fn fixture(text: &str) -> Value {
 
 fn example_tags() -> Tags {
     let spec = spec("web-1", 5, 6);
-    let (request_id, cluster) = (spec.request_id, spec.cluster);
-    Tags { request_id, cluster, name: spec.name, host_key: Some([9; 32]) }
+    Tags {
+        request_id: spec.request_id,
+        cluster: spec.cluster,
+        name: spec.name,
+        host_key: Some([9; 32]),
+    }
 }
 
-/// The published example machine, with our tags added.
+/// Returns the provider's example server from `fixture`, with raptor's tags added.
 fn tagged(fixture: &Value) -> Value {
     let mut server = fixture["server"].clone();
     let tags = server["tags"].as_array_mut().unwrap();
@@ -27,18 +31,18 @@ fn tagged(fixture: &Value) -> Value {
     server
 }
 
-fn texts(server: &Server) -> Vec<String> {
+fn address_strings(server: &Server) -> Vec<String> {
     server.addresses.iter().map(ToString::to_string).collect()
 }
 
-fn is_sized(size: &MachineSize, name: &str, numbers: [u64; 3], monthly: f64) {
+fn assert_size(size: &MachineSize, name: &str, numbers: [u64; 3], monthly: f64) {
     assert_eq!(size.name, name);
     assert_eq!([size.processors, size.memory_mb, size.disk_gb], numbers, "{size:?}");
     let price = size.price.as_ref().unwrap();
     assert!((price.monthly - monthly).abs() < 1e-9, "{price:?}");
 }
 
-fn says_absent(fixture: &Value) {
+fn assert_error_is_absent(fixture: &Value) {
     let refusal = error::read_error(404, fixture["error"].to_string().as_bytes());
     assert_eq!(refusal.kind, ErrorKind::Absent);
     assert!(refusal.message.to_lowercase().contains("not") || refusal.message.contains("Invalid"));
@@ -52,9 +56,9 @@ fn digitalocean_answers_are_parsed() {
     assert_eq!((server.id.as_str(), server.state), ("3164444", ServerState::Running));
     assert_eq!(server.tags, example_tags());
     // The private address comes first and must not be used for logins.
-    assert_eq!(texts(&server), ["192.241.165.154", "2604:a880:0:1010::18a:a001"]);
-    is_sized(&digitalocean::size(&fixture["size"]), "s-1vcpu-1gb", [1, 1024, 25], 5.0);
-    says_absent(&fixture);
+    assert_eq!(address_strings(&server), ["192.241.165.154", "2604:a880:0:1010::18a:a001"]);
+    assert_size(&digitalocean::size(&fixture["size"]), "s-1vcpu-1gb", [1, 1024, 25], 5.0);
+    assert_error_is_absent(&fixture);
 }
 
 #[test]
@@ -67,10 +71,10 @@ fn hetzner_answers_are_parsed() {
     let server = hetzner::server(&labelled).unwrap();
     assert_eq!((server.id.as_str(), server.state), ("42", ServerState::Running));
     assert_eq!(server.tags, example_tags());
-    assert_eq!(texts(&server), ["1.2.3.4", "2001:db8::1"]);
-    is_sized(&hetzner::size(&fixture["size"], "fsn1"), "cpx22", [2, 4096, 80], 1.0);
+    assert_eq!(address_strings(&server), ["1.2.3.4", "2001:db8::1"]);
+    assert_size(&hetzner::size(&fixture["size"], "fsn1"), "cpx22", [2, 4096, 80], 1.0);
     assert_eq!(hetzner::size(&fixture["size"], "nbg1").price, None);
-    says_absent(&fixture);
+    assert_error_is_absent(&fixture);
 }
 
 #[test]
@@ -79,9 +83,9 @@ fn linode_answers_are_parsed() {
     let server = linode::server(&tagged(&fixture)).unwrap();
     assert_eq!((server.id.as_str(), server.state), ("123", ServerState::Running));
     assert_eq!(server.tags, example_tags());
-    assert_eq!(texts(&server), ["203.0.113.1", "192.0.2.1", "c001:d00d::1337"]);
-    is_sized(&linode::size(&fixture["size"]), "g6-standard-2", [2, 4096, 80], 20.0);
-    says_absent(&fixture);
+    assert_eq!(address_strings(&server), ["203.0.113.1", "192.0.2.1", "c001:d00d::1337"]);
+    assert_size(&linode::size(&fixture["size"]), "g6-standard-2", [2, 4096, 80], 20.0);
+    assert_error_is_absent(&fixture);
 }
 
 #[test]
@@ -89,15 +93,15 @@ fn vultr_answers_are_parsed() {
     let fixture = fixture(include_str!("../../../../tests/fixtures/vultr.json"));
     let server = vultr::server(&tagged(&fixture)).unwrap();
     assert_eq!(server.state, ServerState::Starting);
-    assert_eq!(texts(&server), [""; 0], "0.0.0.0 is not a usable address");
+    assert_eq!(address_strings(&server), [""; 0], "0.0.0.0 is not a usable address");
     let mut later = tagged(&fixture);
     later["status"] = json!("active");
     later["main_ip"] = json!("203.0.113.9");
     let server = vultr::server(&later).unwrap();
     assert_eq!(
-        (server.state, texts(&server)),
+        (server.state, address_strings(&server)),
         (ServerState::Running, vec!["203.0.113.9".to_owned()])
     );
-    is_sized(&vultr::size(&fixture["size"]), "vc2-6c-16gb", [6, 16384, 320], 80.0);
-    says_absent(&fixture);
+    assert_size(&vultr::size(&fixture["size"]), "vc2-6c-16gb", [6, 16384, 320], 80.0);
+    assert_error_is_absent(&fixture);
 }

@@ -1,4 +1,4 @@
-//! Driver `hetzner`: servers of Hetzner Cloud. <https://docs.hetzner.cloud/>
+//! The `hetzner` driver, which creates servers in Hetzner Cloud. <https://docs.hetzner.cloud/>
 //!
 //! A server's name is unique in its project, so the provider itself prevents two servers for one request.
 
@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items, lacks,
-    number, text, whole,
+    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items,
+    missing_field_error, number, round_to_u64, text,
 };
 use crate::compute::cloud::client::{
     ApiClient, Paging, Request, RetryPolicy, TokenSource, TokenSources,
@@ -51,11 +51,11 @@ impl Hetzner {
 impl SshKeyApi for Hetzner {
     async fn register(&self, name: &str, key: &str) -> Result<String, CloudCause> {
         let body = json!({"name": name, "public_key": key});
-        let answer = self.client.json(Request::post("/ssh_keys", body)).await?;
-        Ok(text(&answer["ssh_key"]["name"]))
+        let response = self.client.json(Request::post("/ssh_keys", body)).await?;
+        Ok(text(&response["ssh_key"]["name"]))
     }
 
-    /// New servers get keys by their names or numbers.
+    /// Returns the registered keys with their names as ids, because Hetzner accepts either when it creates a server.
     async fn registered(&self) -> Result<Vec<(String, String)>, CloudCause> {
         let keys = self.list(Request::get("/ssh_keys"), "ssh_keys").await?;
         Ok(keys.iter().map(|key| (text(&key["name"]), text(&key["public_key"]))).collect())
@@ -67,15 +67,15 @@ fn paging(items: &'static str) -> Paging {
         items,
         page: "page",
         size: Some(("per_page", "50")),
-        next: |answer, _| {
-            answer["meta"]["pagination"]["next_page"].as_u64().map(|page| page.to_string())
+        next: |response, _| {
+            response["meta"]["pagination"]["next_page"].as_u64().map(|page| page.to_string())
         },
     }
 }
 
-/// Names and values begin and end with a letter or digit.
-fn is_label(key: &str, value: &str) -> bool {
-    let sound = |text: &str| {
+/// Returns whether Hetzner accepts this label. Keys and non-empty values must begin and end with a letter or digit.
+fn is_valid_label(key: &str, value: &str) -> bool {
+    let is_valid = |text: &str| {
         let at_end = |character: char| character.is_ascii_alphanumeric();
         let inside = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         text.len() <= LABEL_LENGTH_MAX
@@ -83,10 +83,10 @@ fn is_label(key: &str, value: &str) -> bool {
             && text.ends_with(at_end)
             && text.bytes().all(inside)
     };
-    sound(key) && (value.is_empty() || sound(value))
+    is_valid(key) && (value.is_empty() || is_valid(value))
 }
 
-/// Reads a server; none if raptor did not create it.
+/// Converts Hetzner's description of a server. Returns `None` if raptor did not create the server.
 pub(super) fn server(server: &Value) -> Option<Server> {
     let labels: BTreeMap<String, String> = server["labels"]
         .as_object()?
@@ -118,18 +118,18 @@ impl CloudApi for Hetzner {
         Ok(format!("Hetzner Cloud project, {} locations", locations.len()))
     }
 
-    async fn create(&self, order: &CreateRequest<'_>) -> Result<String, CloudCause> {
-        let mut labels = order.tags.pairs();
-        labels.extend(tags::label_pairs(&order.spec.labels, is_label));
+    async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause> {
+        let mut labels = creation.tags.pairs();
+        labels.extend(tags::label_pairs(&creation.spec.labels, is_valid_label));
         labels.extend(self.settings.tags.iter().map(|tag| (tag.clone(), String::new())));
         let mut body = json!({
-            "name": order.name,
+            "name": creation.name,
             "location": self.settings.region,
             "server_type": self.settings.size,
             "image": self.settings.image,
-            "ssh_keys": self.keys.ids(&order.spec.authorized_keys, self).await?,
+            "ssh_keys": self.keys.ids(&creation.spec.authorized_keys, self).await?,
             "labels": labels,
-            "user_data": order.user_data.as_str(),
+            "user_data": creation.user_data.as_str(),
             "public_net": {"enable_ipv4": true, "enable_ipv6": self.settings.ipv6},
             "start_after_create": true,
         });
@@ -139,16 +139,16 @@ impl CloudApi for Hetzner {
         if let Some(firewall) = &self.settings.firewall {
             body["firewalls"] = json!([{"firewall": number(firewall)}]);
         }
-        let answer = self.client.json(Request::post("/servers", body)).await?;
-        match text(&answer["server"]["id"]) {
-            id if id.is_empty() => Err(lacks("POST /servers", "server")),
+        let response = self.client.json(Request::post("/servers", body)).await?;
+        match text(&response["server"]["id"]) {
+            id if id.is_empty() => Err(missing_field_error("POST /servers", "server")),
             id => Ok(id),
         }
     }
 
     async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
-        let answer = self.client.json_if_exists(Request::get(format!("/servers/{id}"))).await?;
-        Ok(answer.and_then(|answer| server(&answer["server"])))
+        let response = self.client.json_if_exists(Request::get(format!("/servers/{id}"))).await?;
+        Ok(response.and_then(|response| server(&response["server"])))
     }
 
     async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
@@ -170,19 +170,19 @@ impl CloudApi for Hetzner {
         let images = self.list(request, "images").await?;
         let region = self.settings.region.as_str();
         Ok(Catalog {
-            regions: regions.iter().map(offer).collect(),
+            regions: regions.iter().map(catalog_entry).collect(),
             sizes: sizes.iter().map(|value| size(value, region)).collect(),
-            images: images.iter().map(offer).collect(),
+            images: images.iter().map(catalog_entry).collect(),
         })
     }
 }
 
-fn offer(value: &Value) -> CatalogEntry {
+fn catalog_entry(value: &Value) -> CatalogEntry {
     CatalogEntry { name: text(&value["name"]), description: text(&value["description"]) }
 }
 
-/// Prices depend on the region: takes that of the configured one, before taxes, in the currency of the
-/// provider's bills.
+/// Converts Hetzner's description of a server type. The price is the net price in `region`, in euros, which is the
+/// currency of Hetzner's bills.
 pub(super) fn size(value: &Value, region: &str) -> MachineSize {
     let here = items(&value["prices"]).find(|price| price["location"] == region);
     let monthly = here.and_then(|price| price["price_monthly"]["net"].as_str()?.parse().ok());
@@ -191,7 +191,7 @@ pub(super) fn size(value: &Value, region: &str) -> MachineSize {
     MachineSize {
         name: text(&value["name"]),
         processors: value["cores"].as_u64().unwrap_or_default(),
-        memory_mb: whole(memory),
+        memory_mb: round_to_u64(memory),
         disk_gb: value["disk"].as_u64().unwrap_or_default(),
         price: monthly.map(|monthly| Price { monthly, currency: "EUR".to_owned() }),
     }

@@ -1,4 +1,4 @@
-//! Driver `linode`: instances of Linode (Akamai). <https://techdocs.akamai.com/linode-api/>
+//! The `linode` driver, which creates instances at Linode (Akamai). <https://techdocs.akamai.com/linode-api/>
 //!
 //! A label is unique in its account, so the provider itself prevents two instances for one request.
 
@@ -11,7 +11,8 @@ use zeroize::Zeroizing;
 
 use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, addresses, items, lacks, number, text,
+    CloudApi, CreateRequest, Server, ServerState, addresses, items, missing_field_error, number,
+    text,
 };
 use crate::compute::cloud::client::{
     ApiClient, Paging, Request, RetryPolicy, TokenSource, TokenSources,
@@ -40,24 +41,24 @@ impl Linode {
     }
 }
 
-/// `is_paged`: whether the list accepts page parameters; two short lists do not.
+/// Describes Linode's pagination. `is_paged` says whether the list accepts a page size, which two short lists do not.
 fn paging(is_paged: bool) -> Paging {
     Paging {
         items: "data",
         page: "page",
-        size: is_paged.then_some(("page_size", "200")),
-        next: |answer, page| {
-            let more = answer["pages"].as_u64().is_some_and(|pages| u64::from(page) < pages);
-            more.then(|| (page + 1).to_string())
+        size: if is_paged { Some(("page_size", "200")) } else { None },
+        next: |response, page| {
+            let pages = response["pages"].as_u64()?;
+            if u64::from(page) < pages { Some((page + 1).to_string()) } else { None }
         },
     }
 }
 
-fn is_tag(tag: &str) -> bool {
+fn is_valid_tag(tag: &str) -> bool {
     (3..=50).contains(&tag.len())
 }
 
-/// A random password that nobody sees: the provider requires one, but logins use keys.
+/// Generates a random root password that is never shown. Linode requires one, although logins use keys.
 fn password() -> Result<Zeroizing<String>, CloudCause> {
     let mut bytes = Zeroizing::new([0; 32]);
     getrandom::fill(bytes.as_mut_slice()).map_err(|_| CloudCause::Lost {
@@ -67,7 +68,7 @@ fn password() -> Result<Zeroizing<String>, CloudCause> {
     Ok(Zeroizing::new(format!("{}aA1!", BASE64URL_NOPAD.encode(bytes.as_slice()))))
 }
 
-/// Reads an instance; none if raptor did not create it.
+/// Converts Linode's description of an instance. Returns `None` if raptor did not create the instance.
 pub(super) fn server(instance: &Value) -> Option<Server> {
     let tags = items(&instance["tags"]).filter_map(Value::as_str);
     let ipv4 = items(&instance["ipv4"]).filter_map(Value::as_str);
@@ -91,24 +92,24 @@ pub(super) fn server(instance: &Value) -> Option<Server> {
 impl CloudApi for Linode {
     async fn account(&self) -> Result<String, CloudCause> {
         let request = Request::get("/linode/instances").query("page_size", "25");
-        let answer = self.client.json(request).await?;
-        Ok(format!("Linode account with {} instances", text(&answer["results"])))
+        let response = self.client.json(request).await?;
+        Ok(format!("Linode account with {} instances", text(&response["results"])))
     }
 
-    async fn create(&self, order: &CreateRequest<'_>) -> Result<String, CloudCause> {
-        let mut tags = order.tags.to_list();
-        tags.extend(tags::label_tags(&order.spec.labels, is_tag));
+    async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause> {
+        let mut tags = creation.tags.to_list();
+        tags.extend(tags::label_tags(&creation.spec.labels, is_valid_tag));
         tags.extend(self.settings.tags.iter().cloned());
         let password = password()?;
         let mut body = json!({
-            "label": order.name,
+            "label": creation.name,
             "region": self.settings.region,
             "type": self.settings.size,
             "image": self.settings.image,
             "root_pass": password.as_str(),
-            "authorized_keys": order.spec.authorized_keys,
+            "authorized_keys": creation.spec.authorized_keys,
             "tags": tags,
-            "metadata": {"user_data": BASE64.encode(order.user_data.as_bytes())},
+            "metadata": {"user_data": BASE64.encode(creation.user_data.as_bytes())},
             "booted": true,
         });
         if let Some(firewall) = &self.settings.firewall {
@@ -118,9 +119,9 @@ impl CloudApi for Linode {
             let inside = json!({"purpose": "vpc", "subnet_id": number(subnet)});
             body["interfaces"] = json!([{"purpose": "public"}, inside]);
         }
-        let answer = self.client.json(Request::post("/linode/instances", body)).await?;
-        match text(&answer["id"]) {
-            id if id.is_empty() => Err(lacks("POST /linode/instances", "id")),
+        let response = self.client.json(Request::post("/linode/instances", body)).await?;
+        match text(&response["id"]) {
+            id if id.is_empty() => Err(missing_field_error("POST /linode/instances", "id")),
             id => Ok(id),
         }
     }
@@ -147,14 +148,14 @@ impl CloudApi for Linode {
         let sizes = self.client.all(Request::get("/linode/types"), &paging(false)).await?;
         let images = self.client.all(Request::get("/images"), &paging(true)).await?;
         Ok(Catalog {
-            regions: regions.iter().map(offer).collect(),
+            regions: regions.iter().map(catalog_entry).collect(),
             sizes: sizes.iter().map(size).collect(),
-            images: images.iter().map(offer).collect(),
+            images: images.iter().map(catalog_entry).collect(),
         })
     }
 }
 
-fn offer(value: &Value) -> CatalogEntry {
+fn catalog_entry(value: &Value) -> CatalogEntry {
     CatalogEntry { name: text(&value["id"]), description: text(&value["label"]) }
 }
 

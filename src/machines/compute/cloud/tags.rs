@@ -1,21 +1,26 @@
-//! Tags of a cloud machine, by which it is found later: its request, cluster, name and first host key. They
-//! are labels if the provider has labels.
+//! Encodes a cloud machine's request id, cluster, name and first host key as tags, by which the machine is found
+//! later. Providers that support key-value labels get labels instead of tags.
 
 use std::collections::BTreeMap;
 
 use data_encoding::BASE32_NOPAD;
 use raptor_model::{ClusterId, Labels, Name, RequestId, ssh};
 
+/// The prefix of the key of every tag or label that raptor sets.
 pub(super) const PREFIX: &str = "raptor-";
-/// Separates key and value of a tag. It is the only character that DigitalOcean allows in tags and that names
-/// never contain.
-const SEPARATOR: char = ':';
-/// Longest value in one tag; a longer one continues in the next. Linode's tags have at most 50 characters,
-/// and raptor's keys at most 16.
-const CHUNK: usize = 32;
-/// Prefix of the user's label keys.
-const LABEL: &str = "label-";
 
+/// The character between the key and the value of a tag. It is the only character that DigitalOcean allows in tags
+/// and that names never contain.
+const SEPARATOR: char = ':';
+
+/// The maximum length of the value in one tag. A longer value continues in another tag, because Linode's tags have
+/// at most 50 characters and raptor's keys take up to 16.
+const CHUNK_LENGTH_MAX: usize = 32;
+
+/// The prefix, after [`PREFIX`], of the keys that carry the user's own labels.
+const LABEL_PREFIX: &str = "label-";
+
+/// Selects the machines at a provider that have a particular request id or cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TagFilter {
     Request(RequestId),
@@ -37,18 +42,19 @@ impl TagFilter {
         }
     }
 
-    /// As a tag: `raptor-request_id:VALUE`.
+    /// Returns the tag that matching machines have, such as `raptor-request_id:VALUE`.
     pub(super) fn tag(self) -> String {
         format!("{}{SEPARATOR}{}", self.key(), self.value())
     }
 }
 
+/// The identity of a machine, as it is stored in the machine's tags or labels at the provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Tags {
     pub(super) request_id: RequestId,
     pub(super) cluster: ClusterId,
     pub(super) name: Name,
-    /// Its public host key: 32 bytes of Ed25519.
+    /// The machine's public Ed25519 host key, or `None` if that tag is missing or malformed.
     pub(super) host_key: Option<[u8; 32]>,
 }
 
@@ -60,11 +66,12 @@ impl Tags {
         }
     }
 
-    /// The host key in the format of `known_hosts`.
+    /// Returns the host key as `TYPE BASE64` for `known_hosts`. The list is empty if the key is unknown.
     pub(super) fn host_keys(&self) -> Vec<String> {
         self.host_key.iter().map(ssh::public_line).collect()
     }
 
+    /// Encodes the identity as key-value labels.
     pub(super) fn pairs(&self) -> BTreeMap<String, String> {
         let mut pairs = BTreeMap::from([
             (format!("{PREFIX}request_id"), self.request_id.to_string()),
@@ -78,7 +85,8 @@ impl Tags {
         pairs
     }
 
-    /// Reads keys and values; none when one of raptor's is missing or wrong.
+    /// Decodes the identity from key-value labels. Returns `None` if the request id, cluster or name is missing or
+    /// invalid.
     pub(super) fn from_pairs(pairs: &BTreeMap<String, String>) -> Option<Self> {
         let part = |key: &str| pairs.get(&format!("{PREFIX}{key}"));
         let host_key = part("key").and_then(|text| {
@@ -93,13 +101,13 @@ impl Tags {
         })
     }
 
-    /// As tags `KEY:VALUE`; a long value as `KEY:CHUNK`, `KEY-2:CHUNK`.
+    /// Encodes the identity as tags of the form `KEY:VALUE`. A long value is split into `KEY:CHUNK` and `KEY-2:CHUNK`.
     pub(super) fn to_list(&self) -> Vec<String> {
         let mut tags = Vec::new();
         for (key, value) in self.pairs() {
             let mut rest = value.as_str();
             for number in 1.. {
-                let (chunk, after) = rest.split_at(rest.len().min(CHUNK));
+                let (chunk, after) = rest.split_at(rest.len().min(CHUNK_LENGTH_MAX));
                 let suffix = if number == 1 { String::new() } else { format!("-{number}") };
                 tags.push(format!("{key}{suffix}{SEPARATOR}{chunk}"));
                 rest = after;
@@ -111,7 +119,8 @@ impl Tags {
         tags
     }
 
-    /// Reads a machine's tags, in any order.
+    /// Decodes the identity from a machine's tags, in any order. Returns `None` if a required tag is missing or
+    /// invalid.
     pub(super) fn from_tags<'t>(tags: impl Iterator<Item = &'t str>) -> Option<Self> {
         let sorted: BTreeMap<&str, &str> =
             tags.filter_map(|tag| tag.split_once(SEPARATOR)).collect();
@@ -124,23 +133,27 @@ impl Tags {
     }
 }
 
-/// The user's labels with raptor's prefix; `is_sound` says what the provider accepts.
+/// Converts the user's labels to provider labels with raptor's prefix, and keeps those that `is_valid` accepts.
 pub(super) fn label_pairs(
     labels: &Labels,
-    is_sound: impl Fn(&str, &str) -> bool,
+    is_valid: impl Fn(&str, &str) -> bool,
 ) -> BTreeMap<String, String> {
-    let named = labels.iter().map(|(key, value)| (format!("{PREFIX}{LABEL}{key}"), value.clone()));
-    named.filter(|(key, value)| is_sound(key, value)).collect()
+    let named =
+        labels.iter().map(|(key, value)| (format!("{PREFIX}{LABEL_PREFIX}{key}"), value.clone()));
+    named.filter(|(key, value)| is_valid(key, value)).collect()
 }
 
-/// The user's labels as tags.
-pub(super) fn label_tags(labels: &Labels, is_sound: impl Fn(&str) -> bool) -> Vec<String> {
-    let tags = labels.iter().map(|(key, value)| format!("{PREFIX}{LABEL}{key}{SEPARATOR}{value}"));
-    tags.filter(|tag| is_sound(tag)).collect()
+/// Converts the user's labels to provider tags with raptor's prefix, and keeps those that `is_valid` accepts.
+pub(super) fn label_tags(labels: &Labels, is_valid: impl Fn(&str) -> bool) -> Vec<String> {
+    let tags =
+        labels.iter().map(|(key, value)| format!("{PREFIX}{LABEL_PREFIX}{key}{SEPARATOR}{value}"));
+    tags.filter(|tag| is_valid(tag)).collect()
 }
 
-/// A machine's name at the provider: `NAME-REQUEST`, at most 63 characters, starting with a letter, without
-/// two hyphens in a row (Linode). So all five providers accept it, and it is unique.
+/// Returns the unique name `NAME-REQUEST` that a machine has at the provider.
+///
+/// All five providers accept the name: it has at most 63 characters, starts with a letter, and (for Linode) never
+/// has two hyphens in a row.
 pub(super) fn server_name(name: &Name, request_id: RequestId) -> String {
     let mut text = String::new();
     if !name.as_str().starts_with(|character: char| character.is_ascii_lowercase()) {
@@ -163,8 +176,12 @@ mod tests {
 
     fn tags_of(name: &str) -> Tags {
         let spec = spec(name, 3, 4);
-        let (request_id, cluster) = (spec.request_id, spec.cluster);
-        Tags { request_id, cluster, name: spec.name, host_key: Some([0xA5; 32]) }
+        Tags {
+            request_id: spec.request_id,
+            cluster: spec.cluster,
+            name: spec.name,
+            host_key: Some([0xA5; 32]),
+        }
     }
 
     #[test]
@@ -173,9 +190,9 @@ mod tests {
         let mut tags = original.to_list();
         for tag in &tags {
             assert!((3..=50).contains(&tag.len()), "{tag}");
-            let sound = |byte: u8| byte.is_ascii_alphanumeric() || b"_:-".contains(&byte);
+            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_:-".contains(&byte);
             assert!(
-                tag.bytes().all(sound) && !tag.bytes().any(|byte| byte.is_ascii_uppercase()),
+                tag.bytes().all(is_allowed) && !tag.bytes().any(|byte| byte.is_ascii_uppercase()),
                 "{tag}"
             );
         }

@@ -17,9 +17,10 @@ use crate::compute::cloud::tests::shared::cloud::{ACCESS_KEY_ID, Dialect, Stub, 
 use crate::compute::conformance::{self, fresh_cluster, fresh_spec};
 use crate::compute::no_secrets;
 
-/// Random sequences of faults for each provider.
+/// The number of random fault sequences to test for each provider.
 const SCHEDULES: u64 = 200;
-/// Sequences to run at the same time: they mostly wait.
+
+/// The number of fault sequences to run concurrently. They spend most of their time waiting.
 const AT_ONCE: usize = 16;
 
 const PROVIDERS: [(&str, Dialect); 5] = [
@@ -30,13 +31,13 @@ const PROVIDERS: [(&str, Dialect); 5] = [
     ("vultr", Dialect::Vultr),
 ];
 
-/// Polls often, and waits longer than the stub's delay.
+/// Returns a retry policy that polls often, and waits longer than the stub's delay.
 fn policy() -> RetryPolicy {
     RetryPolicy {
         attempts: 4,
         backoff: Duration::from_millis(4),
         wait_max: Duration::from_secs(2),
-        answer_timeout: Duration::from_millis(400),
+        response_timeout: Duration::from_millis(400),
         poll: Duration::from_millis(10),
         settle: Duration::from_millis(800),
         ready: Duration::from_secs(20),
@@ -82,8 +83,12 @@ async fn every_cloud_driver_passes_the_conformance_tests() {
     }
 }
 
-/// Acts like a real caller: tries again until there is a machine, and destroys what a failed attempt left.
-async fn insist(cloud: &CloudDriver, spec: &MachineSpec, weather: &mut Weather) -> Machine {
+/// Retries like a real caller until the machine exists, and sometimes destroys what a failed attempt has left.
+async fn create_with_retries(
+    cloud: &CloudDriver,
+    spec: &MachineSpec,
+    weather: &mut Weather,
+) -> Machine {
     for _ in 0..60 {
         let made = match weather.draw(4) {
             0 => {
@@ -115,14 +120,14 @@ async fn insist(cloud: &CloudDriver, spec: &MachineSpec, weather: &mut Weather) 
     panic!("the faults never ended");
 }
 
-async fn schedule(driver: &str, dialect: Dialect, seed: u64) {
+async fn run_fault_schedule(driver: &str, dialect: Dialect, seed: u64) {
     let stub = Stub::start(dialect, Weather::rough(seed, LAG_MAX)).await;
     let cloud = cloud(driver, &stub);
     let mut weather = Weather::rough(seed.wrapping_mul(31), LAG_MAX);
     let cluster = fresh_cluster();
     let specs = [spec("web-1", cluster), spec("web-2", cluster)];
     for spec in &specs {
-        let machine = insist(&cloud, spec, &mut weather).await;
+        let machine = create_with_retries(&cloud, spec, &mut weather).await;
         assert_eq!((machine.request_id, &machine.name), (spec.request_id, &spec.name));
         let request_id = spec.request_id.to_string();
         assert_eq!(
@@ -141,11 +146,11 @@ async fn schedule(driver: &str, dialect: Dialect, seed: u64) {
     assert_no_violations(&stub);
 }
 
-/// No sequence of faults may leave an orphan or a duplicate machine.
-async fn courses(driver: &'static str) {
+/// Runs many random fault sequences against `driver`, and checks that none leaves an orphan or a duplicate machine.
+async fn run_fault_schedules(driver: &'static str) {
     let (_, dialect) = PROVIDERS.into_iter().find(|(name, _)| *name == driver).unwrap();
     let runs = futures_util::stream::iter(0..SCHEDULES)
-        .map(|seed| tokio::spawn(schedule(driver, dialect, seed)));
+        .map(|seed| tokio::spawn(run_fault_schedule(driver, dialect, seed)));
     let ended: Vec<_> = runs.buffer_unordered(AT_ONCE).collect().await;
     let failed = ended.iter().filter(|ended| ended.is_err()).count();
     assert_eq!(failed, 0, "{driver}: of {SCHEDULES} courses");
@@ -153,27 +158,27 @@ async fn courses(driver: &'static str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_leave_no_orphan_or_duplicate_machine_at_digitalocean() {
-    courses("digitalocean").await;
+    run_fault_schedules("digitalocean").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_leave_no_orphan_or_duplicate_machine_at_ec2() {
-    courses("ec2").await;
+    run_fault_schedules("ec2").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_leave_no_orphan_or_duplicate_machine_at_hetzner() {
-    courses("hetzner").await;
+    run_fault_schedules("hetzner").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_leave_no_orphan_or_duplicate_machine_at_linode() {
-    courses("linode").await;
+    run_fault_schedules("linode").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_leave_no_orphan_or_duplicate_machine_at_vultr() {
-    courses("vultr").await;
+    run_fault_schedules("vultr").await;
 }
 
 #[tokio::test]
@@ -230,8 +235,8 @@ fn settings_at(api: &str) -> CloudSettings {
 
 #[test]
 fn cloud_api_address_must_use_https_unless_it_is_local() {
-    for sound in ["https://api.example/v1", "http://127.0.0.1:80", "http://[::1]:1/v2"] {
-        settings_at(sound).check().unwrap();
+    for valid in ["https://api.example/v1", "http://127.0.0.1:80", "http://[::1]:1/v2"] {
+        settings_at(valid).check().unwrap();
     }
     for unsafe_api in ["http://api.example", "http://127.0.0.1.example", "ftp://x", "x"] {
         assert!(settings_at(unsafe_api).check().is_err(), "{unsafe_api}");

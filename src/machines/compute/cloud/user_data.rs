@@ -1,5 +1,5 @@
-//! Configures a cloud machine at its first boot: authorized keys, its host key, and a marker file. Everything
-//! else happens through SSH. Pure.
+//! Builds the user data that configures a cloud machine at its first boot: the authorized keys, the host key, and a
+//! marker file. All further setup happens through SSH.
 //!
 //! The format is cloud-init's `#cloud-config`: YAML, of which JSON is a subset.
 
@@ -9,12 +9,13 @@ use zeroize::Zeroizing;
 
 use crate::compute::ComputeCause;
 
-/// A file on the machine with the id of its request.
+/// The path of the file on a cloud machine that records its request id and cluster.
 const MARKER_FILE: &str = "/etc/raptor-machine.json";
 
-/// Limit of the strictest provider (EC2: 16 KiB before base64).
+/// The maximum size of the user data, in bytes. EC2 has the strictest limit, 16 KiB before base64 encoding.
 const SIZE_MAX: usize = 16 * 1024;
 
+/// Returns the `#cloud-config` document for the machine that `spec` describes, with `key` as its SSH host key.
 pub(super) fn cloud_config(
     spec: &MachineSpec,
     key: &SshKey,
@@ -25,24 +26,24 @@ pub(super) fn cloud_config(
     }
     let marker = json!({"version": 1, "request_id": spec.request_id, "cluster": spec.cluster});
     let config = json!({
-        "hostname": spec.name,
-        // Root may log in with these keys, too, and nobody with a password.
-        "disable_root": false,
-        "ssh_pwauth": false,
-        "ssh_authorized_keys": spec.authorized_keys,
-        // Keys in the image would be the same on every machine. No others are generated besides the given
-        // one.
-        "ssh_deletekeys": true,
-        "ssh_keys": {
-            "ed25519_private": key.secret_file.as_str(),
-            "ed25519_public": format!("{} raptor", key.public_line()),
-        },
-        "write_files": [{
-            "path": MARKER_FILE,
-            "permissions": "0644",
-            "content": format!("{marker}\n"),
-        }],
-    });
+            "hostname": spec.name,
+    // Root may also log in with these keys, and password logins are disabled.
+            "disable_root": false,
+            "ssh_pwauth": false,
+            "ssh_authorized_keys": spec.authorized_keys,
+    // Host keys from the image would be the same on every machine. The given key is the only one, because no
+    // others are generated.
+            "ssh_deletekeys": true,
+            "ssh_keys": {
+                "ed25519_private": key.secret_file.as_str(),
+                "ed25519_public": format!("{} raptor", key.public_line()),
+            },
+            "write_files": [{
+                "path": MARKER_FILE,
+                "permissions": "0644",
+                "content": format!("{marker}\n"),
+            }],
+        });
     let text = Zeroizing::new(format!("#cloud-config\n{config:#}\n"));
     if text.len() > SIZE_MAX {
         return Err(ComputeCause::Request { what, why: "is too long for user data (16 KiB)" });
@@ -90,12 +91,12 @@ mod tests {
         assert!(error.contains("too long for user data"), "{error}");
     }
 
-    /// cloud-init itself checks the result: `./runtests.sh` installs it.
+    /// Validates the user data with cloud-init itself, which `./runtests.sh` installs.
     #[test]
     #[ignore = "needs cloud-init: run by ./runtests.sh"]
     fn cloud_init_accepts_the_user_data() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("user-data");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("user-data");
         std::fs::write(&file, with_keys(&[KEY]).unwrap().as_bytes()).unwrap();
         let judge = |file: &std::path::Path| {
             let mut schema = Command::new("cloud-init");

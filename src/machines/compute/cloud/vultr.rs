@@ -1,6 +1,6 @@
-//! Driver `vultr`: instances of Vultr. <https://www.vultr.com/api/>
+//! The `vultr` driver, which creates instances at Vultr. <https://www.vultr.com/api/>
 //!
-//! Nothing prevents two instances for one request. Their tags tell them apart.
+//! The API cannot prevent two instances for one request, so duplicates are detected by their tags.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::compute::cloud::CloudSettings;
 use crate::compute::cloud::api::{
-    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items, lacks,
-    text,
+    CloudApi, CreateRequest, Server, ServerState, SshKeyApi, SshKeyCache, addresses, items,
+    missing_field_error, text,
 };
 use crate::compute::cloud::client::{
     ApiClient, Paging, Request, RetryPolicy, TokenSource, TokenSources,
@@ -54,8 +54,8 @@ impl SshKeyApi for Vultr {
             return Ok(id);
         }
         let body = json!({"name": name, "ssh_key": key});
-        let answer = self.client.json(Request::post("/ssh-keys", body)).await?;
-        Ok(text(&answer["ssh_key"]["id"]))
+        let response = self.client.json(Request::post("/ssh-keys", body)).await?;
+        Ok(text(&response["ssh_key"]["id"]))
     }
 
     async fn registered(&self) -> Result<Vec<(String, String)>, CloudCause> {
@@ -69,18 +69,20 @@ fn paging(items: &'static str) -> Paging {
         items,
         page: "cursor",
         size: Some(("per_page", "500")),
-        next: |answer, _| {
-            let cursor = answer["meta"]["links"]["next"].as_str()?;
-            (!cursor.is_empty()).then(|| cursor.to_owned())
+        next: |response, _| {
+            let cursor = response["meta"]["links"]["next"].as_str()?;
+            if cursor.is_empty() { None } else { Some(cursor.to_owned()) }
         },
     }
 }
 
-/// Reads an instance; none if raptor did not create it. It ignores `server_status`, which may never become
-/// `ok`.
+/// Converts Vultr's description of an instance. Returns `None` if raptor did not create the instance.
+///
+/// The field `server_status` is ignored, because it may never become `ok`.
 pub(super) fn server(instance: &Value) -> Option<Server> {
     let tags = items(&instance["tags"]).filter_map(Value::as_str);
-    let (status, power) = (instance["status"].as_str()?, &instance["power_status"]);
+    let status = instance["status"].as_str()?;
+    let power = &instance["power_status"];
     let found = ["main_ip", "v6_main_ip"].map(|key| instance[key].as_str().unwrap_or_default());
     Some(Server {
         id: text(&instance["id"]),
@@ -98,22 +100,22 @@ pub(super) fn server(instance: &Value) -> Option<Server> {
 #[async_trait]
 impl CloudApi for Vultr {
     async fn account(&self) -> Result<String, CloudCause> {
-        let answer = self.client.json(Request::get("/account")).await?;
-        Ok(format!("Vultr account {}", text(&answer["account"]["email"])))
+        let response = self.client.json(Request::get("/account")).await?;
+        Ok(format!("Vultr account {}", text(&response["account"]["email"])))
     }
 
-    async fn create(&self, order: &CreateRequest<'_>) -> Result<String, CloudCause> {
-        let mut tags = order.tags.to_list();
-        tags.extend(tags::label_tags(&order.spec.labels, |_| true));
+    async fn create(&self, creation: &CreateRequest<'_>) -> Result<String, CloudCause> {
+        let mut tags = creation.tags.to_list();
+        tags.extend(tags::label_tags(&creation.spec.labels, |_| true));
         tags.extend(self.settings.tags.iter().cloned());
         let mut body = json!({
-            "label": order.name,
-            "hostname": order.spec.name,
+            "label": creation.name,
+            "hostname": creation.spec.name,
             "region": self.settings.region,
             "plan": self.settings.size,
-            "sshkey_id": self.keys.ids(&order.spec.authorized_keys, self).await?,
+            "sshkey_id": self.keys.ids(&creation.spec.authorized_keys, self).await?,
             "tags": tags,
-            "user_data": BASE64.encode(order.user_data.as_bytes()),
+            "user_data": BASE64.encode(creation.user_data.as_bytes()),
             "enable_ipv6": self.settings.ipv6,
             "activation_email": false,
             "backups": "disabled",
@@ -129,16 +131,16 @@ impl CloudApi for Vultr {
         if let Some(firewall) = &self.settings.firewall {
             body["firewall_group_id"] = json!(firewall);
         }
-        let answer = self.client.json(Request::post("/instances", body)).await?;
-        match text(&answer["instance"]["id"]) {
-            id if id.is_empty() => Err(lacks("POST /instances", "instance")),
+        let response = self.client.json(Request::post("/instances", body)).await?;
+        match text(&response["instance"]["id"]) {
+            id if id.is_empty() => Err(missing_field_error("POST /instances", "instance")),
             id => Ok(id),
         }
     }
 
     async fn server(&self, id: &str) -> Result<Option<Server>, CloudCause> {
-        let answer = self.client.json_if_exists(Request::get(format!("/instances/{id}"))).await?;
-        Ok(answer.and_then(|answer| server(&answer["instance"])))
+        let response = self.client.json_if_exists(Request::get(format!("/instances/{id}"))).await?;
+        Ok(response.and_then(|response| server(&response["instance"])))
     }
 
     async fn tagged(&self, filter: TagFilter) -> Result<Vec<Server>, CloudCause> {
@@ -156,7 +158,7 @@ impl CloudApi for Vultr {
         let regions = self.list("/regions", "regions").await?;
         let sizes = self.list("/plans", "plans").await?;
         let images = self.list("/os", "os").await?;
-        let place = |value: &Value| CatalogEntry {
+        let region = |value: &Value| CatalogEntry {
             name: text(&value["id"]),
             description: format!("{}, {}", text(&value["city"]), text(&value["country"])),
         };
@@ -165,7 +167,7 @@ impl CloudApi for Vultr {
             description: text(&value["name"]),
         };
         Ok(Catalog {
-            regions: regions.iter().map(place).collect(),
+            regions: regions.iter().map(region).collect(),
             sizes: sizes.iter().map(size).collect(),
             images: images.iter().map(image).collect(),
         })

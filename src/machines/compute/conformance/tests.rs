@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A machine request with fixed ids: one byte each for request and cluster.
+/// Returns a machine request with fixed ids, which are filled with the bytes `request_id` and `cluster`.
 pub(crate) fn spec(name: &str, request_id: u8, cluster: u8) -> MachineSpec {
     MachineSpec {
         request_id: RequestId::from_bytes([request_id; 10]),
@@ -27,7 +27,8 @@ pub(crate) fn fresh_cluster() -> ClusterId {
     random_cluster().unwrap()
 }
 
-/// Panics when `compute` violates a requirement. `create_time` is about the time of one create.
+/// Runs the conformance suite, and panics if `compute` violates a requirement. `create_time` is roughly the time
+/// that it takes to create one machine.
 pub(crate) async fn assert_conforms(compute: &dyn Driver, create_time: Duration) {
     let options =
         ConformanceOptions { create_time: Some(create_time), ..ConformanceOptions::default() };

@@ -11,12 +11,13 @@ pub(crate) const CLUSTER_LABEL: &str = "raptor.cluster";
 pub(super) const NAME_LABEL: &str = "raptor.name";
 const USER_LABEL_PREFIX: &str = "raptor.label.";
 
+/// The fields of a container that raptor reads from the output of `docker inspect`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Container {
     pub(super) id: String,
     pub(super) state: State,
-    /// How often the engine restarted it after it had ended.
+    /// The number of times that the engine has restarted the container after it exited.
     #[serde(default)]
     pub(super) restart_count: u64,
     config: Config,
@@ -27,7 +28,7 @@ pub(super) struct Container {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct State {
-    /// `created`, `running`, `paused`, `restarting`, `exited`, `dead`.
+    /// The container's status, such as `created`, `running`, `paused`, `restarting`, `exited` or `dead`.
     #[serde(default)]
     pub(super) status: String,
     #[serde(default)]
@@ -46,7 +47,7 @@ struct Config {
 struct NetworkSettings {
     #[serde(default)]
     networks: Option<BTreeMap<String, Network>>,
-    /// `{"22/tcp": [{"HostIp": "127.0.0.1", "HostPort": "32768"}]}`
+    /// The published ports, in the form `{"22/tcp": [{"HostIp": "127.0.0.1", "HostPort": "32768"}]}`.
     #[serde(default)]
     ports: serde_json::Value,
 }
@@ -72,7 +73,7 @@ impl Container {
         self.label(REQUEST_LABEL)?.parse().ok()
     }
 
-    /// Its first address, IPv4 before IPv6.
+    /// Returns the container's first IPv4 address, or else its first IPv6 address.
     fn address(&self) -> Option<IpAddr> {
         let networks = self.network_settings.networks.as_ref()?;
         let addresses = |pick: fn(&Network) -> &String| {
@@ -81,16 +82,17 @@ impl Container {
         addresses(|network| &network.ipv4).or_else(|| addresses(|network| &network.ipv6))
     }
 
+    /// Returns the loopback address and port at which the container's sshd is published, if it is.
     fn published_ssh(&self) -> Option<(IpAddr, u16)> {
         let mut bindings = self.network_settings.ports["22/tcp"].as_array()?.iter();
         let binding = bindings.find(|binding| binding["HostIp"] == "127.0.0.1")?;
         Some((Ipv4Addr::LOCALHOST.into(), binding["HostPort"].as_str()?.parse().ok()?))
     }
 
-    /// The machine in it; none if it lacks one of raptor's labels.
+    /// Converts the container to a machine. Returns `None` if one of raptor's labels is missing or invalid.
     pub(super) fn machine(&self, host_keys: Vec<String>) -> Option<Machine> {
-        let place = self.published_ssh().or_else(|| Some((self.address()?, 22)));
-        let access = place.map(|(address, port)| MachineAccess::Ssh {
+        let endpoint = self.published_ssh().or_else(|| Some((self.address()?, 22)));
+        let access = endpoint.map(|(address, port)| MachineAccess::Ssh {
             destination: SshDestination {
                 user: Some("root".to_owned()),
                 host: address.to_string(),
@@ -111,7 +113,7 @@ impl Container {
     }
 }
 
-/// The labels of the machine for `spec`, as `KEY=VALUE`.
+/// Returns the container labels for the machine that `spec` describes, each as `KEY=VALUE`.
 pub(super) fn labels_for(spec: &MachineSpec) -> Vec<String> {
     let mut labels = vec![
         format!("{REQUEST_LABEL}={}", spec.request_id),
@@ -133,7 +135,7 @@ mod tests {
     const KEY: &str =
         "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ1v0ZZ0S5K3cV0q5yHc0m2Yp0q3V7i3v9V1l2s3t4u5";
 
-    fn answer(networks: &serde_json::Value, status: &str) -> Container {
+    fn inspected_container(networks: &serde_json::Value, status: &str) -> Container {
         let spec = spec("web-1", 1, 2);
         let labels: BTreeMap<String, String> = labels_for(&spec)
             .iter()
@@ -152,7 +154,8 @@ mod tests {
     #[test]
     fn docker_container_is_converted_to_a_machine() {
         let networks = json!({"a": {"IPAddress": ""}, "b": {"IPAddress": "10.1.2.3"}});
-        let machine = answer(&networks, "running").machine(vec![KEY.to_owned()]).unwrap();
+        let machine =
+            inspected_container(&networks, "running").machine(vec![KEY.to_owned()]).unwrap();
         let spec = spec("web-1", 1, 2);
         assert_eq!((machine.request_id, machine.cluster), (spec.request_id, spec.cluster));
         assert!(machine.running);
@@ -168,7 +171,8 @@ mod tests {
         for (host, expected) in
             [("127.0.0.1", "root@127.0.0.1:4022"), ("0.0.0.0", "root@10.1.2.3:22")]
         {
-            let mut container = answer(&json!({"a": {"IPAddress": "10.1.2.3"}}), "running");
+            let mut container =
+                inspected_container(&json!({"a": {"IPAddress": "10.1.2.3"}}), "running");
             container.network_settings.ports =
                 json!({"22/tcp": [{"HostIp": host, "HostPort": "4022"}]});
             let access = container.machine(Vec::new()).unwrap().access;
@@ -180,7 +184,7 @@ mod tests {
     #[test]
     fn stopped_container_has_no_endpoint_and_unlabelled_one_is_ignored() {
         for status in ["exited", "paused", "restarting"] {
-            let machine = answer(&json!({}), status).machine(Vec::new()).unwrap();
+            let machine = inspected_container(&json!({}), status).machine(Vec::new()).unwrap();
             assert!(!machine.running && machine.access.is_none(), "{status}");
         }
         let bare = json!({"Id": "1", "State": {}, "Config": {"Labels": null}});

@@ -1,8 +1,8 @@
-//! Where this computer cannot reach the addresses of containers, their sshd gets a port on 127.0.0.1. The
-//! members still reach each other at their addresses.
+//! Decides whether the sshd of a container is published on 127.0.0.1, which is necessary if this host cannot reach
+//! the addresses of containers. The members still reach each other at their own addresses.
 //!
-//! The engine chooses the port at each start, so that a restart never fails on one that is taken. Commands
-//! look it up again as they do a changed address, and the host key proves which machine answers.
+//! The engine chooses the port at each start, so that a restart never fails because the port is taken. Commands
+//! look the port up again as they do for a changed address, and the host key proves which machine is behind it.
 
 use std::path::Path;
 
@@ -11,35 +11,43 @@ use serde_json::Value;
 
 use crate::compute::docker::DockerDriver;
 
+/// The option of `docker run` that publishes port 22 on a free port of 127.0.0.1.
 pub(super) const PUBLISH: &str = "--publish=127.0.0.1::22";
 
 impl DockerDriver {
+    /// Returns whether to publish the SSH port of new containers, as configured or else as detected once.
     pub(super) async fn publishes_ssh(&self) -> bool {
         if let Some(chosen) = self.settings.publish_ssh {
             return chosen;
         }
-        let ask = || async {
+        let detect = || async {
             let info = self.client.query("info").await.unwrap_or_default();
-            why_unreachable(Platform::OWN, &info).is_some() && !is_beside_them(&info)
+            why_unreachable(Platform::OWN, &info).is_some()
+                && !is_in_docker_desktop_container(&info)
         };
-        *self.needs_published_ssh.get_or_init(ask).await
+        *self.needs_published_ssh.get_or_init(detect).await
     }
 }
 
-/// A development container reaches the other containers of its engine, and not the engine's 127.0.0.1.
-fn is_beside_them(info: &Value) -> bool {
+/// Returns whether raptor itself runs in a container of Docker Desktop, such as a development container. From
+/// there it can reach the engine's other containers, but not the engine's 127.0.0.1.
+fn is_in_docker_desktop_container(info: &Value) -> bool {
     info["OperatingSystem"] == "Docker Desktop" && Path::new("/.dockerenv").exists()
 }
 
-/// Why this computer cannot reach the containers of the engine that answers `docker info` with `info`.
+/// Returns the reason why this host cannot reach the addresses of containers, or `None` if no reason is known.
+/// `info` is the output of `docker info`.
 pub(super) fn why_unreachable(platform: Platform, info: &Value) -> Option<&'static str> {
     let options = info["SecurityOptions"].as_array();
-    let is_rootless = options.is_some_and(|all| all.iter().any(|one| *one == "name=rootless"))
+    let is_rootless = options
+        .is_some_and(|options| options.iter().any(|option| *option == "name=rootless"))
         || info["host"]["security"]["rootless"] == true;
     if platform == Platform::MacOs || info["OperatingSystem"] == "Docker Desktop" {
         Some("the engine runs containers in a virtual machine")
+    } else if is_rootless {
+        Some("the engine is rootless")
     } else {
-        is_rootless.then_some("the engine is rootless")
+        None
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests against the Docker engine of this computer: `./runtests.sh` provides one, and the image.
+//! Tests the `docker` driver against this host's engine. `./runtests.sh` provides the engine and the image.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -24,31 +24,31 @@ fn docker(settings: serde_json::Value) -> DockerDriver {
     DockerDriver::new("docker", serde_json::from_value(settings).unwrap())
 }
 
-fn shell_docker(arguments: &[&str]) -> Output {
+fn run_docker(arguments: &[&str]) -> Output {
     let output = Command::new("docker").args(arguments).output().unwrap();
     assert!(output.status.success(), "docker {arguments:?}: {output:?}");
     output
 }
 
-fn key_in(folder: &Path) -> String {
-    let key = folder.join("key");
+fn generate_ssh_key(directory: &Path) -> String {
+    let key = directory.join("key");
     let arguments = ["-q", "-t", "ed25519", "-N", "", "-f"];
-    let made = Command::new("ssh-keygen").args(arguments).arg(&key).status().unwrap();
-    assert!(made.success());
+    let result = Command::new("ssh-keygen").args(arguments).arg(&key).status().unwrap();
+    assert!(result.success());
     std::fs::read_to_string(key.with_extension("pub")).unwrap().trim().to_owned()
 }
 
-/// Logs in and accepts only the host keys that the driver returned.
-fn ssh(folder: &Path, machine: &Machine, command: &str) -> Output {
+/// Runs `command` on `machine` over SSH, accepting only the host keys that the driver has returned.
+fn ssh(directory: &Path, machine: &Machine, command: &str) -> Output {
     let Some(MachineAccess::Ssh { destination, host_keys, .. }) = &machine.access else { panic!() };
     let known: Vec<String> =
         host_keys.iter().map(|key| format!("{} {key}", destination.host)).collect();
-    std::fs::write(folder.join("known_hosts"), known.join("\n") + "\n").unwrap();
+    std::fs::write(directory.join("known_hosts"), known.join("\n") + "\n").unwrap();
     Command::new("ssh")
         .args(["-F", "none", "-o", "StrictHostKeyChecking=yes", "-o", "BatchMode=yes", "-i"])
-        .arg(folder.join("key"))
+        .arg(directory.join("key"))
         .arg("-o")
-        .arg(format!("UserKnownHostsFile={}", folder.join("known_hosts").display()))
+        .arg(format!("UserKnownHostsFile={}", directory.join("known_hosts").display()))
         .args([destination.login().as_str(), command])
         .output()
         .unwrap()
@@ -64,14 +64,18 @@ async fn driver_passes_the_conformance_tests() {
 #[tokio::test]
 #[ignore = "needs Docker: run by ./runtests.sh"]
 async fn restarted_container_keeps_its_host_key_and_starts_its_agent() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let docker = docker(json!({"image": test_image()}));
     let cluster = fresh_cluster();
-    let keys = vec![key_in(folder.path()), "ssh-ed25519 $(touch /x) `id` 'q' \"q\"".to_owned()];
+    let keys = vec![
+        generate_ssh_key(directory.path()),
+        "ssh-ed25519 $(touch /x) `id` 'q' \"q\"".to_owned(),
+    ];
     let specs = ["web-1", "web-2"]
         .map(|name| MachineSpec { authorized_keys: keys.clone(), ..fresh_spec(name, cluster) });
     let (one, two) = tokio::join!(docker.create(&specs[0]), docker.create(&specs[1]));
-    let (one, two) = (one.unwrap(), two.unwrap());
+    let one = one.unwrap();
+    let two = two.unwrap();
     assert!(one.running && two.running);
     let keys_of = |machine: &Machine| match &machine.access {
         Some(MachineAccess::Ssh { host_keys, .. }) => host_keys.clone(),
@@ -86,45 +90,45 @@ async fn restarted_container_keeps_its_host_key_and_starts_its_agent() {
     let script = "hostname; cat /root/.ssh/authorized_keys; mkdir -p /usr/local/lib/raptor; \
         printf '#!/bin/sh\\n: >/agent-started\\n' >/usr/local/lib/raptor/boot; \
         chmod 0755 /usr/local/lib/raptor/boot";
-    let output = ssh(folder.path(), &one, script);
+    let output = ssh(directory.path(), &one, script);
     let console = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(console, format!("web-1\n{}\n", keys.join("\n")), "{output:?}");
 
-    shell_docker(&["restart", "--time", "2", &one.id]);
+    run_docker(&["restart", "--time", "2", &one.id]);
     let back = docker.create(&specs[0]).await.unwrap();
     assert_eq!((&back.id, keys_of(&back)), (&one.id, keys_of(&one)));
-    let output = ssh(folder.path(), &back, "ls /agent-started; cat /root/.ssh/authorized_keys");
+    let output = ssh(directory.path(), &back, "ls /agent-started; cat /root/.ssh/authorized_keys");
     let console = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(console, format!("/agent-started\n{}\n", keys.join("\n")), "{output:?}");
     let label = ["inspect", "--format", "{{index .Config.Labels \"raptor.label.zone\"}}", &one.id];
-    assert_eq!(shell_docker(&label).stdout, b"home\n");
+    assert_eq!(run_docker(&label).stdout, b"home\n");
     for machine in [one, two] {
         docker.destroy(&machine).await.unwrap();
     }
 }
 
-/// `docker stop` signals the first process only.
+/// `docker stop` only signals the container's first process, which must then stop the agent.
 #[tokio::test]
 #[ignore = "needs Docker: run by ./runtests.sh"]
 async fn stopping_a_container_stops_its_agent_and_it_can_be_started_again() {
     let docker = docker(json!({"image": test_image()}));
     let spec = fresh_spec("web-1", fresh_cluster());
     let machine = docker.create(&spec).await.unwrap();
-    let folder = "/usr/local/lib/raptor/current";
+    let directory = "/usr/local/lib/raptor/current";
     let script = format!(
-        "mkdir -p {folder}; printf '#!/bin/sh\\necho \"$@\" >>/agent-heard\\n' >{folder}/raptor; \
-         chmod 0755 {folder}/raptor"
+        "mkdir -p {directory}; printf '#!/bin/sh\\necho \"$@\" >>/agent-heard\\n' >{directory}/raptor; \
+         chmod 0755 {directory}/raptor"
     );
-    shell_docker(&["exec", &machine.id, "sh", "-c", &script]);
-    shell_docker(&["stop", "--time", "60", &machine.id]);
+    run_docker(&["exec", &machine.id, "sh", "-c", &script]);
+    run_docker(&["stop", "--time", "60", &machine.id]);
     let stopped = docker.find(spec.request_id).await.unwrap().unwrap();
     assert!(!stopped.running);
     for _ in 0..2 {
         assert!(docker.power_on(&stopped).await.unwrap());
     }
-    let heard = shell_docker(&["exec", &machine.id, "cat", "/agent-heard"]).stdout;
+    let heard = run_docker(&["exec", &machine.id, "cat", "/agent-heard"]).stdout;
     assert_eq!(String::from_utf8_lossy(&heard), "--home /var/lib/raptor agent stop\n");
-    shell_docker(&["pause", &machine.id]);
+    run_docker(&["pause", &machine.id]);
     assert!(docker.power_on(&stopped).await.unwrap());
     assert!(docker.find(spec.request_id).await.unwrap().unwrap().running);
     docker.destroy(&machine).await.unwrap();
@@ -141,7 +145,7 @@ async fn container_that_was_created_but_not_started_is_reused() {
     let mut arguments = vec!["create", "--name", &name];
     arguments.extend(labels.iter().flat_map(|label| ["--label", label.as_str()]));
     arguments.extend(["--entrypoint", "/bin/sh", &image, "-c", BOOT_SCRIPT]);
-    shell_docker(&arguments);
+    run_docker(&arguments);
     let found = docker.find(spec.request_id).await.unwrap().unwrap();
     assert!(!found.running && found.access.is_none(), "{found:?}");
     let machine = docker.create(&spec).await.unwrap();
@@ -152,8 +156,8 @@ async fn container_that_was_created_but_not_started_is_reused() {
 #[tokio::test]
 #[ignore = "needs Docker: run by ./runtests.sh"]
 async fn image_without_sshd_is_reported_and_leaves_no_container() {
-    let folder = tempfile::tempdir().unwrap();
-    let dockerfile = folder.path().join("Dockerfile");
+    let directory = tempfile::tempdir().unwrap();
+    let dockerfile = directory.path().join("Dockerfile");
     let spec = fresh_spec("web-1", fresh_cluster());
     let text = format!("ARG BASE\nFROM ${{BASE}}\nRUN rm /usr/sbin/sshd # {}\n", spec.request_id);
     std::fs::write(&dockerfile, text).unwrap();
@@ -162,7 +166,7 @@ async fn image_without_sshd_is_reported_and_leaves_no_container() {
     let ComputeCause::DidNotBoot { console } = &*error.cause else { panic!("{error:?}") };
     assert!(console.contains("this image has no sshd"), "{console}");
     assert_eq!(docker.list(spec.cluster).await.unwrap(), []);
-    shell_docker(&["rmi", &docker.image.name().await.unwrap()]);
+    run_docker(&["rmi", &docker.image.name().await.unwrap()]);
 }
 
 #[tokio::test]
@@ -176,7 +180,7 @@ async fn missing_image_or_network_is_reported_and_leaves_no_container() {
     };
     assert_eq!(image, "localhost:1/raptor-no-such-image:none");
 
-    // The engine notices this after it has created the container.
+    // The engine only notices a missing network after it has created the container.
     let network = format!("raptor-no-such-network-{}", spec.request_id);
     let wrong = docker(json!({"image": test_image(), "network": network}));
     let error = wrong.create(&spec).await.unwrap_err();
@@ -187,8 +191,8 @@ async fn missing_image_or_network_is_reported_and_leaves_no_container() {
 #[tokio::test]
 #[ignore = "needs Docker: run by ./runtests.sh"]
 async fn the_image_is_built_once_from_a_dockerfile() {
-    let folder = tempfile::tempdir().unwrap();
-    let dockerfile = folder.path().join("Dockerfile");
+    let directory = tempfile::tempdir().unwrap();
+    let dockerfile = directory.path().join("Dockerfile");
     let spec = fresh_spec("web-1", fresh_cluster());
     let text = format!("ARG BASE\nFROM ${{BASE}}\nLABEL raptor.test={}\n", spec.request_id);
     std::fs::write(&dockerfile, text).unwrap();
@@ -200,15 +204,15 @@ async fn the_image_is_built_once_from_a_dockerfile() {
     for machine in [one.unwrap(), two.unwrap()] {
         docker.destroy(&machine).await.unwrap();
     }
-    shell_docker(&["rmi", &docker.image.name().await.unwrap()]);
+    run_docker(&["rmi", &docker.image.name().await.unwrap()]);
 }
 
 #[tokio::test]
 #[ignore = "needs Docker: run by ./runtests.sh"]
 async fn unreachable_docker_engine_is_reported() {
-    let folder = tempfile::tempdir().unwrap();
-    let program = folder.path().join("docker");
-    let nowhere = folder.path().join("docker.sock");
+    let directory = tempfile::tempdir().unwrap();
+    let program = directory.path().join("docker");
+    let nowhere = directory.path().join("docker.sock");
     let text = format!("#!/bin/sh\nexec docker --host unix://{} \"$@\"\n", nowhere.display());
     write_script(&program, &text);
     let docker = docker(json!({"program": program, "image": "any"}));
@@ -222,11 +226,11 @@ async fn unreachable_docker_engine_is_reported() {
 
 #[test]
 fn unsupported_docker_engine_settings_are_reported() {
-    let sound = json!({"ServerVersion": "28.2.2", "OperatingSystem": "Debian GNU/Linux 12",
+    let supported = json!({"ServerVersion": "28.2.2", "OperatingSystem": "Debian GNU/Linux 12",
         "SecurityOptions": ["name=seccomp,profile=builtin"]});
     let local = "unix:///var/run/docker.sock";
     let bridge = json!([{"Options": {"com.docker.network.bridge.enable_icc": "true"}}]);
-    assert_eq!(obstacles(&sound, local, "bridge", &bridge), Vec::<String>::new());
+    assert_eq!(obstacles(&supported, local, "bridge", &bridge), Vec::<String>::new());
     assert_eq!(obstacles(&Value::Null, "", "bridge", &Value::Null), Vec::<String>::new());
 
     let odd = json!({"ServerVersion": "20.10.8"});
@@ -255,8 +259,8 @@ fn too_old_docker_versions_are_detected() {
 
 #[test]
 fn image_name_depends_on_the_dockerfile_and_the_base_image() {
-    let name = name_of_built("FROM x", "debian:trixie");
-    assert_eq!(name, name_of_built("FROM x", "debian:trixie"));
-    assert_ne!(name, name_of_built("FROM x", "debian:sid"));
-    assert_ne!(name, name_of_built("FROM y", "debian:trixie"));
+    let name = built_image_name("FROM x", "debian:trixie");
+    assert_eq!(name, built_image_name("FROM x", "debian:trixie"));
+    assert_ne!(name, built_image_name("FROM x", "debian:sid"));
+    assert_ne!(name, built_image_name("FROM y", "debian:trixie"));
 }

@@ -1,4 +1,4 @@
-//! Tests `local` machines in a temporary folder, with real processes.
+//! Tests `local` machines in a temporary directory, with real processes.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;
@@ -10,15 +10,15 @@ use super::*;
 use crate::compute::conformance::{self, spec};
 use crate::compute::local::SupervisorRecord;
 
-struct Place {
+struct Fixture {
     _root: tempfile::TempDir,
     local: LocalDriver,
 }
 
-fn place() -> Place {
+fn fixture() -> Fixture {
     let root = tempfile::tempdir().unwrap();
     let local = LocalDriver::new("local", &root.path().join("home/machines"));
-    Place { _root: root, local }
+    Fixture { _root: root, local }
 }
 
 fn home_of(machine: &Machine) -> PathBuf {
@@ -28,7 +28,7 @@ fn home_of(machine: &Machine) -> PathBuf {
     }
 }
 
-/// Runs `script` with the machine's home as `$0`, as the recorded leader of its group.
+/// Starts `script` with the machine's home directory as `$0`, and records it as the leader of the machine's group.
 fn start(machine: &Machine, script: &str) -> Child {
     let home = home_of(machine);
     let mut command = Command::new("/bin/sh");
@@ -55,17 +55,17 @@ async fn ready(home: &Path) {
 
 #[tokio::test]
 async fn driver_passes_the_conformance_tests() {
-    let place = place();
-    conformance::assert_conforms(&place.local, Duration::from_millis(2)).await;
+    let fixture = fixture();
+    conformance::assert_conforms(&fixture.local, Duration::from_millis(2)).await;
     // Only the lock file is left.
-    let left: Vec<_> = fs::read_dir(&place.local.machines).unwrap().collect();
+    let left: Vec<_> = fs::read_dir(&fixture.local.machines).unwrap().collect();
     assert_eq!(left.len(), 1);
 }
 
 #[tokio::test]
 async fn local_machine_has_a_private_home_and_keeps_its_labels() {
-    let place = place();
-    let machine = place.local.create(&spec("web-1", 1, 1)).await.unwrap();
+    let fixture = fixture();
+    let machine = fixture.local.create(&spec("web-1", 1, 1)).await.unwrap();
     let home = home_of(&machine);
     assert_eq!(fs::metadata(&home).unwrap().permissions().mode() & 0o777, 0o700);
     assert_eq!(Record::read(&home).unwrap().labels["zone"], "home");
@@ -74,12 +74,12 @@ async fn local_machine_has_a_private_home_and_keeps_its_labels() {
 
 #[tokio::test]
 async fn second_machine_with_the_same_name_is_refused() {
-    let place = place();
-    place.local.create(&spec("web-1", 1, 1)).await.unwrap();
-    let error = place.local.create(&spec("web-1", 2, 1)).await.unwrap_err();
+    let fixture = fixture();
+    fixture.local.create(&spec("web-1", 1, 1)).await.unwrap();
+    let error = fixture.local.create(&spec("web-1", 2, 1)).await.unwrap_err();
     assert!(matches!(*error.cause, ComputeCause::NameTaken { .. }), "{error:?}");
     assert_eq!(error.to_string(), "local: machine web-1: could not create its folder");
-    let error = place.local.create(&spec("web-2", 1, 2)).await.unwrap_err();
+    let error = fixture.local.create(&spec("web-2", 1, 2)).await.unwrap_err();
     assert!(
         matches!(*error.cause, ComputeCause::NameTaken { .. }),
         "another cluster's request_id: {error:?}"
@@ -88,12 +88,12 @@ async fn second_machine_with_the_same_name_is_refused() {
 
 #[tokio::test]
 async fn destroying_a_local_machine_kills_all_its_processes() {
-    let place = place();
-    let machine = place.local.create(&spec("web-1", 1, 1)).await.unwrap();
+    let fixture = fixture();
+    let machine = fixture.local.create(&spec("web-1", 1, 1)).await.unwrap();
     let mut child = start(&machine, "sleep 600 & : >\"$0/ready\"; wait");
     ready(&home_of(&machine)).await;
-    assert!(place.local.find(machine.request_id).await.unwrap().unwrap().running);
-    place.local.destroy(&machine).await.unwrap();
+    assert!(fixture.local.find(machine.request_id).await.unwrap().unwrap().running);
+    fixture.local.destroy(&machine).await.unwrap();
     assert!(raptor_sys::process::group_members(i32::try_from(child.id()).unwrap()).is_empty());
     assert!(!home_of(&machine).exists());
     child.wait().unwrap();
@@ -101,8 +101,8 @@ async fn destroying_a_local_machine_kills_all_its_processes() {
 
 #[tokio::test]
 async fn supervisor_that_ignores_the_stop_signal_is_killed() {
-    let place = place();
-    let machine = place.local.create(&spec("web-1", 1, 1)).await.unwrap();
+    let fixture = fixture();
+    let machine = fixture.local.create(&spec("web-1", 1, 1)).await.unwrap();
     let home = home_of(&machine);
     let script = "trap '' TERM; : >\"$0/ready\"; while :; do sleep 0.05; done";
     let mut child = start(&machine, script);
@@ -114,8 +114,8 @@ async fn supervisor_that_ignores_the_stop_signal_is_killed() {
 
 #[tokio::test]
 async fn destroying_a_local_machine_kills_an_agent_without_a_supervisor() {
-    let place = place();
-    let machine = place.local.create(&spec("web-1", 1, 1)).await.unwrap();
+    let fixture = fixture();
+    let machine = fixture.local.create(&spec("web-1", 1, 1)).await.unwrap();
     let home = home_of(&machine);
     let script = "/bin/sh -c ': >\"$0/ready\"; sleep 600; :' \"$0\" & wait";
     let mut leader = start(&machine, script);
@@ -123,14 +123,14 @@ async fn destroying_a_local_machine_kills_an_agent_without_a_supervisor() {
     leader.kill().unwrap();
     leader.wait().unwrap();
     assert!(is_running(&home));
-    place.local.destroy(&machine).await.unwrap();
+    fixture.local.destroy(&machine).await.unwrap();
     assert!(raptor_sys::process::group_members(i32::try_from(leader.id()).unwrap()).is_empty());
 }
 
 #[tokio::test]
 async fn process_that_outlives_an_agent_without_a_supervisor_is_killed() {
-    let place = place();
-    let machine = place.local.create(&spec("web-1", 1, 1)).await.unwrap();
+    let fixture = fixture();
+    let machine = fixture.local.create(&spec("web-1", 1, 1)).await.unwrap();
     let home = home_of(&machine);
     let script = r#"/bin/sh -c '(trap "" TERM; : >"$0/ready"; exec sleep 600); :' "$0" & wait"#;
     let mut leader = start(&machine, script);
@@ -143,14 +143,14 @@ async fn process_that_outlives_an_agent_without_a_supervisor_is_killed() {
 
 #[tokio::test]
 async fn unrelated_process_with_a_reused_id_is_not_killed() {
-    let place = place();
-    let machine = place.local.create(&spec("web-1", 1, 1)).await.unwrap();
+    let fixture = fixture();
+    let machine = fixture.local.create(&spec("web-1", 1, 1)).await.unwrap();
     let mut stranger = start(&machine, "sleep 600 & wait");
     let home = home_of(&machine);
     let record = SupervisorRecord::read(&home).unwrap();
     SupervisorRecord { start_ticks: record.start_ticks + 1, ..record }.write(&home).unwrap();
     assert!(!is_running(&home));
-    place.local.destroy(&machine).await.unwrap();
+    fixture.local.destroy(&machine).await.unwrap();
     assert!(stranger.try_wait().unwrap().is_none(), "an unrelated process was killed");
     let group = rustix::process::Pid::from_raw(record.pid).unwrap();
     rustix::process::kill_process_group(group, rustix::process::Signal::KILL).unwrap();
@@ -159,60 +159,60 @@ async fn unrelated_process_with_a_reused_id_is_not_killed() {
 
 #[tokio::test]
 async fn symlinks_and_unrelated_folders_are_not_listed_as_machines() {
-    let place = place();
-    let machine = place.local.create(&spec("web-1", 1, 1)).await.unwrap();
+    let fixture = fixture();
+    let machine = fixture.local.create(&spec("web-1", 1, 1)).await.unwrap();
     let outside = tempfile::tempdir().unwrap();
     fs::copy(home_of(&machine).join("machine.json"), outside.path().join("machine.json")).unwrap();
-    let cluster = place.local.cluster_folder(machine.cluster);
+    let cluster = fixture.local.cluster_directory(machine.cluster);
     symlink(outside.path(), cluster.join("web-2")).unwrap();
     symlink(outside.path(), home_of(&machine).join("linked")).unwrap();
     fs::create_dir(cluster.join("notes")).unwrap();
     fs::create_dir(cluster.join("broken")).unwrap();
     fs::write(cluster.join("broken/machine.json"), "{").unwrap();
 
-    assert_eq!(place.local.list(machine.cluster).await.unwrap(), std::slice::from_ref(&machine));
-    place.local.destroy(&machine).await.unwrap();
+    assert_eq!(fixture.local.list(machine.cluster).await.unwrap(), std::slice::from_ref(&machine));
+    fixture.local.destroy(&machine).await.unwrap();
     assert!(outside.path().join("machine.json").exists());
     assert!(cluster.join("notes").exists() && cluster.join("broken").exists());
 }
 
 #[tokio::test]
 async fn incomplete_machines_left_by_a_crash_are_deleted() {
-    let place = place();
+    let fixture = fixture();
     let spec = spec("web-1", 1, 1);
-    let cluster = place.local.cluster_folder(spec.cluster);
+    let cluster = fixture.local.cluster_directory(spec.cluster);
     for debris in [".new-x", ".gone-x"] {
         fs::create_dir_all(cluster.join(debris).join("inner")).unwrap();
     }
-    assert_eq!(place.local.list(spec.cluster).await.unwrap(), []);
-    place.local.create(&spec).await.unwrap();
+    assert_eq!(fixture.local.list(spec.cluster).await.unwrap(), []);
+    fixture.local.create(&spec).await.unwrap();
     assert_eq!(fs::read_dir(&cluster).unwrap().count(), 1);
 }
 
 #[test]
 fn machine_record_file_is_private_and_can_be_read_back() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let record = Record::of(&spec("web-1", 1, 1));
-    record.write(folder.path()).unwrap();
-    assert_eq!(Record::read(folder.path()).unwrap(), record);
+    record.write(directory.path()).unwrap();
+    assert_eq!(Record::read(directory.path()).unwrap(), record);
     let mode = std::os::unix::fs::PermissionsExt::mode(
-        &folder.path().join(RECORD_FILE).metadata().unwrap().permissions(),
+        &directory.path().join(RECORD_FILE).metadata().unwrap().permissions(),
     );
     assert_eq!(mode & 0o777, 0o600);
 }
 
 #[test]
 fn damaged_newer_and_symlinked_machine_records_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join(RECORD_FILE);
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join(RECORD_FILE);
     let later = serde_json::to_string(&Record { version: 2, ..Record::of(&spec("a", 1, 1)) });
     for text in ["", "{", "{\"version\":1}", &later.unwrap()] {
         std::fs::write(&path, text).unwrap();
-        assert!(Record::read(folder.path()).is_err(), "{text}");
+        assert!(Record::read(directory.path()).is_err(), "{text}");
     }
-    let real = folder.path().join("elsewhere");
+    let real = directory.path().join("elsewhere");
     std::fs::write(&real, serde_json::to_vec(&Record::of(&spec("a", 1, 1))).unwrap()).unwrap();
     std::fs::remove_file(&path).unwrap();
     std::os::unix::fs::symlink(&real, &path).unwrap();
-    assert!(Record::read(folder.path()).is_err());
+    assert!(Record::read(directory.path()).is_err());
 }

@@ -1,5 +1,5 @@
-//! Finds plug-ins that are safe to run, and calls them: one process, one line of input, limited output, and a
-//! time limit.
+//! Finds plug-in executables, checks that they are safe to run, and runs them. Each call is one process with one
+//! line of input, a limit on its output, and a timeout.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -19,14 +19,18 @@ use zeroize::Zeroizing;
 
 use crate::compute::ComputeCause;
 use crate::compute::plugin::wire::{Method, PluginRefusal, PluginReplyReader, ProtocolError};
-use crate::compute::plugin::{PluginCause, Secrets, is_name};
+use crate::compute::plugin::{PluginCause, Secrets, is_plugin_name};
 
-/// Most output of one call: a list of ten thousand machines has about 5 MB.
+/// The maximum output of one call, in bytes. A list of ten thousand machines has about 5 MB.
 const OUTPUT_SIZE_MAX: usize = 16 * 1024 * 1024;
-/// How long to wait for output after the program has ended: one of its children may keep the pipe open.
+
+/// How long to keep reading after the plug-in has exited. One of its children may keep the pipe open forever.
 const LINGER: Duration = Duration::from_millis(300);
+
+/// The delay before a retry if the plug-in does not specify one.
 const RETRY_DEFAULT: Duration = Duration::from_secs(1);
 
+/// The environment variables that every plug-in inherits.
 const ENVIRONMENT: [&str; 16] = [
     "PATH",
     "HOME",
@@ -46,29 +50,36 @@ const ENVIRONMENT: [&str; 16] = [
     "all_proxy",
 ];
 
+/// One invocation of a plug-in's executable.
 pub(super) struct PluginCall<'a> {
     pub(super) program: &'a Path,
     pub(super) verb: Method,
+    /// The request as one line of JSON, which contains the secrets.
     pub(super) line: Zeroizing<Vec<u8>>,
+    /// The secrets to redact from everything that the plug-in prints.
     pub(super) secrets: &'a Secrets,
-    /// Variables that it gets besides [`ENVIRONMENT`].
+    /// The names of the variables that the plug-in inherits in addition to [`ENVIRONMENT`].
     pub(super) environment: &'a [String],
     pub(super) timeout: Duration,
 }
 
+/// The output that a plug-in has produced so far.
 #[derive(Default)]
 struct PluginOutput {
-    conversation: PluginReplyReader,
+    /// The parser of its standard output.
+    reply_reader: PluginReplyReader,
+    /// The end of its standard error.
     log: Vec<u8>,
 }
 
 impl PluginCall<'_> {
-    fn text(&self) -> String {
+    /// Returns the command line for messages, such as `raptor-driver-NAME create`.
+    fn command_line(&self) -> String {
         let name = self.program.file_name().unwrap_or(self.program.as_os_str());
         format!("{} {}", name.to_string_lossy(), self.verb.name())
     }
 
-    /// Runs the plug-in until it ends. At the time limit, it and its children are killed.
+    /// Runs the plug-in until it exits, and returns its result. On a timeout, its whole process group is killed.
     pub(super) async fn run(self) -> Result<Value, ComputeCause> {
         let fail = |source: io::Error| ComputeCause::io("run", self.program, source);
         let mut group = GroupLeader::spawn(&mut self.command()).map_err(fail)?;
@@ -79,33 +90,33 @@ impl PluginCall<'_> {
             Ok(Ok(status)) => status,
             Ok(Err(why)) => {
                 group.end().await;
-                return Err(PluginCause::Malformed { call: self.text(), why }.into());
+                return Err(PluginCause::Malformed { call: self.command_line(), why }.into());
             }
             Err(_) => {
                 group.end().await;
-                let what = format!("`{}`", self.text());
+                let what = format!("`{}`", self.command_line());
                 return Err(ComputeCause::timed_out(what, self.timeout));
             }
         };
-        match output.conversation.end() {
+        match output.reply_reader.end() {
             Some(Ok(result)) if status.success() => Ok(result),
-            Some(Err(refusal)) => Err(self.refused(refusal).into()),
+            Some(Err(refusal)) => Err(self.to_cause(refusal).into()),
             _ => {
                 let message = self.secrets.redact(&last_lines(&output.log));
                 let ending = status.to_string();
-                Err(PluginCause::Silent { call: self.text(), ending, message }.into())
+                Err(PluginCause::Silent { call: self.command_line(), ending, message }.into())
             }
         }
     }
 
-    fn refused(&self, refusal: PluginRefusal) -> PluginCause {
+    fn to_cause(&self, refusal: PluginRefusal) -> PluginCause {
         let PluginRefusal { code, message, retryable, retry_after_ms } = refusal;
         let wait = retry_after_ms.map_or(RETRY_DEFAULT, Duration::from_millis);
         PluginCause::Refused {
-            call: self.text(),
+            call: self.command_line(),
             code,
             message: last_lines(self.secrets.redact(&message).as_bytes()),
-            retry: retryable.then_some(wait),
+            retry: if retryable { Some(wait) } else { None },
         }
     }
 
@@ -126,41 +137,45 @@ impl PluginCall<'_> {
         command
     }
 
-    /// Sends the request and reads all lines of the answer.
+    /// Sends the request, collects the plug-in's output in `output`, and returns its exit status.
     async fn exchange(
         &self,
         group: &mut GroupLeader,
         output: &mut PluginOutput,
     ) -> Result<ExitStatus, ProtocolError> {
-        let PluginOutput { conversation, log } = output;
+        let PluginOutput { reply_reader, log } = output;
         let (input, output, errors) = group.streams();
-        let (ended, end) = watch::channel(false);
+        let (exit_sender, has_exited) = watch::channel(false);
+
         let feed = async {
             if let Some(mut input) = input {
-                // A plug-in that ended without reading reports the reason itself.
+                // A plug-in that exits without reading its input reports the reason itself.
                 let _ = input.write_all(&self.line).await;
             }
             Ok::<(), ProtocolError>(())
         };
-        let hear = until_quiet(end.clone(), self.hear(output, conversation));
+        let read_output =
+            read_until_exit(has_exited.clone(), self.read_output(output, reply_reader));
         let log = async { keep_end(errors, log).await.map_err(ProtocolError::Io) };
-        let log = until_quiet(end, log);
+        let log = read_until_exit(has_exited, log);
         let wait = async {
             let status = group.wait().await.map_err(ProtocolError::Io);
-            ended.send_replace(true);
+            exit_sender.send_replace(true);
             status
         };
-        let ((), (), (), status) = tokio::try_join!(feed, hear, log, wait)?;
+        let ((), (), (), status) = tokio::try_join!(feed, read_output, log, wait)?;
         Ok(status)
     }
 
-    async fn hear(
+    /// Passes each line of the plug-in's standard output to `reply_reader`, and logs its progress messages.
+    async fn read_output(
         &self,
         output: Option<impl AsyncRead + Unpin>,
-        conversation: &mut PluginReplyReader,
+        reply_reader: &mut PluginReplyReader,
     ) -> Result<(), ProtocolError> {
         let Some(mut output) = output else { return Ok(()) };
-        let (mut line, mut size) = (Vec::new(), 0);
+        let mut line = Vec::new();
+        let mut size = 0;
         let mut chunk = vec![0u8; 16 * 1024];
         loop {
             let count = output.read(&mut chunk).await?;
@@ -171,13 +186,13 @@ impl PluginCall<'_> {
             let mut rest = &chunk[..count];
             while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
                 line.extend_from_slice(&rest[..end]);
-                self.log_progress(conversation.line(&line)?);
+                self.log_progress(reply_reader.line(&line)?);
                 line.clear();
                 rest = &rest[end + 1..];
             }
             line.extend_from_slice(rest);
             if count == 0 {
-                self.log_progress(conversation.line(&line)?);
+                self.log_progress(reply_reader.line(&line)?);
                 return Ok(());
             }
         }
@@ -186,19 +201,19 @@ impl PluginCall<'_> {
     fn log_progress(&self, progress: Option<String>) {
         if let Some(progress) = progress {
             let progress = last_lines(self.secrets.redact(&progress).as_bytes());
-            tracing::info!(plugin = self.text(), "{progress}");
+            tracing::info!(plugin = self.command_line(), "{progress}");
         }
     }
 }
 
-/// Waits for `reading`, but only briefly after the program has ended.
-async fn until_quiet(
-    mut end: watch::Receiver<bool>,
+/// Waits for `reading` to finish, but for at most [`LINGER`] after the plug-in has exited.
+async fn read_until_exit(
+    mut has_exited: watch::Receiver<bool>,
     reading: impl Future<Output = Result<(), ProtocolError>>,
 ) -> Result<(), ProtocolError> {
     let quiet = async {
-        // After an error here, the program's end is unknown; then wait until its output ends.
-        if end.wait_for(|ended| *ended).await.is_err() {
+        // After an error here, it is unknown when the plug-in exits, so wait for the end of its output.
+        if has_exited.wait_for(|exited| *exited).await.is_err() {
             std::future::pending::<()>().await;
         }
         tokio::time::sleep(LINGER).await;
@@ -209,51 +224,58 @@ async fn until_quiet(
     }
 }
 
+/// The prefix of the file name of every plug-in executable.
 pub const PREFIX: &str = "raptor-driver-";
 
+/// A plug-in that is installed in one of the searched directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundPlugin {
-    /// Its name without [`PREFIX`].
+    /// The plug-in's file name without [`PREFIX`].
     pub name: String,
+    /// The path of the executable that raptor would run for this name.
     pub path: PathBuf,
 }
 
-/// The folders to search, in order: the configured one, the home's own, and `PATH`.
-pub fn plugin_folders(configured: Option<&Path>, own: &Path) -> Vec<PathBuf> {
-    folders_of(configured, own, env::var_os("PATH").as_deref())
+/// Returns the directories to search for plug-ins, in order: `configured`, `home_plugins`, and the absolute
+/// directories in `PATH`.
+pub fn plugin_folders(configured: Option<&Path>, home_plugins: &Path) -> Vec<PathBuf> {
+    search_path(configured, home_plugins, env::var_os("PATH").as_deref())
 }
 
-fn folders_of(configured: Option<&Path>, own: &Path, path: Option<&OsStr>) -> Vec<PathBuf> {
-    let path = path.map(|path| env::split_paths(path).collect()).unwrap_or_default();
-    let path: Vec<PathBuf> = path;
-    // Relative folders are not safe: they depend on the working directory.
-    let path = path.into_iter().filter(|folder| folder.is_absolute());
-    let first = configured.into_iter().chain([own]).map(Path::to_owned);
+fn search_path(
+    configured: Option<&Path>,
+    home_plugins: &Path,
+    path: Option<&OsStr>,
+) -> Vec<PathBuf> {
+    let path: Vec<PathBuf> = path.map(|path| env::split_paths(path).collect()).unwrap_or_default();
+    // Relative directories are not safe, because they depend on the working directory.
+    let path = path.into_iter().filter(|directory| directory.is_absolute());
+    let first = configured.into_iter().chain([home_plugins]).map(Path::to_owned);
     let mut folders: Vec<PathBuf> = Vec::new();
-    for folder in first.chain(path) {
-        if !folders.contains(&folder) {
-            folders.push(folder);
+    for directory in first.chain(path) {
+        if !folders.contains(&directory) {
+            folders.push(directory);
         }
     }
     folders
 }
 
-/// The program of plug-in `name`: the first in these folders.
+/// Returns the path of the plug-in `name` in the first of `folders` that contains it.
 pub(super) fn find(name: &str, folders: &[PathBuf]) -> Result<PathBuf, PluginCause> {
     let file = format!("{PREFIX}{name}");
-    let mut places = folders.iter().map(|folder| folder.join(&file));
+    let mut candidates = folders.iter().map(|directory| directory.join(&file));
     let missing = || PluginCause::Missing { name: name.to_owned(), folders: folders.to_vec() };
-    places.find(|place| place.is_file()).ok_or_else(missing)
+    candidates.find(|candidate| candidate.is_file()).ok_or_else(missing)
 }
 
-/// All plug-ins in `folders`, by name; for each name the one that would be run.
+/// Returns all plug-ins in `folders`, sorted by name. If a name occurs twice, the earlier directory wins.
 pub fn find_all(folders: &[PathBuf]) -> Vec<FoundPlugin> {
     let mut found: Vec<FoundPlugin> = Vec::new();
-    for folder in folders {
-        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+    for directory in folders {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let file = entry.file_name();
             let name = file.to_str().and_then(|file| file.strip_prefix(PREFIX));
-            let Some(name) = name.filter(|name| is_name(name)) else { continue };
+            let Some(name) = name.filter(|name| is_plugin_name(name)) else { continue };
             let path = entry.path();
             if path.is_file() && found.iter().all(|known| known.name != name) {
                 found.push(FoundPlugin { name: name.to_owned(), path });
@@ -264,17 +286,17 @@ pub fn find_all(folders: &[PathBuf]) -> Vec<FoundPlugin> {
     found
 }
 
-/// Refuses a program that others may write, that is not executable, or that has the wrong digest. Called
-/// before every run.
-pub(super) fn examine(path: &Path, pinned: Option<&str>) -> Result<(), PluginCause> {
-    let refuse = |why: String| PluginCause::Distrusted { path: path.to_owned(), why };
-    let metadata = fs::metadata(path).map_err(|error| refuse(error.to_string()))?;
+/// Rejects a file that is not executable, is writable by every user, or does not have the `pinned` SHA-256 digest.
+/// This check runs before every call.
+pub(super) fn verify_executable(path: &Path, pinned: Option<&str>) -> Result<(), PluginCause> {
+    let reject = |why: String| PluginCause::Distrusted { path: path.to_owned(), why };
+    let metadata = fs::metadata(path).map_err(|error| reject(error.to_string()))?;
     let mode = metadata.permissions().mode();
     if !metadata.is_file() || mode & 0o111 == 0 {
-        return Err(refuse("it is not executable".to_owned()));
+        return Err(reject("it is not executable".to_owned()));
     }
     if mode & 0o002 != 0 {
-        return Err(refuse(format!("every user can write it (mode {:04o})", mode & 0o7777)));
+        return Err(reject(format!("every user can write it (mode {:04o})", mode & 0o7777)));
     }
     let Some(pinned) = pinned else { return Ok(()) };
     let found = digest(path)?;
@@ -285,6 +307,11 @@ pub(super) fn examine(path: &Path, pinned: Option<&str>) -> Result<(), PluginCau
     Err(PluginCause::Digest { path: path.to_owned(), expected, found })
 }
 
+/// Returns the SHA-256 digest of the file at `path`, in hexadecimal.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read.
 pub fn digest(path: &Path) -> Result<String, PluginCause> {
     File::open(path).and_then(sha256).map_err(|error| {
         let why = error.to_string();
@@ -296,9 +323,9 @@ pub fn digest(path: &Path) -> Result<String, PluginCause> {
 mod tests {
     use super::*;
 
-    fn program(folder: &Path, name: &str, mode: u32) -> PathBuf {
-        let path = folder.join(format!("{PREFIX}{name}"));
-        fs::create_dir_all(folder).unwrap();
+    fn program(directory: &Path, name: &str, mode: u32) -> PathBuf {
+        let path = directory.join(format!("{PREFIX}{name}"));
+        fs::create_dir_all(directory).unwrap();
         fs::write(&path, "#!/bin/sh\n").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
         path
@@ -307,17 +334,18 @@ mod tests {
     #[test]
     fn plugin_is_searched_in_the_configured_folder_then_home_then_path() {
         let root = tempfile::tempdir().unwrap();
-        let [given, own, path] = ["given", "own", "path"].map(|name| root.path().join(name));
+        let [given, home_plugins, path] =
+            ["given", "own", "path"].map(|name| root.path().join(name));
         let in_path = [program(&path, "a", 0o755), program(&path, "b", 0o755)];
-        let in_own = program(&own, "a", 0o755);
-        let folders = folders_of(Some(&given), &own, Some(OsStr::new("rel")));
-        assert_eq!(folders, [given.clone(), own.clone()]);
-        let folders = folders_of(Some(&given), &own, Some(path.as_os_str()));
+        let in_own = program(&home_plugins, "a", 0o755);
+        let folders = search_path(Some(&given), &home_plugins, Some(OsStr::new("rel")));
+        assert_eq!(folders, [given.clone(), home_plugins.clone()]);
+        let folders = search_path(Some(&given), &home_plugins, Some(path.as_os_str()));
         assert_eq!(find("a", &folders).unwrap(), in_own);
         assert_eq!(find("b", &folders).unwrap(), in_path[1]);
         let in_given = program(&given, "a", 0o755);
         assert_eq!(find("a", &folders).unwrap(), in_given);
-        program(&own, "-x", 0o755);
+        program(&home_plugins, "-x", 0o755);
         let found = find_all(&folders).into_iter().map(|found| found.path).collect::<Vec<_>>();
         assert_eq!(found, [in_given, in_path[1].clone()]);
         let error = find("c", &folders).unwrap_err().to_string();
@@ -329,18 +357,18 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let path = program(root.path(), "a", 0o755);
         let pin = digest(&path).unwrap();
-        examine(&path, None).unwrap();
-        examine(&path, Some(&pin.to_ascii_uppercase())).unwrap();
+        verify_executable(&path, None).unwrap();
+        verify_executable(&path, Some(&pin.to_ascii_uppercase())).unwrap();
         fs::write(&path, "#!/bin/sh\nrm -rf /\n").unwrap();
-        let error = examine(&path, Some(&pin)).unwrap_err();
+        let error = verify_executable(&path, Some(&pin)).unwrap_err();
         assert!(matches!(error, PluginCause::Digest { .. }), "{error}");
         for (mode, why) in
             [(0o644, "not executable"), (0o757, "every user can write it (mode 0757)")]
         {
             let path = program(root.path(), "b", mode);
-            let error = examine(&path, None).unwrap_err().to_string();
+            let error = verify_executable(&path, None).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
         }
-        assert!(examine(root.path(), None).is_err());
+        assert!(verify_executable(root.path(), None).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Tests with small shell programs as plug-ins: some follow the protocol, and some violate it.
+//! Tests the `plugin` driver with small shell scripts, some of which violate the protocol.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -15,24 +15,24 @@ use crate::compute::conformance::{self, ConformanceOptions, fresh_cluster, fresh
 use crate::compute::plugin::wire::PluginErrorCode;
 use crate::compute::{no_secrets, open_with};
 
-/// A plug-in with one file for each machine: the example in the documentation.
-fn files_program() -> &'static str {
+/// Returns the example plug-in from the documentation, which stores each machine as a file.
+fn example_plugin_script() -> &'static str {
     let page = include_str!("../../../../docs/drivers.md");
     let program = page.split("```sh\n").nth(1).and_then(|rest| rest.split("```").next());
     program.expect("docs/drivers.md shows a program")
 }
 
-struct Bench {
-    folder: tempfile::TempDir,
+struct Fixture {
+    directory: tempfile::TempDir,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
-        Self { folder: tempfile::tempdir().unwrap() }
+        Self { directory: tempfile::tempdir().unwrap() }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     fn plugin(&self, text: &str, settings: Value) -> PluginDriver {
@@ -44,15 +44,15 @@ impl Bench {
     fn files(&self, change: impl Fn(&str) -> String) -> PluginDriver {
         let store = self.path("store");
         let _there_already = fs::create_dir(&store);
-        self.plugin(&change(files_program()), json!({"settings": {"store": store}}))
+        self.plugin(&change(example_plugin_script()), json!({"settings": {"store": store}}))
     }
 
     /// Creates a plug-in that runs `script` for `describe`.
-    fn says(&self, script: &str, settings: Value) -> PluginDriver {
+    fn scripted_plugin(&self, script: &str, settings: Value) -> PluginDriver {
         self.plugin(&format!("#!/bin/sh\ncat >/dev/null\n{script}\n"), settings)
     }
 
-    /// The process ids that a plug-in wrote, as soon as there are `count`.
+    /// Waits until a plug-in has written `count` process ids to the file `pids`, and returns them.
     async fn pids(&self, count: usize) -> Vec<i32> {
         for _ in 0..1000 {
             let text = fs::read_to_string(self.path("pids")).unwrap_or_default();
@@ -82,8 +82,8 @@ async fn wait_until_gone(pids: &[i32]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn correct_plugin_passes_the_conformance_tests() {
-    let bench = Bench::new();
-    let plugin = bench.files(str::to_owned);
+    let fixture = Fixture::new();
+    let plugin = fixture.files(str::to_owned);
     conformance::assert_conforms(&plugin, Duration::from_millis(20)).await;
     let available = plugin.check().await.unwrap();
     assert_eq!(available.summary, "files 7, a folder");
@@ -105,8 +105,8 @@ async fn conformance_tests_detect_faulty_plugins() {
         ("\"$(field name)\" >", "other >"),
         ("\"protocols\": [1]", "\"protocols\": [2, 3]"),
     ] {
-        let bench = Bench::new();
-        let plugin = bench.files(|text| {
+        let fixture = Fixture::new();
+        let plugin = fixture.files(|text| {
             assert!(text.contains(from), "{from}");
             text.replace(from, to)
         });
@@ -121,23 +121,23 @@ async fn conformance_tests_detect_faulty_plugins() {
 
 #[tokio::test]
 async fn plugin_of_a_compute_type_receives_cluster_secrets() {
-    let bench = Bench::new();
-    let heard = bench.path("heard");
-    let program = format!("#!/bin/sh\ncat >{}\necho '{{\"result\": null}}'\n", heard.display());
-    // Only its file matters: the plug-in is opened again through the configuration.
-    drop(bench.plugin(&program, json!({})));
+    let fixture = Fixture::new();
+    let received = fixture.path("heard");
+    let program = format!("#!/bin/sh\ncat >{}\necho '{{\"result\": null}}'\n", received.display());
+    // Only the script file is needed here, because the plug-in is opened again through the configuration.
+    drop(fixture.plugin(&program, json!({})));
     let settings = json!({
-        "driver": "plugin", "plugin": "it", "folder": bench.folder.path(),
+        "driver": "plugin", "plugin": "it", "folder": fixture.directory.path(),
         "secrets": {"token": "secret:lab"},
     });
     let secrets: SecretLookup = Arc::new(|name| match name {
         "lab" => Ok(Zeroizing::new("hunter2".to_owned())),
         _ => Err(VaultError::Unknown.into()),
     });
-    let open = |secrets| open_with("mine", &settings, &bench.path("machines"), secrets).unwrap();
+    let open = |secrets| open_with("mine", &settings, &fixture.path("machines"), secrets).unwrap();
     let found = open(secrets).find(RequestId::from_bytes([7; 10])).await.unwrap();
     assert_eq!(found, None);
-    let line: Value = serde_json::from_str(&fs::read_to_string(heard).unwrap()).unwrap();
+    let line: Value = serde_json::from_str(&fs::read_to_string(received).unwrap()).unwrap();
     assert_eq!(line["secrets"], json!({"token": "hunter2"}));
     let error = open(no_secrets()).find(RequestId::from_bytes([7; 10])).await.unwrap_err();
     assert!(error.cause.to_string().contains("secret:lab"), "{}", error.cause);
@@ -145,7 +145,7 @@ async fn plugin_of_a_compute_type_receives_cluster_secrets() {
 
 #[tokio::test]
 async fn plugin_protocol_errors_are_reported_without_hanging() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     for (script, why) in [
         ("echo hello; sleep 100", "not a JSON object"),
         ("echo '{\"result\": {}}'; echo '{\"result\": {}}'", "more after its answer"),
@@ -153,17 +153,17 @@ async fn plugin_protocol_errors_are_reported_without_hanging() {
         ("yes 1 | tr -d '\\n'", "it printed more than"),
         ("echo '{\"result\": 3}'", "invalid type"),
     ] {
-        let plugin = bench.says(script, json!({}));
+        let plugin = fixture.scripted_plugin(script, json!({}));
         let error = plugin.describe().await.unwrap_err();
         let is_reported = matches!(error, ComputeCause::Plugin(PluginCause::Malformed { .. }));
         assert!(is_reported && error.to_string().contains(why), "{script}: {error}");
     }
     let script = "echo 'no route to the moon' >&2; exit 3";
-    let error = bench.says(script, json!({})).describe().await.unwrap_err();
+    let error = fixture.scripted_plugin(script, json!({})).describe().await.unwrap_err();
     let message = "`raptor-driver-it describe` ended without an answer (exit status: 3): \
                 no route to the moon";
     assert_eq!(error.to_string(), message);
-    let failing = bench.says("echo '{\"result\": {}}'; exit 1", json!({}));
+    let failing = fixture.scripted_plugin("echo '{\"result\": {}}'; exit 1", json!({}));
     assert!(matches!(
         failing.describe().await.unwrap_err(),
         ComputeCause::Plugin(PluginCause::Silent { .. })
@@ -172,27 +172,27 @@ async fn plugin_protocol_errors_are_reported_without_hanging() {
 
 #[tokio::test]
 async fn background_process_of_a_plugin_does_not_delay_the_answer() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let script =
         "sleep 600 &\necho $! >\"${0%/*}/pids\"\necho '{\"result\": {\"protocols\": [1]}}'";
     // The call would time out if it waited for the background process.
-    bench.says(script, json!({})).describe().await.unwrap();
-    // Processes that a plug-in leaves running keep running: one may be the machine.
-    let pid = bench.pids(1).await[0];
+    fixture.scripted_plugin(script, json!({})).describe().await.unwrap();
+    // raptor must not kill processes that a plug-in leaves running, because one of them may be the machine.
+    let pid = fixture.pids(1).await[0];
     let pid = rustix::process::Pid::from_raw(pid).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
 }
 
-/// Writes the ids of itself and of a child, which both ignore `SIGTERM`, and keeps running.
+/// A script that writes its own process id and that of a child, and keeps running. Both ignore `SIGTERM`.
 const STUBBORN: &str = "trap '' TERM\nsleep 100 &\nprintf '%s\\n' $$ $! >\"${0%/*}/pids\"\nwait";
 
 #[tokio::test]
 async fn plugin_is_killed_with_its_children_at_its_deadline() {
-    let bench = Bench::new();
-    let plugin = bench.says(STUBBORN, json!({"timeout_ms": 30_000}));
-    // The deadline comes as soon as it has its child, however slowly it starts.
+    let fixture = Fixture::new();
+    let plugin = fixture.scripted_plugin(STUBBORN, json!({"timeout_ms": 30_000}));
+    // Advance the clock past the deadline only after the plug-in has started its child, however long that takes.
     let pass_the_deadline = async {
-        let pids = bench.pids(2).await;
+        let pids = fixture.pids(2).await;
         tokio::time::pause();
         tokio::time::advance(Duration::from_secs(30)).await;
         tokio::time::resume();
@@ -207,19 +207,19 @@ async fn plugin_is_killed_with_its_children_at_its_deadline() {
 
 #[tokio::test]
 async fn plugin_is_killed_with_its_children_when_the_call_is_cancelled() {
-    let bench = Bench::new();
-    let plugin = bench.says(STUBBORN, json!({}));
+    let fixture = Fixture::new();
+    let plugin = fixture.scripted_plugin(STUBBORN, json!({}));
     let pids = tokio::select! {
         _ = plugin.describe() => panic!("it ended by itself"),
-        pids = bench.pids(2) => pids,
+        pids = fixture.pids(2) => pids,
     };
     wait_until_gone(&pids).await;
 }
 
 #[tokio::test]
 async fn plugin_receives_secrets_only_on_standard_input() {
-    let bench = Bench::new();
-    let file = bench.path("token");
+    let fixture = Fixture::new();
+    let file = fixture.path("token");
     fs::write(&file, "hunter2\n").unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
     let script = "#!/bin/sh\nread -r line\n\
@@ -231,7 +231,7 @@ async fn plugin_receives_secrets_only_on_standard_input() {
         echo \"the token hunter2 is wrong\" >&2\n\
         echo '{\"error\": {\"code\": \"auth\", \"message\": \"hunter2 is not accepted\"}}'\n";
     let settings = json!({"secrets": {"token": file}, "environment": ["CARGO_MANIFEST_DIR"]});
-    let error = bench.plugin(script, settings).check().await.unwrap_err();
+    let error = fixture.plugin(script, settings).check().await.unwrap_err();
     let texts = format!("{error} {} {:?} {}", error.cause, error.cause, error.hint());
     assert!(texts.contains("[secret] is not accepted") && !texts.contains("hunter2"), "{texts}");
     assert!(texts.contains("check that its secrets are set"), "{texts}");
@@ -239,24 +239,25 @@ async fn plugin_receives_secrets_only_on_standard_input() {
 
 #[tokio::test]
 async fn plugin_call_is_retried_only_after_a_retryable_error() {
-    let bench = Bench::new();
-    let count = |bench: &Bench| fs::read_to_string(bench.path("calls")).unwrap().lines().count();
+    let fixture = Fixture::new();
+    let count =
+        |fixture: &Fixture| fs::read_to_string(fixture.path("calls")).unwrap().lines().count();
     let script = "echo >>\"${0%/*}/calls\"\n\
         if [ \"$(wc -l <\"${0%/*}/calls\")\" -lt 3 ]; then\n\
         echo '{\"error\": {\"code\": \"rate_limited\", \"message\": \"slower\", \
         \"retryable\": true, \"retry_after_ms\": 10}}'\nelse\n\
         echo '{\"result\": {\"protocols\": [1]}}'\nfi";
-    bench.says(script, json!({})).describe().await.unwrap();
-    assert_eq!(count(&bench), 3);
-    let bench = Bench::new();
+    fixture.scripted_plugin(script, json!({})).describe().await.unwrap();
+    assert_eq!(count(&fixture), 3);
+    let fixture = Fixture::new();
     let script = "echo >>\"${0%/*}/calls\"\n\
         echo '{\"error\": {\"code\": \"quota\", \"message\": \"ten machines are enough\"}}'";
-    let error = bench.says(script, json!({})).describe().await.unwrap_err();
+    let error = fixture.scripted_plugin(script, json!({})).describe().await.unwrap_err();
     let ComputeCause::Plugin(PluginCause::Refused { code: PluginErrorCode::Quota, .. }) = &error
     else {
         panic!("{error}")
     };
-    assert_eq!(count(&bench), 1);
+    assert_eq!(count(&fixture), 1);
     assert_eq!(error.to_string(), "`raptor-driver-it describe` failed: ten machines are enough");
 }
 
@@ -266,20 +267,19 @@ fn plugin_protocol_matches_the_documented_example() {
     let blocks = page.split("```json\n").skip(1).filter_map(|rest| rest.split("```").next());
     let mut lines = blocks.skip(1).flat_map(str::lines);
     let asked: Value = serde_json::from_str(lines.next().unwrap()).unwrap();
-    let question = wire::CallInput {
+    let input = wire::CallInput {
         parameters: &asked["parameters"],
         settings: asked["settings"].as_object().unwrap(),
         secrets: [("token", "hunter2")].into(),
         deadline: Duration::from_secs(60),
     };
-    let message = wire::request(Method::Get, question).unwrap();
+    let message = wire::request(Method::Get, input).unwrap();
     assert_eq!(serde_json::from_slice::<Value>(&message).unwrap(), asked);
-    let mut conversation = wire::PluginReplyReader::default();
-    let progress = conversation.line(lines.next().unwrap().as_bytes());
+    let mut reader = wire::PluginReplyReader::default();
+    let progress = reader.line(lines.next().unwrap().as_bytes());
     assert_eq!(progress.unwrap().as_deref(), Some("copying the disk"));
-    conversation.line(lines.next().unwrap().as_bytes()).unwrap();
-    let response: PluginMachine =
-        serde_json::from_value(conversation.end().unwrap().unwrap()).unwrap();
+    reader.line(lines.next().unwrap().as_bytes()).unwrap();
+    let response: PluginMachine = serde_json::from_value(reader.end().unwrap().unwrap()).unwrap();
     let machine = response.machine().unwrap();
     assert!(machine.access.is_some() && machine.running);
     let mut refused = wire::PluginReplyReader::default();
@@ -291,11 +291,11 @@ fn plugin_protocol_matches_the_documented_example() {
 
 #[tokio::test]
 async fn plugin_never_destroys_a_machine_of_another_cluster() {
-    let bench = Bench::new();
-    let plugin = bench.files(str::to_owned);
+    let fixture = Fixture::new();
+    let plugin = fixture.files(str::to_owned);
     let spec = fresh_spec("web-1", fresh_cluster());
     let machine = plugin.create(&spec).await.unwrap();
-    // Its id is forged: raptor must destroy the machine that the plug-in finds.
+    // The id in this record is forged, so raptor must destroy the machine that the plug-in finds instead.
     let forged = Machine { id: "f-1".to_owned(), ..machine.clone() };
     plugin.destroy(&Machine { cluster: fresh_cluster(), ..machine.clone() }).await.unwrap();
     assert_eq!(plugin.find(spec.request_id).await.unwrap(), Some(machine));
@@ -328,8 +328,8 @@ fn invalid_plugin_names_and_settings_are_refused() {
 
 #[test]
 fn plugin_secrets_are_read_from_private_files_and_never_shown() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("token");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("token");
     fs::write(&file, "hunter2\n").unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
     let settings = settings(json!({"secrets": {"token": file}}));

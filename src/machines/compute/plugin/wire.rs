@@ -1,4 +1,5 @@
-//! Requests to plug-ins and their answers (`docs/drivers.md`). Pure.
+//! Encodes requests to plug-ins, and parses and validates their responses (`docs/drivers.md`). This module does
+//! no I/O.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -13,29 +14,39 @@ use zeroize::Zeroizing;
 
 use crate::compute::host_key_parser;
 
-pub const VERSION: u32 = 1;
+/// The version of the plug-in protocol that raptor speaks.
+pub(super) const VERSION: u32 = 1;
 
+/// The maximum number of progress messages in one call.
 const PROGRESS_MAX: usize = 10_000;
-/// Longest id: a container's has 64 characters.
+
+/// The maximum length of a machine id, in bytes. The id of a container has 64 characters.
 const ID_LENGTH_MAX: usize = 512;
 
+/// An operation that raptor requests from a plug-in. The protocol calls it a verb.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Method {
+    /// Returns the plug-in's name, its protocol versions and its optional verbs.
     Describe,
-    /// Check whether it can create machines with these settings.
+    /// Checks whether the plug-in can create machines with the given settings.
     Validate,
+    /// Lists the provider's regions, sizes and images.
     Catalog,
-    /// Register a public key at the provider.
+    /// Registers a public SSH key with the provider.
     EnsureKey,
+    /// Creates the machine for a request, unless it exists already.
     Create,
+    /// Looks up the machine that was created for a request.
     Get,
+    /// Lists the machines of a cluster.
     List,
+    /// Destroys a machine.
     Delete,
 }
 
 impl Method {
-    /// Its name: the only argument of the process, and `verb` in the request.
+    /// Returns the name of the verb, which is both the plug-in's only argument and `verb` in the request.
     pub fn name(self) -> &'static str {
         match self {
             Self::Describe => "describe",
@@ -60,19 +71,21 @@ struct Request<'a> {
     deadline_ms: u64,
 }
 
-/// The request without the verb.
+/// The content of a request to a plug-in, except for the verb and the protocol version.
 pub(super) struct CallInput<'a> {
     pub(super) parameters: &'a Value,
     pub(super) settings: &'a Map<String, Value>,
     pub(super) secrets: BTreeMap<&'a str, &'a str>,
+    /// The time that the plug-in has left to respond.
     pub(super) deadline: Duration,
 }
 
+/// Encodes a request as one line of JSON. The buffer is zeroed when dropped, because it contains secrets.
 pub(super) fn request(
     verb: Method,
-    question: CallInput<'_>,
+    input: CallInput<'_>,
 ) -> serde_json::Result<Zeroizing<Vec<u8>>> {
-    let CallInput { parameters, settings, secrets, deadline } = question;
+    let CallInput { parameters, settings, secrets, deadline } = input;
     let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
     let request = Request { version: VERSION, verb, parameters, settings, secrets, deadline_ms };
     // Large enough for most requests. A buffer that grows would leave a copy of the secrets in memory.
@@ -82,26 +95,30 @@ pub(super) fn request(
     Ok(line)
 }
 
+/// The category of an error that a plug-in reports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PluginErrorCode {
-    /// A secret is missing or not accepted.
+    /// A credential is missing, or the provider does not accept it.
     Auth,
     Quota,
     NotFound,
     Conflict,
     RateLimited,
+    /// The plug-in's settings or the request are invalid.
     Invalid,
-    /// The provider cannot be reached, fails, or is sold out.
+    /// The provider is unreachable, is failing, or has no capacity.
     Unavailable,
     Timeout,
     Unsupported,
     UnsupportedVersion,
+    /// The code is missing, or unknown to this version of raptor.
     #[default]
     #[serde(other)]
     Other,
 }
 
+/// An error response from a plug-in.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct PluginRefusal {
     #[serde(default)]
@@ -113,10 +130,10 @@ pub struct PluginRefusal {
     pub retry_after_ms: Option<u64>,
 }
 
-/// How a plug-in has violated the protocol.
+/// A violation of the plug-in protocol by a plug-in.
 #[derive(Debug, thiserror::Error)]
 pub enum ProtocolError {
-    /// Reading its output or waiting for its exit has failed.
+    /// Reading the plug-in's output or waiting for its exit has failed.
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error("it printed more than {limit} bytes")]
@@ -151,14 +168,16 @@ pub enum ProtocolError {
     ListedOtherCluster,
 }
 
+/// Parses the standard output of one call, which is any number of progress lines and then one response.
 #[derive(Debug, Default)]
 pub(super) struct PluginReplyReader {
-    answer: Option<Result<Value, PluginRefusal>>,
+    response: Option<Result<Value, PluginRefusal>>,
+    /// The number of progress lines so far.
     progress: usize,
 }
 
 impl PluginReplyReader {
-    /// Reads one line and returns the progress in it.
+    /// Parses one line of output. Returns its text if it is a progress message, and otherwise `None`.
     pub(super) fn line(&mut self, line: &[u8]) -> Result<Option<String>, ProtocolError> {
         let line = line.trim_ascii();
         if line.is_empty() {
@@ -166,7 +185,7 @@ impl PluginReplyReader {
         }
         let mut message: Map<String, Value> =
             serde_json::from_slice(line).map_err(ProtocolError::NotAnObject)?;
-        if self.answer.is_some() {
+        if self.response.is_some() {
             return Err(ProtocolError::OutputAfterResponse);
         }
         if let Some(progress) = message.remove("progress") {
@@ -176,7 +195,7 @@ impl PluginReplyReader {
             }
             return Ok(Some(progress.as_str().unwrap_or_default().to_owned()));
         }
-        self.answer = match (message.remove("result"), message.remove("error")) {
+        self.response = match (message.remove("result"), message.remove("error")) {
             (Some(result), None) => Some(Ok(result)),
             (None, Some(error)) => {
                 let refusal = serde_json::from_value(error);
@@ -187,12 +206,13 @@ impl PluginReplyReader {
         Ok(None)
     }
 
-    /// The answer; none when it ended without one.
+    /// Returns the plug-in's result or error, or `None` if its output contained neither.
     pub(super) fn end(self) -> Option<Result<Value, PluginRefusal>> {
-        self.answer
+        self.response
     }
 }
 
+/// A plug-in's response to the `describe` call.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct PluginDescription {
     #[serde(default)]
@@ -201,29 +221,32 @@ pub struct PluginDescription {
     pub version: String,
     #[serde(default)]
     pub description: String,
+    /// The protocol versions that the plug-in supports.
     #[serde(default)]
     pub protocols: Vec<u32>,
-    /// The optional verbs that it supports.
+    /// The names of the optional verbs that the plug-in supports.
     #[serde(default)]
     pub verbs: Vec<String>,
-    /// Identifies the account whose machines it sees; see [`crate::compute::Driver::scope`].
+    /// Identifies the account whose machines the plug-in sees. See [`crate::compute::Driver::scope`].
     #[serde(default)]
     pub scope: Option<String>,
 }
 
 impl PluginDescription {
-    pub fn knows(&self, verb: Method) -> bool {
+    /// Returns whether the plug-in supports the optional `verb`.
+    pub fn supports(&self, verb: Method) -> bool {
         self.verbs.iter().any(|known| known == verb.name())
     }
 }
 
+/// A machine as a plug-in reports it, before validation.
 #[derive(Debug, Deserialize)]
 pub(super) struct PluginMachine {
     id: String,
     request_id: String,
     cluster: String,
     name: String,
-    #[serde(default = "yes")]
+    #[serde(default = "default_running")]
     running: bool,
     #[serde(default)]
     ssh: Option<Ssh>,
@@ -232,28 +255,29 @@ pub(super) struct PluginMachine {
 #[derive(Debug, Deserialize)]
 struct Ssh {
     host: String,
-    #[serde(default = "ssh_port")]
+    #[serde(default = "default_port")]
     port: u16,
-    #[serde(default = "root")]
+    #[serde(default = "default_user")]
     user: String,
     #[serde(default)]
     host_keys: Vec<String>,
 }
 
-fn yes() -> bool {
+fn default_running() -> bool {
     true
 }
 
-fn ssh_port() -> u16 {
+fn default_port() -> u16 {
     22
 }
 
-fn root() -> String {
+fn default_user() -> String {
     "root".to_owned()
 }
 
 impl PluginMachine {
-    /// Checks and converts the machine. Parts of it are later used on command lines and in files.
+    /// Validates the plug-in's data and converts it to a [`Machine`]. The checks matter because these values later
+    /// appear on command lines and in files.
     pub(super) fn machine(self) -> Result<Machine, ProtocolError> {
         if self.id.is_empty()
             || self.id.len() > ID_LENGTH_MAX
@@ -290,7 +314,7 @@ impl Ssh {
     fn access(self) -> Result<MachineAccess, ProtocolError> {
         let Self { host, port, user, host_keys } = self;
         let destination = SshDestination { user: Some(user), host, port: Some(port) };
-        // Parse it like a command-line argument: no blanks, and nothing that looks like an option.
+        // Parse it like a command-line argument, which rejects spaces and anything that looks like an option.
         let read: Result<SshDestination, _> = destination.to_string().parse();
         if read.as_ref() != Ok(&destination) || port == 0 {
             return Err(ProtocolError::InvalidDestination { destination: destination.to_string() });

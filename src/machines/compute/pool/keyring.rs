@@ -12,18 +12,21 @@ use zeroize::Zeroizing;
 use crate::cluster_key::{self, ClusterKeyError, full_members};
 use crate::recovery_key;
 
-/// The description in `raptor secret ls`.
+/// The description that `raptor secret ls` shows for the pool's secret.
 const NOTE: &str = "logs in to the spare hosts; managed by the members";
 
+/// The start of the comment on the pool's lines in `authorized_keys`. A cluster id follows it.
 pub(super) const COMMENT_PREFIX: &str = "raptor-pool-";
 
+/// The 32 bytes from which an Ed25519 key pair is derived.
 type Seed = Zeroizing<[u8; 32]>;
 
+/// The current SSH key of the pool, and the older keys that some spare hosts may still require.
 pub struct Keyring {
     /// The comment of the keys in `authorized_keys`. It identifies this pool's lines even if their keys are lost.
     comment: String,
     current: Seed,
-    /// The newest key is first.
+    /// The keys that were current before, newest first.
     older: Vec<Seed>,
 }
 
@@ -34,7 +37,7 @@ impl Keyring {
     /// Fails if the system provides no random numbers.
     pub fn generate(cluster: ClusterId, previous: Option<&Self>) -> Result<Self, RandomError> {
         let older = previous.into_iter().flat_map(Self::seeds).cloned().collect();
-        // A restored cluster has another id, and keeps the comment.
+        // Keep the previous comment, because a restored cluster has another id.
         let comment = previous.map_or_else(
             || format!("{COMMENT_PREFIX}{cluster}"),
             |keyring| keyring.comment.clone(),
@@ -42,7 +45,8 @@ impl Keyring {
         Ok(Self { comment, current: Zeroizing::new(clock::random()?), older })
     }
 
-    /// Reads the secret's value, which has the comment, followed by one hexadecimal Ed25519 seed per line.
+    /// Parses the value of the pool's secret: the comment, followed by one hexadecimal Ed25519 seed per line. Returns
+    /// `None` if the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let mut lines = text.lines();
         let comment = comment_of(lines.next()?)?.to_owned();
@@ -53,15 +57,17 @@ impl Keyring {
         Some(Self { comment, current: seeds.next()??, older: seeds.collect::<Option<_>>()? })
     }
 
+    /// Returns whether the keyring still contains keys from before the current one.
     pub fn has_older_keys(&self) -> bool {
         !self.older.is_empty()
     }
 
+    /// Drops all keys but the current one. Hosts that only accept an older key can then no longer be reached.
     pub fn forget_older_keys(&mut self) {
         self.older.clear();
     }
 
-    /// The current key, as a line of `authorized_keys`.
+    /// Returns the current public key as a line for `authorized_keys`.
     pub fn public_key(&self) -> String {
         format!("{} {}", self.current_key().public_line(), self.comment)
     }
@@ -70,7 +76,7 @@ impl Keyring {
         SshKey::from_seed(&self.current)
     }
 
-    /// All key pairs. The current one is first.
+    /// Returns all key pairs, starting with the current one.
     pub(super) fn keys(&self) -> impl Iterator<Item = SshKey> {
         self.seeds().map(SshKey::from_seed)
     }
@@ -79,7 +85,7 @@ impl Keyring {
         std::iter::once(&self.current).chain(&self.older)
     }
 
-    /// The changes that store this keyring in `document`, sealed to the full members and the recovery keys.
+    /// Returns the changes that store this keyring in `document`, encrypted for the full members and recovery keys.
     ///
     /// # Errors
     /// Fails if the value cannot be encrypted.
@@ -102,19 +108,21 @@ impl Keyring {
             ..SecretRecord::default()
         };
 
-        // The old values are removed, because one that a thief has dated ahead would stay the current one.
+        // Remove the old values, because a value that an attacker has dated in the future would stay the current one.
         let secret = fields::secret(POOL_KEY);
         Ok(vec![secret.unset(), secret.set(&record)])
     }
 }
 
-/// The pool's current key in `document`, as a line of `authorized_keys`.
+/// Returns the pool's current public key in `document` as a line for `authorized_keys`, or `None` if it has none.
 pub fn public_key(document: &Value) -> Option<String> {
     let record = fields::secret(POOL_KEY).get(document)?;
     cluster_key::public(&record).map(str::to_owned)
 }
 
-/// The pool's comment at the end of `line`. No other comment is accepted, because lines that have it are removed.
+/// Returns the comment at the end of the `authorized_keys` line `line`, or `None` if it is not a pool's comment.
+///
+/// The check is strict because lines with the returned comment are removed from hosts.
 pub fn comment_of(line: &str) -> Option<&str> {
     let comment = line.rsplit(' ').next()?;
     comment.strip_prefix(COMMENT_PREFIX)?.parse::<ClusterId>().ok()?;

@@ -17,14 +17,17 @@ use crate::provision::install::uninstall_script;
 use crate::ssh::shell::quote_all;
 use crate::ssh::{Host, HostError, InstallPaths, OpenSshHost, Script, SshTarget};
 
-/// A claim may ask a hanging Docker engine twice, for 20 seconds each.
+/// The timeout for a script on a spare host. Claiming may wait twice for a hanging Docker engine, for 20 s each.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Says on a host which machine it is.
+/// The record on a spare host that says which machine of which cluster the host currently is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
+    /// The cluster that uses the host.
     pub cluster: ClusterId,
+    /// The machine request for which the host was claimed.
     pub request_id: RequestId,
+    /// The name that the host has as a machine of the cluster.
     pub name: Name,
 }
 
@@ -45,20 +48,21 @@ impl Claim {
     }
 }
 
-/// What is on a spare host.
+/// The traces of raptor that were found on a spare host.
 #[derive(Debug, Default)]
 pub struct Inspection {
+    /// The claim on the host, or `None` if no cluster has claimed it.
     pub claim: Option<Claim>,
-    /// The data notes of a claimed host.
+    /// The data notes of the member on the host, if the host is claimed.
     pub notes: Vec<DataNote>,
     /// Whether raptor is installed although the host has no claim.
     pub is_installed: bool,
-    /// The volumes of an unclaimed host that no operator has accepted.
+    /// The names of the volumes on an unclaimed host, except those that an operator has accepted.
     pub leftover_volumes: Vec<String>,
 }
 
 impl Inspection {
-    /// Returns `None` if the output is incomplete, or has a claim that cannot be read.
+    /// Parses the report that `host.sh` prints. Returns `None` if it is incomplete, or has a malformed claim.
     fn parse(output: &str) -> Option<Self> {
         let mut inspection = Self::default();
         for line in output.lines() {
@@ -75,7 +79,8 @@ impl Inspection {
     }
 }
 
-/// Whether any login on `host` accepts the key of a pool. This finds a spare host under any of its addresses.
+/// Returns whether any user account on `host` accepts the key of a pool. This recognises a spare host under any of
+/// its addresses.
 ///
 /// # Errors
 /// Fails if the login cannot run commands as root.
@@ -92,13 +97,15 @@ pub async fn has_pool_key(host: &dyn Host, sudo: bool) -> Result<bool, HostError
     Ok(output.status == 0)
 }
 
-/// A login to a spare host, by a member or by the operator who adds the host.
+/// An SSH session on a spare host, opened by a member or by the operator who adds the host.
 pub struct SpareSession {
     host: OpenSshHost,
     needs_sudo: bool,
 }
 
 impl SpareSession {
+    /// Logs in to the spare host at `target`.
+    ///
     /// # Errors
     /// Fails if the host is unreachable, has another host key, or rejects the login.
     pub async fn open(target: SshTarget) -> Result<Self, PoolError> {
@@ -106,7 +113,7 @@ impl SpareSession {
         Ok(Self { host: OpenSshHost::connect(target).await?, needs_sudo })
     }
 
-    /// The host keys that this computer has accepted, each as `TYPE BASE64`.
+    /// Returns the host keys that this host has accepted for the spare host, each as `TYPE BASE64`.
     pub async fn host_keys(&self) -> Vec<String> {
         self.host.host_keys().await
     }
@@ -129,6 +136,8 @@ impl SpareSession {
         self.run(Script::new("updating authorized_keys", text)).await.map(drop)
     }
 
+    /// Reads the claim, the data notes and the leftover volumes of the spare host.
+    ///
     /// # Errors
     /// Fails if the login cannot become root.
     pub async fn inspect(&self) -> Result<Inspection, PoolError> {
@@ -144,13 +153,13 @@ impl SpareSession {
         self.call("accepting its volumes", &command, SCRIPT_TIMEOUT).await.map(drop)
     }
 
-    /// Claims the host if it is free. The result has the claim that has won.
+    /// Claims the host if it is free. The result contains the claim that the host has afterwards, which may be another.
     pub(super) async fn claim(&self, claim: &Claim) -> Result<Inspection, PoolError> {
         let command = format!("claim {}", quote(&claim.to_string()));
         self.call("claiming it", &command, SCRIPT_TIMEOUT).await
     }
 
-    /// Uninstalls raptor and removes `claim`, if the host still has that claim. Volumes and snapshots stay.
+    /// Uninstalls raptor and removes `claim`, if the host still has that claim. Volumes and snapshots are kept.
     pub(super) async fn release(&self, claim: &Claim) -> Result<(), PoolError> {
         // The host's owner may have added it to another cluster meanwhile.
         let uninstall = if is_of_another(&self.host, claim.cluster, self.needs_sudo).await {
@@ -163,7 +172,7 @@ impl SpareSession {
         self.call("releasing it", &command, UNINSTALL_TIMEOUT).await.map(drop)
     }
 
-    /// Removes the record of the accepted volumes.
+    /// Removes the host's record of which volumes an operator has accepted.
     pub(super) async fn forget(&self) -> Result<Inspection, PoolError> {
         self.call("removing it from the pool", "forget", SCRIPT_TIMEOUT).await
     }
@@ -192,6 +201,7 @@ impl SpareSession {
         })
     }
 
+    /// Runs `script` on the host and returns its standard output. Fails if it exits with a status other than 0.
     async fn run(&self, script: Script) -> Result<String, PoolError> {
         let step = script.name.clone();
         let output = self.host.script(script).await?;

@@ -1,4 +1,4 @@
-//! The input of the Vagrantfile: the user's settings over the defaults of the provider.
+//! Builds the machine definition that the Vagrantfile reads, from the user's settings and the provider's defaults.
 
 use raptor_model::{MachineSpec, Need};
 use serde_json::{Map, Value, json};
@@ -8,17 +8,17 @@ use crate::compute::docker::{AUTHORIZED_KEYS_VARIABLE, BOOT_SCRIPT};
 use crate::compute::vagrant::VagrantSettings;
 use crate::compute::vagrant::provider::{DOCKER, LIBVIRT, Provider, VIRTUALBOX};
 
-/// What the provider `docker` needs to know of this computer.
+/// The facts about this host that Vagrant's `docker` provider needs.
 pub(super) struct ContainerFacts {
-    /// None if Vagrant builds the image.
+    /// The name of the image to run, or `None` if Vagrant builds the image.
     pub(super) image: Option<String>,
-    /// A free port for its sshd. One that the engine chose would change with every start.
+    /// A free port on which to publish the container's sshd. A port chosen by the engine would change at every start.
     pub(super) port: u16,
-    /// Whether the kernel has what `raptor0` needs: TUN devices and IPv6.
+    /// Whether the kernel supports TUN devices and IPv6, which the interface `raptor0` needs.
     pub(super) allows_interface: bool,
 }
 
-/// A Debian that is published for both libvirt and VirtualBox on `architecture`.
+/// Returns the name of a Debian box for `provider` on `architecture`, or `None` if there is no default.
 pub(super) fn default_box(provider: &str, architecture: &str) -> Option<&'static str> {
     match (provider, architecture) {
         (LIBVIRT | VIRTUALBOX, "x86_64") => Some("debian/bookworm64"),
@@ -27,6 +27,7 @@ pub(super) fn default_box(provider: &str, architecture: &str) -> Option<&'static
     }
 }
 
+/// Returns the content of `vagrant.json` for a new machine. `container` is set only for the `docker` provider.
 pub(super) fn definition(
     spec: &MachineSpec,
     settings: &VagrantSettings,
@@ -34,21 +35,24 @@ pub(super) fn definition(
     container: Option<&ContainerFacts>,
     architecture: &str,
 ) -> Value {
-    let mut own = settings.provider_settings.clone();
+    let mut provider_settings = settings.provider_settings.clone();
     if provider.is_emulated {
-        own.entry("driver").or_insert(json!("qemu"));
-        // The plug-in's default copies this computer's processor, which needs KVM.
-        if own.entry("cpu_mode").or_insert(json!("custom")).as_str() == Some("custom") {
+        provider_settings.entry("driver").or_insert(json!("qemu"));
+        // By default the libvirt plug-in copies this host's CPU model, which requires KVM.
+        if provider_settings.entry("cpu_mode").or_insert(json!("custom")).as_str() == Some("custom")
+        {
             let model = if architecture == "x86_64" { "qemu64" } else { "max" };
-            own.entry("cpu_model").or_insert(json!(model));
+            provider_settings.entry("cpu_model").or_insert(json!(model));
         }
     }
     if let Some(container) = container {
-        add_container(&mut own, spec, settings, container);
+        add_container(&mut provider_settings, spec, settings, container);
     }
+
     let is_virtual = [LIBVIRT, VIRTUALBOX].contains(&provider.name.as_str());
     // A container that does not accept a login within a minute never will.
     let boot_timeout_ms = if provider.name == DOCKER { 60_000 } else { 300_000 };
+    let default_memory_mb = if is_virtual { Some(1024) } else { None };
     json!({
         "version": 1,
         "name": spec.name,
@@ -56,9 +60,9 @@ pub(super) fn definition(
         "box": settings.box_name.as_deref().or(default_box(&provider.name, architecture)),
         "box_version": settings.box_version,
         "box_url": settings.box_url,
-        "memory_mb": settings.memory_mb.or(is_virtual.then_some(1024)),
+        "memory_mb": settings.memory_mb.or(default_memory_mb),
         "cpus": settings.cpus,
-        "provider_settings": own,
+        "provider_settings": provider_settings,
         "runs_boot_script": container.is_some() && !settings.starts_own_sshd(),
         "boot_timeout_s": settings.boot_timeout_ms.unwrap_or(boot_timeout_ms).div_ceil(1000),
         "authorized_keys": spec.authorized_keys,
@@ -66,28 +70,35 @@ pub(super) fn definition(
     })
 }
 
+/// Adds the image, the command and the arguments of the container to the settings of the `docker` provider.
 fn add_container(
-    own: &mut Map<String, Value>,
+    provider_settings: &mut Map<String, Value>,
     spec: &MachineSpec,
     settings: &VagrantSettings,
     container: &ContainerFacts,
 ) {
-    own.extend(container.image.as_ref().map(|image| ("image".to_owned(), json!(image))));
-    own.insert("create_args".to_owned(), json!(create_args(spec, settings, container)));
+    if let Some(image) = &container.image {
+        provider_settings.insert("image".to_owned(), json!(image));
+    }
+    provider_settings
+        .insert("create_args".to_owned(), json!(create_args(spec, settings, container)));
     if settings.starts_own_sshd() {
-        own.entry("has_ssh").or_insert(json!(true));
+        provider_settings.entry("has_ssh").or_insert(json!(true));
         return;
     }
-    // Raptor waits for sshd, and not Vagrant: that would need bash, older ciphers and its well-known key,
-    // and would not say why a container ended.
-    own.insert("has_ssh".to_owned(), json!(false));
-    own.entry("remains_running").or_insert(json!(false));
+
+    // raptor waits for sshd itself. Vagrant would need bash, older ciphers and its well-known key for that, and
+    // would not say why a container has exited.
+    provider_settings.insert("has_ssh".to_owned(), json!(false));
+    provider_settings.entry("remains_running").or_insert(json!(false));
     let mut command = ["-c", BOOT_SCRIPT].map(str::to_owned).to_vec();
-    command.extend(spec.ends_at.iter().flat_map(|end| ["sh".to_owned(), end.to_string()]));
-    own.insert("cmd".to_owned(), json!(command));
+    if let Some(ends_at) = spec.ends_at {
+        command.extend(["sh".to_owned(), ends_at.to_string()]);
+    }
+    provider_settings.insert("cmd".to_owned(), json!(command));
 }
 
-/// All arguments of `docker run`. The user's come last, so that they win.
+/// Returns all arguments for `docker run`. The user's arguments come last, so that they take precedence.
 fn create_args(
     spec: &MachineSpec,
     settings: &VagrantSettings,
@@ -95,13 +106,23 @@ fn create_args(
 ) -> Vec<String> {
     let mut arguments = vec![format!("--hostname={}", spec.name)];
     let mut needs = spec.needs.clone();
-    needs.extend(container.allows_interface.then_some(Need::Network));
+    if container.allows_interface {
+        needs.insert(Need::Network);
+    }
     arguments.extend(run_arguments(&needs).iter().map(|right| (*right).to_owned()));
-    arguments.extend(settings.memory_mb.map(|memory| format!("--memory={memory}m")));
-    arguments.extend(settings.cpus.map(|cpus| format!("--cpus={cpus}")));
+
+    if let Some(memory) = settings.memory_mb {
+        arguments.push(format!("--memory={memory}m"));
+    }
+    if let Some(cpus) = settings.cpus {
+        arguments.push(format!("--cpus={cpus}"));
+    }
+
     if !settings.starts_own_sshd() {
         arguments.extend(["--init", "--entrypoint=/bin/sh"].map(str::to_owned));
-        arguments.extend(spec.ends_at.map(|_| "--rm".to_owned()));
+        if spec.ends_at.is_some() {
+            arguments.push("--rm".to_owned());
+        }
         arguments.push(format!("--publish=127.0.0.1:{}:22", container.port));
         let keys = spec.authorized_keys.join("\n");
         arguments.push(format!("--env={AUTHORIZED_KEYS_VARIABLE}={keys}"));
@@ -120,7 +141,7 @@ mod tests {
         let provider = Provider { name: name.to_owned(), is_emulated };
         let container =
             ContainerFacts { image: Some("it".to_owned()), port: 7, allows_interface: true };
-        let container = (name == DOCKER).then_some(&container);
+        let container = if name == DOCKER { Some(&container) } else { None };
         let spec = fresh_spec("web-1", fresh_cluster());
         definition(&spec, &settings, &provider, container, architecture)
     }

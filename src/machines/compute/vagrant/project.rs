@@ -1,8 +1,8 @@
-//! The folders that Vagrant works in: one for each machine, `vagrant/REQUEST_ID` in the home, and a
+//! The directories that Vagrant works in: `vagrant/REQUEST_ID` in raptor's home directory for each machine, and a
 //! `VAGRANT_HOME` without the user's Vagrantfile.
 //!
-//! Vagrant merges `~/.vagrant.d/Vagrantfile` into every project, so the user's folders and scripts would
-//! become part of raptor's machines. Boxes and plug-ins are shared with the user's folder.
+//! Vagrant merges `~/.vagrant.d/Vagrantfile` into every project, so the user's synced directories and scripts would
+//! become part of raptor's machines. Boxes and plug-ins are still shared with the user's own `VAGRANT_HOME`.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -15,35 +15,40 @@ use raptor_sys::files::{create_folder, sync_folder, write_atomic};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::compute::local::{REMOVING_PREFIX, Record, STAGING_PREFIX, folders_in, sweep};
+use crate::compute::local::{
+    REMOVING_PREFIX, Record, STAGING_PREFIX, list_subdirectories, remove_leftovers,
+};
 use crate::compute::{ComputeCause, host_key_parser};
 
 const VAGRANTFILE: &str = include_str!("../../../../compute_types/vagrant/Vagrantfile");
 const PREPARE: &str = include_str!("../../../../compute_types/vagrant/prepare.sh");
 const EXPIRE: &str = include_str!("../../../../compute_types/vagrant/expire.sh");
-/// Input of the Vagrantfile.
+/// The name of the file from which the Vagrantfile reads the definition of the machine.
 const DATA_FILE: &str = "vagrant.json";
+/// The name of the file that stores the machine's [`SshAddress`].
 const ENDPOINT_FILE: &str = "endpoint.json";
 const ENDPOINT_VERSION: u32 = 1;
-/// Prefix of the host key in the output of `prepare.sh`.
+/// The text that precedes a host key in the output of `prepare.sh`.
 const HOST_KEY_MARK: &str = "raptor-host-key ";
 
-/// Name of the folder, next to those of the machines, which are named by request ids.
-const FOLDER: &str = ".vagrant-home";
+/// The name of raptor's `VAGRANT_HOME`, which lies next to the directories of the machines.
+const VAGRANT_HOME_NAME: &str = ".vagrant-home";
 
-/// The file that Vagrant merges into each project.
+/// The name of the file in `VAGRANT_HOME` that Vagrant merges into every project.
 const USERS_VAGRANTFILE: &str = "Vagrantfile";
 
-/// Shared even if the user has never run Vagrant, so that a box is downloaded once.
+/// The subdirectories of the user's `VAGRANT_HOME` that are created and shared even if the user has never run
+/// Vagrant, so that a box is downloaded only once.
 const SHARED: [&str; 2] = ["boxes", "data"];
 
-/// A machine's folder and its `machine.json`.
+/// The Vagrant project of one machine: its directory, and the `machine.json` that identifies it.
 #[derive(Debug, Clone)]
 pub(super) struct Project {
     pub(super) record: Record,
-    pub(super) folder: PathBuf,
+    pub(super) directory: PathBuf,
 }
 
+/// The SSH destination and the host keys of a Vagrant machine, as recorded after its last boot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SshAddress {
     version: u32,
@@ -53,19 +58,23 @@ pub(super) struct SshAddress {
 }
 
 impl Project {
-    /// Every machine under `root`; other folders are skipped.
+    /// Returns the projects in `root`, sorted by machine name. Directories without a matching record are skipped.
     pub(super) fn all(root: &Path) -> Result<Vec<Self>, ComputeCause> {
         let mut found = Vec::new();
-        for folder in folders_in(root)? {
-            let request_id = folder.file_name().and_then(|name| name.to_str()?.parse().ok());
+        for directory in list_subdirectories(root)? {
+            let request_id = directory.file_name().and_then(|name| name.to_str()?.parse().ok());
             let Some(request_id): Option<RequestId> = request_id else { continue };
-            match Record::read(&folder) {
+            match Record::read(&directory) {
                 Ok(record) if record.request_id == request_id => {
-                    found.push(Self { record, folder });
+                    found.push(Self { record, directory });
                 }
-                Ok(_) => tracing::warn!(?folder, "skipped: its machine.json names another machine"),
-                Err(error) if error.kind() == io::ErrorKind::NotFound && !folder.exists() => {}
-                Err(error) => tracing::warn!(?folder, %error, "skipped: no machine.json"),
+                Ok(_) => {
+                    tracing::warn!(folder = ?directory, "skipped: its machine.json names another machine");
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound && !directory.exists() => {}
+                Err(error) => {
+                    tracing::warn!(folder = ?directory, %error, "skipped: no machine.json");
+                }
             }
         }
         found.sort_by(|left, right| left.record.name.cmp(&right.record.name));
@@ -77,7 +86,7 @@ impl Project {
         Ok(all.find(|project| project.record.request_id == request_id))
     }
 
-    /// Creates the folder for a request atomically, unless it exists.
+    /// Atomically creates the project directory for the request in `spec`, or returns the project that exists already.
     pub(super) fn make(
         root: &Path,
         spec: &MachineSpec,
@@ -87,8 +96,8 @@ impl Project {
         if let Some(found) = Self::find(root, spec.request_id)? {
             return Ok(found);
         }
-        sweep(root)?;
-        let folder = root.join(spec.request_id.to_string());
+        remove_leftovers(root)?;
+        let directory = root.join(spec.request_id.to_string());
         let staging = root.join(format!("{STAGING_PREFIX}{}", spec.request_id));
         create_folder(&staging)?;
         let data = serde_json::to_vec_pretty(definition).map_err(|source| {
@@ -103,65 +112,66 @@ impl Project {
         write_atomic(&staging.join("expire.sh"), EXPIRE.as_bytes())?;
         let record = Record::of(spec);
         record.write(&staging)?;
-        fs::rename(&staging, &folder)
-            .map_err(|source| ComputeCause::io("create", &folder, source))?;
+        fs::rename(&staging, &directory)
+            .map_err(|source| ComputeCause::io("create", &directory, source))?;
         sync_folder(root)?;
-        Ok(Self { record, folder })
+        Ok(Self { record, directory })
     }
 
-    /// Renames the folder atomically, then removes it.
+    /// Removes the project directory. It is renamed first, so that the machine disappears atomically.
     pub(super) fn remove(&self, root: &Path, _lock: &FileLock) -> Result<(), ComputeCause> {
         let removing = root.join(format!("{REMOVING_PREFIX}{}", self.record.request_id));
-        match fs::rename(&self.folder, &removing) {
+        match fs::rename(&self.directory, &removing) {
             // Another process removed it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             renamed => {
-                renamed.map_err(|source| ComputeCause::io("remove", &self.folder, source))?;
+                renamed.map_err(|source| ComputeCause::io("remove", &self.directory, source))?;
             }
         }
-        sweep(root)
+        remove_leftovers(root)
     }
 
-    /// What it was created with, whatever the settings are now.
+    /// Returns the definition with which the machine was created, even if the settings have changed since. Returns
+    /// `null` if it is unreadable.
     pub(super) fn definition(&self) -> Value {
-        let text = fs::read(self.folder.join(DATA_FILE)).unwrap_or_default();
+        let text = fs::read(self.directory.join(DATA_FILE)).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// The id of its container, if its provider is `docker`.
+    /// Returns the id of the machine's container, or `None` if the `docker` provider has not created one.
     pub(super) fn container(&self) -> Option<String> {
-        let file = self.folder.join(format!(".vagrant/machines/{}/docker/id", self.record.name));
+        let file = self.directory.join(format!(".vagrant/machines/{}/docker/id", self.record.name));
         Some(fs::read_to_string(file).ok()?.trim().to_owned())
     }
 
-    /// The address after its last boot.
+    /// Returns the SSH address that was recorded after the last boot, or `None` if there is no valid record.
     pub(super) fn endpoint(&self) -> Option<SshAddress> {
-        let text = fs::read(self.folder.join(ENDPOINT_FILE)).ok()?;
+        let text = fs::read(self.directory.join(ENDPOINT_FILE)).ok()?;
         let endpoint: SshAddress = serde_json::from_slice(&text).ok()?;
-        (endpoint.version == ENDPOINT_VERSION).then_some(endpoint)
+        if endpoint.version == ENDPOINT_VERSION { Some(endpoint) } else { None }
     }
 
-    pub(super) fn keep(&self, endpoint: &SshAddress) -> Result<(), ComputeCause> {
+    pub(super) fn save_endpoint(&self, endpoint: &SshAddress) -> Result<(), ComputeCause> {
         let text = serde_json::to_vec_pretty(endpoint).map_err(|source| {
             ComputeCause::System(SystemError::UnreadableOutput {
                 command: ENDPOINT_FILE.to_owned(),
                 source,
             })
         })?;
-        Ok(write_atomic(&self.folder.join(ENDPOINT_FILE), &text)?)
+        Ok(write_atomic(&self.directory.join(ENDPOINT_FILE), &text)?)
     }
 
-    /// Whether Vagrant has created a machine in it. Vagrant stores the id in
+    /// Returns whether Vagrant has created a machine for this project, in which case it has stored an id in
     /// `.vagrant/machines/NAME/PROVIDER/id`.
-    pub(super) fn holds_machine(&self) -> bool {
-        let machines = self.folder.join(".vagrant/machines");
-        let below = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
-        below(machines)
-            .flat_map(|machine| below(machine.path()))
+    pub(super) fn has_machine(&self) -> bool {
+        let machines = self.directory.join(".vagrant/machines");
+        let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
+        entries(machines)
+            .flat_map(|machine| entries(machine.path()))
             .any(|provider| provider.path().join("id").exists())
     }
 
-    /// A new log file for each Vagrant process: there may be two.
+    /// Returns a random path for the log of the Vagrant command `verb`, because two commands may run concurrently.
     pub(super) fn log_file(&self, verb: &str) -> Result<PathBuf, ComputeCause> {
         let mut mark = [0; 4];
         getrandom::fill(&mut mark).map_err(|_| ComputeCause::Request {
@@ -169,7 +179,7 @@ impl Project {
             why: "cannot be created: the system provides no random numbers",
         })?;
         let mark = data_encoding::HEXLOWER.encode(&mark);
-        Ok(self.folder.join(format!("{verb}-{mark}.log")))
+        Ok(self.directory.join(format!("{verb}-{mark}.log")))
     }
 
     pub(super) fn machine(&self, endpoint: Option<SshAddress>, running: bool) -> Machine {
@@ -180,7 +190,7 @@ impl Project {
             host_keys: endpoint.host_keys,
         });
         Machine {
-            id: self.folder.display().to_string(),
+            id: self.directory.display().to_string(),
             request_id: self.record.request_id,
             cluster: self.record.cluster,
             name: self.record.name.clone(),
@@ -191,7 +201,7 @@ impl Project {
 }
 
 impl SshAddress {
-    /// Reads the address from the output of `vagrant ssh-config`.
+    /// Parses the output of `vagrant ssh-config`. Returns `None` if the host or the port is missing or invalid.
     pub(super) fn read(ssh_config: &str, host_keys: Vec<String>) -> Option<Self> {
         let value = |key: &str| {
             ssh_config.lines().find_map(|line| {
@@ -204,7 +214,7 @@ impl SshAddress {
             host: value("HostName")?,
             port: Some(value("Port")?.parse().ok()?),
         };
-        // Parse it like a command-line argument: no blanks, and nothing that looks like an option.
+        // Parse it like a command-line argument, which rejects spaces and anything that looks like an option.
         if destination.to_string().parse::<SshDestination>().ok()? != destination {
             return None;
         }
@@ -212,28 +222,30 @@ impl SshAddress {
     }
 }
 
-/// The host keys in the output of `vagrant up`.
+/// Extracts the machine's host keys from `up`, the output of `vagrant up`.
 pub(super) fn host_keys_in(up: &str) -> Vec<String> {
     let marked = up.lines().filter_map(|line| Some(line.split_once(HOST_KEY_MARK)?.1));
     host_key_parser::parse(&marked.collect::<Vec<_>>().join("\n"))
 }
 
-/// The user's own folder: `VAGRANT_HOME`, or `~/.vagrant.d`.
+/// Returns the user's own Vagrant directory, which is `$VAGRANT_HOME` or else `~/.vagrant.d`.
 pub(super) fn users_home() -> Option<PathBuf> {
     let named = std::env::var_os("VAGRANT_HOME").filter(|value| !value.is_empty());
     let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".vagrant.d"));
     named.map(PathBuf::from).or_else(home)
 }
 
+/// Returns whether Vagrant still has to download the box `name`.
 pub(super) fn lacks_box(name: &str) -> bool {
-    let folder = name.replace('/', "-VAGRANTSLASH-");
-    !users_home().is_some_and(|home| home.join("boxes").join(folder).exists())
+    let directory = name.replace('/', "-VAGRANTSLASH-");
+    !users_home().is_some_and(|home| home.join("boxes").join(directory).exists())
 }
 
-/// Creates a folder below `root` with links to everything in `users` except its Vagrantfile.
+/// Creates raptor's `VAGRANT_HOME` in `root`, and returns its path. It has symbolic links to everything in `users`,
+/// the user's Vagrant directory, except the Vagrantfile.
 pub(super) fn prepare_home(root: &Path, users: &Path) -> Result<PathBuf, ComputeCause> {
-    let folder = root.join(FOLDER);
-    create_folder(&folder)?;
+    let directory = root.join(VAGRANT_HOME_NAME);
+    create_folder(&directory)?;
     for name in SHARED {
         let path = users.join(name);
         fs::create_dir_all(&path).map_err(|source| ComputeCause::io("create", &path, source))?;
@@ -244,11 +256,11 @@ pub(super) fn prepare_home(root: &Path, users: &Path) -> Result<PathBuf, Compute
         if name == USERS_VAGRANTFILE {
             continue;
         }
-        let link = folder.join(&name);
+        let link = directory.join(&name);
         if fs::read_link(&link).is_ok_and(|target| target == entry.path()) {
             continue;
         }
-        // A link from another `VAGRANT_HOME`. Files that Vagrant itself created here stay.
+        // Replace a link to another `VAGRANT_HOME`, but keep files that Vagrant itself has created here.
         let is_link = fs::symlink_metadata(&link).is_ok_and(|found| found.is_symlink());
         if is_link {
             fs::remove_file(&link).map_err(|source| ComputeCause::io("remove", &link, source))?;
@@ -260,7 +272,7 @@ pub(super) fn prepare_home(root: &Path, users: &Path) -> Result<PathBuf, Compute
             _ => {}
         }
     }
-    Ok(folder)
+    Ok(directory)
 }
 
 #[cfg(test)]
@@ -293,21 +305,22 @@ mod tests {
 
     #[test]
     fn vagrant_home_shares_everything_except_the_users_vagrantfile() {
-        let place = tempfile::tempdir().unwrap();
-        let (root, users) = (place.path().join("vagrant"), place.path().join("users"));
+        let temporary = tempfile::tempdir().unwrap();
+        let root = temporary.path().join("vagrant");
+        let users = temporary.path().join("users");
         fs::create_dir_all(root.join("x")).unwrap();
         fs::create_dir_all(users.join("gems")).unwrap();
         fs::write(users.join(USERS_VAGRANTFILE), "raise 'merged'").unwrap();
         fs::write(users.join("plugins.json"), "{}").unwrap();
         for _ in 0..2 {
-            let folder = prepare_home(&root, &users).unwrap();
-            assert!(!folder.join(USERS_VAGRANTFILE).exists());
+            let directory = prepare_home(&root, &users).unwrap();
+            assert!(!directory.join(USERS_VAGRANTFILE).exists());
             for name in ["boxes", "data", "gems", "plugins.json"] {
-                assert_eq!(fs::read_link(folder.join(name)).unwrap(), users.join(name));
+                assert_eq!(fs::read_link(directory.join(name)).unwrap(), users.join(name));
             }
         }
-        let others = place.path().join("others");
-        let folder = prepare_home(&root, &others).unwrap();
-        assert_eq!(fs::read_link(folder.join("boxes")).unwrap(), others.join("boxes"));
+        let others = temporary.path().join("others");
+        let directory = prepare_home(&root, &others).unwrap();
+        assert_eq!(fs::read_link(directory.join("boxes")).unwrap(), others.join("boxes"));
     }
 }

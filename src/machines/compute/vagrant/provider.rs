@@ -1,5 +1,5 @@
-//! Chooses Vagrant's provider. Vagrant's own choice comes too late for the defaults that depend on it, and
-//! it takes libvirt for usable as soon as the plug-in is installed.
+//! Chooses the Vagrant provider. Vagrant's own choice would come too late for the defaults that depend on the
+//! provider, and Vagrant considers libvirt usable as soon as its plug-in is installed.
 
 use std::fmt;
 use std::path::Path;
@@ -16,17 +16,18 @@ use tokio::time::timeout;
 use crate::compute::ComputeCause;
 use crate::compute::vagrant::{VagrantDriver, VagrantSettings};
 
-/// The provider that creates containers from images: it has no boxes.
+/// The name of the Vagrant provider that creates containers. It uses images instead of boxes.
 pub(super) const DOCKER: &str = "docker";
 pub(super) const LIBVIRT: &str = "libvirt";
 pub(super) const VIRTUALBOX: &str = "virtualbox";
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The Vagrant provider that was chosen for new machines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Provider {
     pub(super) name: String,
-    /// libvirt without KVM, which is very slow.
+    /// Whether the provider must emulate the CPU, which is very slow. This applies to libvirt without KVM.
     pub(super) is_emulated: bool,
 }
 
@@ -37,10 +38,20 @@ impl fmt::Display for Provider {
     }
 }
 
-/// Why a provider is not usable, and what to do about it.
-type Obstacle = (String, String);
+/// The reason why a Vagrant provider cannot be used, and how the user can fix that.
+#[derive(Debug)]
+struct Obstacle {
+    problem: String,
+    remedy: String,
+}
 
-/// The providers to try, best first. `variable` is the value of `VAGRANT_DEFAULT_PROVIDER`.
+impl Obstacle {
+    fn new(problem: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { problem: problem.into(), remedy: remedy.into() }
+    }
+}
+
+/// Returns the providers to try, best first. `variable` is the value of `VAGRANT_DEFAULT_PROVIDER`, or empty.
 fn candidates<'a>(settings: &'a VagrantSettings, variable: &'a str) -> Vec<&'a str> {
     match settings.provider.as_deref() {
         Some(name) => vec![name],
@@ -51,7 +62,9 @@ fn candidates<'a>(settings: &'a VagrantSettings, variable: &'a str) -> Vec<&'a s
     }
 }
 
-/// `facts` tells for each candidate whether it emulates the processor, or why it is not usable.
+/// Chooses the first usable provider, preferring those that do not emulate the CPU.
+///
+/// `facts` has the name of each candidate, with either whether it emulates the CPU or why it is unusable.
 fn choose(
     compute_type: &str,
     facts: &[(&str, Result<bool, Obstacle>)],
@@ -60,18 +73,22 @@ fn choose(
     if let Some((name, is_emulated)) = usable.min_by_key(|(_, is_emulated)| *is_emulated) {
         return Ok(Provider { name: name.to_owned(), is_emulated });
     }
-    let (problems, remedies): (Vec<String>, Vec<String>) = facts
-        .iter()
-        .filter_map(|(name, fact)| Some((name, fact.as_ref().err()?)))
-        .map(|(name, (why, remedy))| (format!("{name}: {why}"), format!("for {name}, {remedy}")))
-        .unzip();
+
+    let mut problems = Vec::new();
+    let mut remedies = Vec::new();
+    for (name, fact) in facts {
+        if let Err(Obstacle { problem, remedy }) = fact {
+            problems.push(format!("{name}: {problem}"));
+            remedies.push(format!("for {name}, {remedy}"));
+        }
+    }
     let other = format!("or `raptor config set compute_types.{compute_type}.provider NAME`");
     let hint = format!("{}; {other}", remedies.join("; "));
     Err(ComputeCause::Vagrant { problem: problems.join("; "), hint })
 }
 
 impl VagrantDriver {
-    /// The provider of new machines.
+    /// Returns the provider for new machines. The candidates are probed on first use, and the choice is cached.
     pub(super) async fn provider(&self) -> Result<&Provider, ComputeCause> {
         self.provider.get_or_try_init(|| self.find_provider()).await
     }
@@ -87,7 +104,7 @@ impl VagrantDriver {
         Ok(provider)
     }
 
-    /// Whether the provider would emulate the processor.
+    /// Checks that the provider `name` is usable, and returns whether it would emulate the CPU.
     async fn probe(&self, name: &str) -> Result<bool, Obstacle> {
         let is_emulated = match name {
             DOCKER => return probe_docker().await.map(|()| false),
@@ -95,61 +112,65 @@ impl VagrantDriver {
             LIBVIRT => probe_libvirt(&self.settings).await?,
             _ => false,
         };
-        // Last, because it takes seconds.
-        let plugins = self.ask(Path::new("/"), &["plugin", "list"]).await;
-        let plugins = plugins.map_err(|cause| (cause.to_string(), cause.hint()))?;
+        // Check for the plug-in last, because listing plug-ins takes seconds.
+        let plugins = self.query(Path::new("/"), &["plugin", "list"]).await;
+        let plugins = plugins.map_err(|cause| Obstacle::new(cause.to_string(), cause.hint()))?;
         // The provider `vmware_fusion` is in the plug-in `vagrant-vmware-desktop`.
         let maker = name.split('_').next().unwrap_or(name);
         if plugins.lines().any(|line| line.starts_with("vagrant") && line.contains(maker)) {
             return Ok(is_emulated);
         }
         let remedy = format!("run `vagrant plugin install vagrant-{}`", name.replace('_', "-"));
-        Err(("Vagrant has no plug-in for it".to_owned(), remedy))
+        Err(Obstacle::new("Vagrant has no plug-in for it", remedy))
     }
 }
 
 async fn probe_docker() -> Result<(), Obstacle> {
     match timeout(PROBE_TIMEOUT, DockerClient::new(DOCKER).engine_version()).await {
-        Ok(version) => version.map(drop).map_err(|error| (error.to_string(), error.hint())),
-        Err(_) => Err(("the engine does not answer".to_owned(), "restart Docker".to_owned())),
+        Ok(version) => {
+            version.map(drop).map_err(|error| Obstacle::new(error.to_string(), error.hint()))
+        }
+        Err(_) => Err(Obstacle::new("the engine does not answer", "restart Docker")),
     }
 }
 
 async fn probe_virtualbox() -> Result<(), Obstacle> {
-    let version = output_of("VBoxManage", &["--version"]).await;
-    // It only warns if it cannot start machines.
-    if version
-        .map_err(|error| (error.to_string(), "install VirtualBox".to_owned()))?
-        .contains("WARNING")
-    {
-        let why = "its kernel module is not loaded";
-        return Err((why.to_owned(), "run `sudo modprobe vboxdrv`".to_owned()));
+    let version = output_of("VBoxManage", &["--version"])
+        .await
+        .map_err(|error| Obstacle::new(error.to_string(), "install VirtualBox"))?;
+    // `VBoxManage` succeeds and only prints a warning if it cannot start machines.
+    if version.contains("WARNING") {
+        return Err(Obstacle::new(
+            "its kernel module is not loaded",
+            "run `sudo modprobe vboxdrv`",
+        ));
     }
     Ok(())
 }
 
-/// Whether libvirt lacks KVM.
+/// Checks that libvirt is usable, and returns whether it lacks KVM.
 async fn probe_libvirt(settings: &VagrantSettings) -> Result<bool, Obstacle> {
-    let own = &settings.provider_settings;
-    // From these only the plug-in can tell which daemon is meant.
-    if ["host", "socket", "qemu_use_session"].iter().any(|key| own.contains_key(*key)) {
+    let provider_settings = &settings.provider_settings;
+    // With these settings, only Vagrant's plug-in can tell which daemon is meant.
+    if ["host", "socket", "qemu_use_session"].iter().any(|key| provider_settings.contains_key(*key))
+    {
         return Ok(false);
     }
     let variable = std::env::var("LIBVIRT_DEFAULT_URI").ok().filter(|uri| !uri.is_empty());
-    let uri = own.get("uri").and_then(Value::as_str).or(variable.as_deref());
-    // Read-only, or a desktop would ask for a password whenever an agent checks its drivers.
+    let uri = provider_settings.get("uri").and_then(Value::as_str).or(variable.as_deref());
+    // Connect read-only, because a desktop would otherwise ask for a password whenever an agent checks its drivers.
     let arguments = ["--readonly", "--connect", uri.unwrap_or("qemu:///system"), "capabilities"];
     let remedy = "install libvirt with virsh, and start it (`sudo systemctl start libvirtd`)";
     let found = output_of("virsh", &arguments)
         .await
-        .map_err(|error| (error.to_string(), remedy.to_owned()))?;
+        .map_err(|error| Obstacle::new(error.to_string(), remedy))?;
     if !found.contains("<domain type=") {
-        return Err(("it has no hypervisor".to_owned(), "install QEMU".to_owned()));
+        return Err(Obstacle::new("it has no hypervisor", "install QEMU"));
     }
     Ok(!found.contains("<domain type='kvm'"))
 }
 
-/// Why a provider's program has not returned its output.
+/// The reason why a provider's command-line tool, such as `virsh`, has not produced its output.
 #[derive(Debug, thiserror::Error)]
 enum ProbeError {
     #[error("cannot find the program {program:?}")]
@@ -198,7 +219,7 @@ mod tests {
 
     #[test]
     fn first_usable_provider_is_chosen_and_emulation_comes_last() {
-        let down = || Err(("it is down".to_owned(), "start it".to_owned()));
+        let down = || Err(Obstacle::new("it is down", "start it"));
         let chosen = |libvirt, virtualbox, docker| {
             choose("lab", &[(LIBVIRT, libvirt), (VIRTUALBOX, virtualbox), (DOCKER, docker)])
         };

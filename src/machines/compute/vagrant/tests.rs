@@ -1,4 +1,4 @@
-//! Tests with a shell script instead of Vagrant. `tests/it/e2e/hosts/vagrant.rs` tests with the real one.
+//! Tests the `vagrant` driver against a shell script. `tests/it/e2e/hosts/vagrant.rs` tests with the real Vagrant.
 
 use std::future::ready;
 use std::os::unix::fs::PermissionsExt;
@@ -14,8 +14,7 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::compute::conformance::{self, fresh_cluster, fresh_spec};
 
-/// Imitates Vagrant with files instead of machines, including its lock for each machine, which ends with the
-/// process.
+/// A script that imitates Vagrant with files instead of machines. Like Vagrant, it locks a machine until it exits.
 const SCRIPT: &str = r#"#!/bin/sh
 set -eu
 case $1 in
@@ -53,25 +52,25 @@ destroy)
 esac
 "#;
 
-struct Bench {
-    folder: tempfile::TempDir,
+struct Fixture {
+    directory: tempfile::TempDir,
 }
 
-impl Bench {
-    /// With an sshd on one port of this computer for all machines.
+impl Fixture {
+    /// Creates the fake Vagrant, and starts a fake sshd on a local port that all machines share.
     async fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let script = folder.path().join("vagrant-script");
+        let directory = tempfile::tempdir().unwrap();
+        let script = directory.path().join("vagrant-script");
         write_script(&script, SCRIPT);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        fs::write(folder.path().join("port"), port.to_string()).unwrap();
+        fs::write(directory.path().join("port"), port.to_string()).unwrap();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let _gone = stream.write_all(b"SSH-2.0-test\r\n").await;
             }
         });
-        Self { folder }
+        Self { directory }
     }
 
     fn vagrant(&self) -> VagrantDriver {
@@ -82,16 +81,16 @@ impl Bench {
         let mut settings: VagrantSettings = serde_json::from_value(settings).unwrap();
         settings.program = self.file("vagrant-script").display().to_string();
         settings.check().unwrap();
-        VagrantDriver::new("vagrant", settings, &self.folder.path().join("vagrant"))
+        VagrantDriver::new("vagrant", settings, &self.directory.path().join("vagrant"))
     }
 
     fn file(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     fn machines(&self) -> usize {
         let entries = fs::read_dir(self.file("vagrant")).into_iter().flatten().flatten();
-        // Names that begin with a dot are Vagrant's own folder, not machines.
+        // A directory whose name begins with a dot is Vagrant's home directory, not a machine.
         let is_machine = |entry: &fs::DirEntry| {
             entry.path().is_dir() && !entry.file_name().to_string_lossy().starts_with('.')
         };
@@ -101,22 +100,22 @@ impl Bench {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn driver_passes_the_conformance_tests() {
-    let bench = Bench::new().await;
-    conformance::assert_conforms(&bench.vagrant(), Duration::from_millis(40)).await;
-    assert_eq!(bench.machines(), 0);
-    let available = bench.vagrant().check().await.unwrap();
+    let fixture = Fixture::new().await;
+    conformance::assert_conforms(&fixture.vagrant(), Duration::from_millis(40)).await;
+    assert_eq!(fixture.machines(), 0);
+    let available = fixture.vagrant().check().await.unwrap();
     assert_eq!(available.summary, "Vagrant 9.9.9, provider none");
-    assert_eq!(bench.vagrant().title().await, "vagrant, provider none");
+    assert_eq!(fixture.vagrant().title().await, "vagrant, provider none");
 }
 
 #[tokio::test]
 async fn check_fails_without_the_plug_in_or_a_box_and_names_the_remedy() {
-    let bench = Bench::new().await;
+    let fixture = Fixture::new().await;
     for (settings, remedy) in [
         (json!({"provider": "lxc", "box": "it"}), "`vagrant plugin install vagrant-lxc`"),
         (json!({"provider": "none"}), "`raptor config set compute_types.vagrant.box NAME`"),
     ] {
-        let error = bench.with(settings).check().await.unwrap_err();
+        let error = fixture.with(settings).check().await.unwrap_err();
         assert_eq!(error.to_string(), "vagrant: could not find a usable provider");
         assert!(error.hint().contains(remedy), "{}", error.hint());
     }
@@ -126,46 +125,46 @@ async fn check_fails_without_the_plug_in_or_a_box_and_names_the_remedy() {
 
 #[tokio::test]
 async fn vagrant_reports_the_host_key_and_login_keys_cannot_inject_code() {
-    let bench = Bench::new().await;
+    let fixture = Fixture::new().await;
     let key = "ssh-ed25519 AAAA #{`touch /tmp/x`} \"me\"".to_owned();
     let spec =
         MachineSpec { authorized_keys: vec![key.clone()], ..fresh_spec("web-1", fresh_cluster()) };
-    let machine = bench.vagrant().create(&spec).await.unwrap();
+    let machine = fixture.vagrant().create(&spec).await.unwrap();
     let Some(MachineAccess::Ssh { destination, host_keys, .. }) = &machine.access else { panic!() };
     assert_eq!((destination.user.as_deref(), host_keys.len()), (Some("ann"), 1));
-    let folder = Path::new(&machine.id);
-    let data = fs::read_to_string(folder.join("vagrant.json")).unwrap();
+    let directory = Path::new(&machine.id);
+    let data = fs::read_to_string(directory.join("vagrant.json")).unwrap();
     let data: serde_json::Value = serde_json::from_str(&data).unwrap();
     assert_eq!(data["authorized_keys"], json!([key]));
-    let program = fs::read_to_string(folder.join("Vagrantfile")).unwrap();
+    let program = fs::read_to_string(directory.join("Vagrantfile")).unwrap();
     assert!(!program.contains("touch"), "{program}");
-    let mode = fs::metadata(folder).unwrap().permissions().mode() & 0o777;
+    let mode = fs::metadata(directory).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode, 0o700);
 }
 
 #[tokio::test]
 async fn vagrant_boot_continues_after_a_timeout_until_the_machine_is_destroyed() {
-    let bench = Bench::new().await;
-    fs::write(bench.file("slow"), "").unwrap();
-    let vagrant = bench.vagrant();
+    let fixture = Fixture::new().await;
+    fs::write(fixture.file("slow"), "").unwrap();
+    let vagrant = fixture.vagrant();
     let spec = fresh_spec("web-1", fresh_cluster());
     let cut_off = tokio::time::timeout(Duration::from_millis(500), vagrant.create(&spec)).await;
     assert!(cut_off.is_err());
-    let boots = || ready(bench.file("booting").exists().then_some(()));
+    let boots = || ready(fixture.file("booting").exists().then_some(()));
     retry_until(Duration::from_secs(20), Duration::from_millis(10), boots).await.unwrap();
     let found = vagrant.find(spec.request_id).await.unwrap().unwrap();
     assert!(!found.running && found.access.is_none(), "{found:?}");
-    assert_eq!(vagrant.at_work(spec.request_id).len(), 1);
+    assert_eq!(vagrant.running_processes(spec.request_id).len(), 1);
     vagrant.destroy(&found).await.unwrap();
-    assert_eq!(vagrant.at_work(spec.request_id).len(), 0);
-    assert_eq!((vagrant.find(spec.request_id).await.unwrap(), bench.machines()), (None, 0));
+    assert_eq!(vagrant.running_processes(spec.request_id).len(), 0);
+    assert_eq!((vagrant.find(spec.request_id).await.unwrap(), fixture.machines()), (None, 0));
 }
 
 #[tokio::test]
 async fn failed_vagrant_boot_shows_the_error_and_the_machine_can_be_destroyed() {
-    let bench = Bench::new().await;
-    fs::write(bench.file("broken"), "").unwrap();
-    let vagrant = bench.vagrant();
+    let fixture = Fixture::new().await;
+    fs::write(fixture.file("broken"), "").unwrap();
+    let vagrant = fixture.vagrant();
     let spec = fresh_spec("web-1", fresh_cluster());
     let error = vagrant.create(&spec).await.unwrap_err();
     assert_eq!(error.to_string(), "vagrant: machine web-1: could not boot it");
@@ -177,13 +176,13 @@ async fn failed_vagrant_boot_shows_the_error_and_the_machine_can_be_destroyed() 
     assert!(error.hint().starts_with("check compute_types.vagrant.box "), "{}", error.hint());
     let found = vagrant.find(spec.request_id).await.unwrap().unwrap();
     vagrant.destroy(&found).await.unwrap();
-    assert_eq!(bench.machines(), 0);
+    assert_eq!(fixture.machines(), 0);
     let missing = VagrantSettings {
         program: "no-such-vagrant".to_owned(),
         box_name: Some("it".to_owned()),
         ..VagrantSettings::default()
     };
-    let missing = VagrantDriver::new("vagrant", missing, &bench.file("vagrant"));
+    let missing = VagrantDriver::new("vagrant", missing, &fixture.file("vagrant"));
     let error = missing.check().await.unwrap_err();
     assert!(
         matches!(*error.cause, ComputeCause::System(SystemError::ProgramMissing { .. })),

@@ -1,3 +1,5 @@
+//! Tests loading and merging the layers, the error messages, and the examples in the documentation.
+
 use proptest::prelude::*;
 use raptor_sys::files::write_atomic;
 use serde_json::{Value, json};
@@ -6,14 +8,14 @@ use super::*;
 use crate::config::schema::schema;
 
 fn load_text(text: &str) -> Result<LoadedConfig, ConfigError> {
-    let folder = tempfile::tempdir().unwrap();
-    let home = Home::new(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
     write_atomic(&home.config_file(), text.as_bytes()).unwrap();
     load(&home, None, None)
 }
 
-/// The message, starting with the file's name.
-fn message(text: &str) -> String {
+/// Returns the error message for the configuration file `text`, without the directory in the file's path.
+fn error_message(text: &str) -> String {
     let message = load_text(text).unwrap_err().to_string();
     let lines = message.lines().map(|line| line.rsplit('/').next().unwrap());
     lines.collect::<Vec<_>>().join("\n")
@@ -21,8 +23,8 @@ fn message(text: &str) -> String {
 
 #[test]
 fn empty_configuration_is_valid() {
-    let folder = tempfile::tempdir().unwrap();
-    let loaded = load(&Home::new(folder.path()), None, None).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let loaded = load(&Home::new(directory.path()), None, None).unwrap();
     assert_eq!(loaded.config.cluster.name.as_str(), "default");
     assert_eq!(loaded.config.default_compute_type, "local");
     assert_eq!(loaded.config.compute_types["local"].driver, "local");
@@ -31,8 +33,8 @@ fn empty_configuration_is_valid() {
 
 #[test]
 fn later_configuration_layers_win_and_null_resets_a_value() {
-    let folder = tempfile::tempdir().unwrap();
-    let home = Home::new(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
     let text =
         r#"{"mesh": {"rings": 4}, "user": {"a": 1, "b": 2}, "ssh": {"concurrent_handshakes": 8}}"#;
     write_atomic(&home.config_file(), text.as_bytes()).unwrap();
@@ -87,10 +89,10 @@ fn error_in_a_configuration_file_names_line_path_and_suggestion() {
         ("[]", "mutable_config.json:1:1: expected an object"),
         ("{\"version\": 2}", "mutable_config.json:1:2: version: this build reads version 1"),
     ] {
-        let message = message(text);
-        // For a long list, the beginning is enough.
-        let is_begun = expected.ends_with(", ") || expected.ends_with("(known: ");
-        let is_reported = message == expected || is_begun && message.starts_with(expected);
+        let message = error_message(text);
+        // If the message ends in a long list, only its beginning is compared.
+        let is_prefix = expected.ends_with(", ") || expected.ends_with("(known: ");
+        let is_reported = message == expected || is_prefix && message.starts_with(expected);
         assert!(is_reported, "{message}");
     }
 }
@@ -98,21 +100,21 @@ fn error_in_a_configuration_file_names_line_path_and_suggestion() {
 #[test]
 fn all_problems_of_a_configuration_file_are_reported_at_once() {
     let text = "{\"mehs\": {}, \"ssh\": {\"options\": []}, \"mesh\": {\"rings\": -1}}";
-    assert_eq!(message(text).lines().count(), 3);
+    assert_eq!(error_message(text).lines().count(), 3);
 }
 
 #[test]
 fn explicitly_given_configuration_file_must_exist() {
-    let folder = tempfile::tempdir().unwrap();
-    let home = Home::new(folder.path());
-    let error = load(&home, Some(&folder.path().join("none.json")), None).unwrap_err();
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
+    let error = load(&home, Some(&directory.path().join("none.json")), None).unwrap_err();
     assert!(matches!(error, ConfigError::File(_)));
 }
 
 #[test]
 fn invalid_value_in_the_document_is_ignored_and_reported_with_its_path() {
-    let folder = tempfile::tempdir().unwrap();
-    let load_document = |document: Value| load(&Home::new(folder.path()), None, Some(&document));
+    let directory = tempfile::tempdir().unwrap();
+    let load_document = |document: Value| load(&Home::new(directory.path()), None, Some(&document));
     load_document(json!({"user": {"anything": {"at": ["all"]}}})).unwrap();
     for (document, expected) in [
         (json!({"mesh": {"rings": 0}}), "document: mesh.rings: expected 1 to 8, found 0"),
@@ -136,17 +138,17 @@ fn invalid_value_in_the_document_is_ignored_and_reported_with_its_path() {
 
 #[test]
 fn unknown_keys_in_the_document_are_ignored_and_reported() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let document = json!({"mesh": {"rings": 4, "colour": "red"}, "hyperdrive": {}});
-    let loaded = load(&Home::new(folder.path()), None, Some(&document)).unwrap();
+    let loaded = load(&Home::new(directory.path()), None, Some(&document)).unwrap();
     assert_eq!(loaded.config.mesh.rings, 4);
     assert_eq!(loaded.warnings.len(), 2);
 }
 
 #[test]
 fn release_comes_from_the_own_file_and_never_from_the_document() {
-    let folder = tempfile::tempdir().unwrap();
-    let home = Home::new(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
     std::fs::write(home.config_file(), r#"{"release": {"url": "https://mine"}}"#).unwrap();
     let document = json!({"release": {"url": "https://theirs", "public_key": "theirs"}});
     let release = load(&home, None, Some(&document)).unwrap().config.release;
@@ -157,11 +159,11 @@ fn release_comes_from_the_own_file_and_never_from_the_document() {
 fn example_configuration_is_valid_and_shows_every_key() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../mutable_config.example.json");
     let text = std::fs::read_to_string(&path).unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let loaded = check_file(&Home::new(folder.path()), &path).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let loaded = check_file(&Home::new(directory.path()), &path).unwrap();
     let raw: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(loaded.layers.value_raw(LayerName::File), raw);
-    // Written and read again, it gives the same configuration.
+    // The configuration must survive a round trip through JSON.
     let written = serde_json::to_value(&loaded.config).unwrap();
     let again: Config = serde_json::from_value(strip(&written)).unwrap();
     assert_eq!(again, loaded.config);
@@ -176,8 +178,8 @@ fn example_configuration_is_valid_and_shows_every_key() {
     assert!(raw.get("_comment").is_some());
 }
 
-/// The code blocks of one language on a page.
-fn blocks<'a>(page: &'a str, language: &'a str) -> impl Iterator<Item = &'a str> {
+/// Returns the fenced code blocks in the Markdown `page` that are marked as `language`.
+fn code_blocks<'a>(page: &'a str, language: &'a str) -> impl Iterator<Item = &'a str> {
     let fence = format!("```{language}\n");
     let starts: Vec<usize> = page.match_indices(&fence).map(|(at, _)| at + fence.len()).collect();
     starts.into_iter().filter_map(|start| page[start..].split("```").next())
@@ -187,22 +189,22 @@ fn blocks<'a>(page: &'a str, language: &'a str) -> impl Iterator<Item = &'a str>
 fn compute_type_examples_in_the_documentation_are_valid() {
     let page = include_str!("../../../../docs/compute-types.md");
     let mut count = 0;
-    for text in blocks(page, "json") {
+    for text in code_blocks(page, "json") {
         load_text(text).unwrap_or_else(|error| panic!("{text}: {error}"));
         count += 1;
     }
     assert_eq!(count, 3);
-    let plugin = blocks(include_str!("../../../../docs/drivers.md"), "json").next().unwrap();
+    let plugin = code_blocks(include_str!("../../../../docs/drivers.md"), "json").next().unwrap();
     assert_eq!(load_text(plugin).unwrap().config.compute_types["lab"].driver, "plugin");
 
     // Creates the plug-in exactly as the page describes it.
-    let folder = tempfile::tempdir().unwrap();
-    let home = Home::new(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
     let manifest = home.modules_folder().join("compute_types/helsinki/module.toml");
     std::fs::create_dir_all(manifest.parent().unwrap()).unwrap();
-    std::fs::write(&manifest, blocks(page, "toml").next().unwrap()).unwrap();
+    std::fs::write(&manifest, code_blocks(page, "toml").next().unwrap()).unwrap();
     let installed = load(&home, None, None).unwrap().config;
-    let line = load_text(blocks(page, "json").next().unwrap()).unwrap().config;
+    let line = load_text(code_blocks(page, "json").next().unwrap()).unwrap().config;
     let parameters = |config: &Config| config.compute_types["helsinki"].parameters.clone();
     assert_eq!(parameters(&installed), parameters(&line));
 }
@@ -211,7 +213,7 @@ fn compute_type_examples_in_the_documentation_are_valid() {
 fn the_schema_describes_every_key() {
     let schema = schema();
     let text = schema.to_string();
-    assert!(text.contains("Milliseconds between two pings on an idle link"));
+    assert!(text.contains("The interval between pings on an idle link"));
     assert_eq!(schema["additionalProperties"], false);
     for section in schema["$defs"].as_object().unwrap().values() {
         for (key, property) in section["properties"].as_object().into_iter().flatten() {
@@ -226,9 +228,9 @@ fn arbitrary_text_never_panics() {
         let text = String::from_utf8_lossy(bytes);
         if let Ok(mut value) = parse(&text, &LayerSource::Document) {
             let root = FieldPath::root();
-            let place =
+            let location =
                 ValueLocation { source: &LayerSource::Document, text: Some(&text), path: &root };
-            let _ = read_strictly::<Config>(&mut value, place);
+            let _ = read_strictly::<Config>(&mut value, location);
         }
     });
 }
@@ -252,7 +254,7 @@ fn module_variables_must_exist_and_have_the_right_type() {
              \"firewal\"; did you mean \"firewall\"? (known: ",
         ),
     ] {
-        let message = message(text);
+        let message = error_message(text);
         assert!(message.starts_with(expected), "{message}");
     }
     let fits = "{\"provision\": {\"variables\": {\"firewall\": {\"tcp_ports\": [\"80\"]}}}}";
@@ -291,7 +293,7 @@ fn comments_and_nulls_are_removed_at_every_level() {
     assert_eq!(strip(&value), json!({"a": {"c": [null]}}));
 }
 
-/// A random JSON value; with nulls in objects if `nulls`.
+/// Generates random JSON values, which contain nulls only if `nulls` is true.
 fn tree(nulls: bool) -> impl Strategy<Value = Value> {
     let leaf = if nulls {
         prop_oneof![Just(Value::Null), any::<u8>().prop_map(Value::from)].boxed()
@@ -309,7 +311,7 @@ fn object(nulls: bool) -> impl Strategy<Value = Value> {
         .prop_map(|map| Value::Object(map.into_iter().collect()))
 }
 
-/// Whether `over` replaces an object by another value, or the reverse.
+/// Returns whether merging `over` into `base` replaces an object with another kind of value, or the reverse.
 fn changes_shape(base: &Value, over: &Value) -> bool {
     match (base, over) {
         (Value::Object(base), Value::Object(over)) => over

@@ -1,5 +1,5 @@
-//! Manifests, `module.toml` or `module.json` in each module's folder, and the provisioning steps that they
-//! define.
+//! Parses and validates the manifest in a module's directory, `module.toml` or `module.json`, including the
+//! provisioning steps that it defines.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,79 +21,93 @@ const JSON: &str = "module.json";
 
 const NAME_LENGTH_MAX: usize = 63;
 
+/// The manifest of a module that defines a compute type.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ComputeTypeManifest {
-    /// `compute_type`.
+pub(crate) struct ComputeTypeManifest {
+    /// The kind of the module, which must be `compute_type`.
     pub kind: String,
+    /// The name of the compute type, which must equal the name of the module's directory.
     pub name: String,
     #[serde(default)]
     pub version: Option<String>,
+    /// The name of the driver that creates the machines, such as `docker`.
     pub driver: String,
     #[serde(default)]
     pub description: String,
-    /// Defaults of `compute_types.<name>`.
+    /// The default values of the driver's settings in `compute_types.NAME`.
     #[serde(default)]
     pub config: Map<String, Value>,
 }
 
+/// The manifest of a module that sets up software on a machine.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProvisioningManifest {
-    /// `provisioning`.
+    /// The kind of the module, which must be `provisioning`.
     pub kind: String,
+    /// The name of the module, which must equal the name of its directory.
     pub name: String,
+    /// The version that the module's author has given it, in any format.
     #[serde(default)]
     pub version: Option<String>,
+    /// A summary for users, which also becomes the description of the module's server type.
     #[serde(default)]
     pub description: String,
-    /// It only serves other modules, and so is no server type.
+    /// Whether the module is only a dependency of other modules, and therefore does not define a server type.
     #[serde(default)]
     pub library: bool,
-    /// Modules that must run before it.
+    /// The names of the modules that must run before this module.
     #[serde(default)]
     pub requires: Vec<String>,
-    /// Values that it needs in the variables of those, by module.
+    /// The values that this module sets for variables of required modules, keyed by module and then by variable.
     #[serde(default)]
     pub overrides: BTreeMap<String, Map<String, Value>>,
+    /// The instructions for `raptor net connect`, or `None` if the module has no server to connect to.
     #[serde(default)]
     pub client: Option<ModuleClient>,
+    /// The privileges that the module needs on a machine, which a container only has if they are declared.
     #[serde(default, skip_serializing_if = "Needs::is_empty")]
     pub needs: Needs,
-    /// Variables for its scripts (in their environment) and templates (as `${name}`). Users set them in the
-    /// configuration: `provision.variables` and `server_types.NAME.variables`.
+    /// The module's variables, keyed by name. Scripts receive them as environment variables, and templates use
+    /// them as `${name}`. Users set them in `provision.variables` and `server_types.NAME.variables`.
     #[serde(default)]
     pub variables: BTreeMap<String, Variable>,
-    /// Exits with 0 if the module is fully set up. An unchanged module is then skipped.
+    /// A script that exits with 0 if the module is fully set up. If so, an unchanged module is skipped.
     #[serde(default)]
     pub check: Option<Script>,
-    /// Whether it can break the SSH login: after each step, a new connection must succeed.
+    /// Whether the module could break the SSH login. If so, a new connection must succeed after each step.
     #[serde(default)]
     pub reconnect: bool,
+    /// The provisioning steps, in the order in which they run.
     #[serde(default)]
     pub steps: Vec<ModuleStep>,
-    /// Other files of the module that its scripts need.
+    /// The relative paths of additional files in the module that its scripts need.
     #[serde(default)]
     pub files: Vec<String>,
 }
 
-/// How `raptor net connect` leads a program on the user's computer to the module's server.
+/// Describes how `raptor net connect` connects a client on the user's host to the module's server on a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ModuleClient {
+    /// The way to reach the server on the member.
     pub server: ModuleServer,
-    /// For a server that speaks HTTP: a command that prints headers for each request, on the member.
+    /// A command line that runs on the member and prints HTTP headers to add to each request. If it is empty, no
+    /// headers are added.
     #[serde(default)]
     pub headers: Vec<String>,
-    /// The program's variables: templates with `${socket}`.
+    /// The client's environment variables, keyed by name. Each value is a template that may contain `${socket}`.
     pub environment: BTreeMap<String, String>,
 }
 
+/// The way to reach a module's server on a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ModuleServer {
+    /// The server listens on this TCP port.
     Port(u16),
-    /// It carries one connection on its standard input and output.
+    /// This command line carries one connection to the server on its standard input and output.
     Command(Vec<String>),
 }
 
@@ -101,12 +115,14 @@ pub enum ModuleServer {
 #[derive(Debug, thiserror::Error)]
 #[error("{name}: {cause}")]
 pub struct ClientVariableError {
+    /// The name of the environment variable.
     pub name: String,
+    /// The mistake in the variable's template.
     pub cause: TemplateError,
 }
 
 impl ModuleClient {
-    /// Returns the names and values of the environment variables that lead the client to `socket`.
+    /// Returns the names and values of the environment variables that point the client to `socket`.
     ///
     /// # Errors
     ///
@@ -123,14 +139,19 @@ impl ModuleClient {
     }
 }
 
+/// The operations that are needed to validate a manifest of either kind.
 pub(super) trait Manifest: DeserializeOwned {
-    /// The required value of `kind`.
+    /// The value that the manifest's `kind` key must have.
     const KIND: &'static str;
+
     fn kind(&self) -> &str;
+
     fn name(&self) -> &str;
-    /// Files that must exist, each with the path of the key that names it.
+
+    /// Returns the names of the files that the module must contain, each with the path of the key that names it.
     fn named_files(&self) -> Vec<(FieldPath, &str)>;
-    /// Other problems: where, and what.
+
+    /// Returns the problems that are specific to this kind of manifest, each as the path of a key and a message.
     fn faults(&self, files: &Files) -> Vec<(FieldPath, String)>;
 }
 
@@ -164,13 +185,17 @@ impl Manifest for ProvisioningManifest {
         for (index, name) in self.files.iter().enumerate() {
             files.push((root.join("files").join(index.to_string()), name.as_str()));
         }
-        files.extend(named(root.join("check"), self.check.as_ref()));
+        if let Some(Script::File(name)) = &self.check {
+            files.push((root.join("check"), name.as_str()));
+        }
         for (index, step) in self.steps.iter().enumerate() {
             let path = root.join("steps").join(index.to_string());
             for (key, script) in
                 [("check", &step.check), ("apply", &step.apply), ("undo", &step.undo)]
             {
-                files.extend(named(path.join(key), script.as_ref()));
+                if let Some(Script::File(name)) = script {
+                    files.push((path.join(key), name.as_str()));
+                }
             }
             for (index, file) in step.files.iter().enumerate() {
                 let path = path.join("files").join(index.to_string()).join("source");
@@ -179,6 +204,7 @@ impl Manifest for ProvisioningManifest {
         }
         files
     }
+
     fn faults(&self, files: &Files) -> Vec<(FieldPath, String)> {
         let root = FieldPath::root();
         let mut faults = Vec::new();
@@ -188,6 +214,7 @@ impl Manifest for ProvisioningManifest {
         if let Some(Err(fault)) = self.client.as_ref().map(|client| client.variables("")) {
             faults.push((root.join("client").join("environment"), fault.to_string()));
         }
+
         for (name, variable) in &self.variables {
             let path = root.join("variables").join(name);
             if !is_valid_name(name) {
@@ -198,6 +225,7 @@ impl Manifest for ProvisioningManifest {
                 faults.push((path.join("default"), fault.to_string()));
             }
         }
+
         for (index, step) in self.steps.iter().enumerate() {
             let path = root.join("steps").join(index.to_string());
             if step.apply.is_none() && step.packages.is_empty() && step.files.is_empty() {
@@ -209,9 +237,12 @@ impl Manifest for ProvisioningManifest {
                 if let Some((key, fault)) = file.fault() {
                     faults.push((path.join(key), fault));
                 }
-                let content = files.get(&file.source).filter(|_| file.template);
-                let wrong = content.and_then(|content| self.template_fault(content));
-                faults.extend(wrong.map(|wrong| (path.join("source"), wrong)));
+                if file.template
+                    && let Some(content) = files.get(&file.source)
+                    && let Some(fault) = self.template_fault(content)
+                {
+                    faults.push((path.join("source"), fault));
+                }
             }
         }
         faults
@@ -219,7 +250,8 @@ impl Manifest for ProvisioningManifest {
 }
 
 impl ProvisioningManifest {
-    /// Why a template fails for any value of the variables; none if it is valid.
+    /// Returns the reason why the template `content` would fail whatever the values of the variables are, or `None`
+    /// if the template is valid.
     fn template_fault(&self, content: &[u8]) -> Option<String> {
         let Ok(text) = std::str::from_utf8(content) else {
             return Some("a template must be UTF-8 text".to_owned());
@@ -230,17 +262,11 @@ impl ProvisioningManifest {
     }
 }
 
-/// Variables that templates and scripts get besides those of their module.
+/// The variables that raptor gives to every template and script, in addition to those of the module.
 const FACTS: [&str; 4] =
     ["RAPTOR_CLUSTER", "RAPTOR_INTERFACE", "RAPTOR_MESH_PORT", "RAPTOR_SERVER_TYPE"];
 
-fn named(path: FieldPath, script: Option<&Script>) -> Option<(FieldPath, &str)> {
-    match script? {
-        Script::File(name) => Some((path, name.as_str())),
-        Script::Inline(_) => None,
-    }
-}
-
+/// Returns a path and a message for each unknown package manager or invalid package name in `step`.
 fn package_faults(step: &ModuleStep, path: &FieldPath) -> Vec<(FieldPath, String)> {
     let mut faults = Vec::new();
     for (manager, names) in &step.packages {
@@ -255,21 +281,24 @@ fn package_faults(step: &ModuleStep, path: &FieldPath) -> Vec<(FieldPath, String
     faults
 }
 
-/// Reads the manifest among `files` and checks it against them.
+/// Parses the manifest among `files`, validates it, and returns the loaded module.
+///
+/// `directory_name` is the name that the manifest must declare. `source` maps a file name to its origin, for errors.
 pub(super) fn open<M: Manifest>(
-    folder: &str,
+    directory_name: &str,
     source: impl Fn(&str) -> LayerSource,
     files: Files,
 ) -> Result<Module<M>, ConfigError> {
     let (name, content) = [TOML, JSON]
         .into_iter()
         .find_map(|name| files.get(name).map(|content| (name, content)))
-        .ok_or_else(|| missing(&source(TOML)))?;
+        .ok_or_else(|| missing_manifest_error(&source(TOML)))?;
     let source = source(name);
     let text = read_text(content, &source)?;
     let manifest: M = parse(&text, name == TOML, &source)?;
-    let json = (name == JSON).then_some(text.as_str());
-    let problems = check(&manifest, folder, &files, &source, json);
+    // The lines of keys can only be looked up in JSON.
+    let json = if name == JSON { Some(text.as_str()) } else { None };
+    let problems = validate(&manifest, directory_name, &files, &source, json);
     if problems.is_empty() {
         Ok(Module { manifest, source, files })
     } else {
@@ -277,7 +306,7 @@ pub(super) fn open<M: Manifest>(
     }
 }
 
-/// Name and kind in the manifest among `files`. None without a manifest.
+/// Returns the name and the kind that the manifest among `files` declares, or `None` if there is no manifest.
 pub(super) fn identify(
     files: &Files,
     source: impl Fn(&str) -> LayerSource,
@@ -295,29 +324,30 @@ pub(super) fn identify(
     let kinds = [ProvisioningManifest::KIND, ComputeTypeManifest::KIND];
     let Some(kind) = kinds.into_iter().find(|kind| *kind == head.kind) else {
         let root = FieldPath::root();
-        let place = ValueLocation { source: &source, text: None, path: &root };
+        let location = ValueLocation { source: &source, text: None, path: &root };
         let what = format!("expected {}, found {:?}", kinds.join(" or "), head.kind);
-        return Err(ConfigError::one(place.problem(&root.join("kind"), what)));
+        return Err(ConfigError::one(location.problem(&root.join("kind"), what)));
     };
     Ok(Some((head.name, kind)))
 }
 
 fn read_text(content: &[u8], source: &LayerSource) -> Result<String, ConfigError> {
     let root = FieldPath::root();
-    let place = ValueLocation { source, text: None, path: &root };
+    let location = ValueLocation { source, text: None, path: &root };
     let to_error =
-        |error: TextEncodingError| ConfigError::one(place.problem(&root, error.to_string()));
+        |error: TextEncodingError| ConfigError::one(location.problem(&root, error.to_string()));
     decode_lines(content).map(Cow::into_owned).map_err(to_error)
 }
 
-fn missing(source: &LayerSource) -> ConfigError {
+fn missing_manifest_error(source: &LayerSource) -> ConfigError {
     let root = FieldPath::root();
-    let place = ValueLocation { source, text: None, path: &root };
+    let location = ValueLocation { source, text: None, path: &root };
     ConfigError::one(
-        place.problem(&root, "the module has no manifest (module.toml or module.json)"),
+        location.problem(&root, "the module has no manifest (module.toml or module.json)"),
     )
 }
 
+/// Deserialises a manifest from TOML, or from JSON if `is_toml` is false.
 pub(super) fn parse<M: DeserializeOwned>(
     text: &str,
     is_toml: bool,
@@ -328,15 +358,15 @@ pub(super) fn parse<M: DeserializeOwned>(
     }
     let mut value = load::parse(text, source)?;
     let root = FieldPath::root();
-    let place = ValueLocation { source, text: Some(text), path: &root };
-    match read(&mut value, place) {
+    let location = ValueLocation { source, text: Some(text), path: &root };
+    match read(&mut value, location) {
         (Some(manifest), problems) if problems.is_empty() => Ok(manifest),
         (_, problems) => Err(ConfigError::Invalid(problems)),
     }
 }
 
 fn parse_toml<M: DeserializeOwned>(text: &str, source: &LayerSource) -> Result<M, ConfigError> {
-    let wrong = |error: &toml::de::Error, path: FieldPath| {
+    let to_config_error = |error: &toml::de::Error, path: FieldPath| {
         let unknown = UnknownKey::parse(error.message());
         let path = unknown.as_ref().map_or(path.clone(), |unknown| unknown.complete(path));
         let problem = Problem {
@@ -351,36 +381,41 @@ fn parse_toml<M: DeserializeOwned>(text: &str, source: &LayerSource) -> Result<M
         };
         ConfigError::one(explain(problem, error.message(), unknown))
     };
-    let deserializer =
-        toml::Deserializer::parse(text).map_err(|error| wrong(&error, FieldPath::root()))?;
+    let deserializer = toml::Deserializer::parse(text)
+        .map_err(|error| to_config_error(&error, FieldPath::root()))?;
     serde_path_to_error::deserialize(deserializer)
-        .map_err(|error| wrong(error.inner(), to_path(error.path())))
+        .map_err(|error| to_config_error(error.inner(), to_path(error.path())))
 }
 
-fn check<M: Manifest>(
+/// Returns all problems of a parsed manifest. `text` is its JSON text, if any, in which line numbers are looked up.
+fn validate<M: Manifest>(
     manifest: &M,
-    folder: &str,
+    directory_name: &str,
     files: &Files,
     source: &LayerSource,
     text: Option<&str>,
 ) -> Vec<Problem> {
     let root = FieldPath::root();
-    let place = ValueLocation { source, text, path: &root };
+    let location = ValueLocation { source, text, path: &root };
     let mut problems = Vec::new();
     if manifest.kind() != M::KIND {
         let what = format!("expected {:?} in this folder, found {:?}", M::KIND, manifest.kind());
-        problems.push(place.problem(&root.join("kind"), what));
+        problems.push(location.problem(&root.join("kind"), what));
     }
-    if manifest.name() != folder {
-        let what =
-            format!("expected {folder:?}, the name of its folder, found {:?}", manifest.name());
-        problems.push(place.problem(&root.join("name"), what));
+    if manifest.name() != directory_name {
+        let what = format!(
+            "expected {directory_name:?}, the name of its folder, found {:?}",
+            manifest.name()
+        );
+        problems.push(location.problem(&root.join("name"), what));
     }
-    let valid = (1..=NAME_LENGTH_MAX).contains(&folder.len())
-        && folder.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    if !valid {
+    let is_valid = (1..=NAME_LENGTH_MAX).contains(&directory_name.len())
+        && directory_name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    if !is_valid {
         let what = "expected 1 to 63 letters, digits, '-', '_' and '.'";
-        problems.push(place.problem(&root.join("name"), what));
+        problems.push(location.problem(&root.join("name"), what));
     }
     for (path, name) in manifest.named_files() {
         if !files.contains_key(name) {
@@ -388,98 +423,110 @@ fn check<M: Manifest>(
                 "the module has no file {name:?}; to run a command, write {{ inline = \"...\" }}"
             );
             let nearest = nearest(name, files.keys().map(String::as_str));
-            problems.push(Problem { nearest, ..place.problem(&path, what) });
+            problems.push(Problem { nearest, ..location.problem(&path, what) });
         }
     }
     for (path, what) in manifest.faults(files) {
-        problems.push(place.problem(&path, what));
+        problems.push(location.problem(&path, what));
     }
     problems
 }
 
 const PACKAGE_MANAGERS: [&str; 6] = ["apk", "apt-get", "dnf", "pacman", "yum", "zypper"];
 
-/// One step: packages, then files, then a script. It runs only if its check fails, so it is safe to run it
-/// again.
+/// A provisioning step, which installs packages, then writes files, and then runs a script. A step runs only if
+/// its check fails, so it is safe to provision a machine again.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ModuleStep {
-    /// A few words for the progress line.
+    /// A few words that describe the step in the progress output.
     pub name: String,
-    /// Exits with 0 if there is nothing to do. Without a check, raptor compares packages and files; a step
-    /// without those runs once.
+    /// A script that exits with 0 if the step has nothing to do. Without it, raptor compares the packages and files
+    /// with those on the machine, and a step that has neither runs once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<Script>,
+    /// The names of the packages to install, keyed by package manager, such as `apt-get`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub packages: BTreeMap<String, Vec<String>>,
+    /// The files to copy from the module to the machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<PlacedFile>,
-    /// Script that runs after packages and files.
+    /// The script that runs after the packages and files are installed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub apply: Option<Script>,
-    /// Reverts `apply` when a later step fails. Files are restored without it.
+    /// The script that reverts `apply` if a later step fails. raptor restores the step's files by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undo: Option<Script>,
-    /// Time limit in seconds; default: `provision.step_timeout_ms` of the configuration.
+    /// The timeout of the step in seconds. If it is `None`, the setting `provision.step_timeout_ms` applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_s: Option<u64>,
-    /// Machines on which it runs: any `ID` or `ID_LIKE` of `/etc/os-release`, an init system, a package
-    /// manager or an architecture. Empty: all.
+    /// Restricts the step to machines that match one of these words: an `ID` or `ID_LIKE` of `/etc/os-release`, an
+    /// init system, a package manager or an architecture. If it is empty, the step runs on all machines.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub when: Vec<String>,
 }
 
+/// A file that a provisioning step copies from its module to the machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlacedFile {
+    /// The path of the file relative to the module's directory.
     pub source: String,
-    /// Its absolute path on the machine.
+    /// The absolute path of the file on the machine.
     pub path: String,
-    /// Its permissions, in octal.
-    #[serde(default = "readable")]
+    /// The file's permissions as an octal number. The default is `0644`.
+    #[serde(default = "default_mode")]
     pub mode: String,
-    /// `USER` or `USER:GROUP`; default: root.
+    /// The file's owner as `USER` or `USER:GROUP`. If it is `None`, root owns the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
-    /// Whether to replace each `${name}` in it by the variable's value.
+    /// Whether each `${name}` in the file is replaced by the value of that variable.
     #[serde(default)]
     pub template: bool,
 }
 
-fn readable() -> String {
+fn default_mode() -> String {
     "0644".to_owned()
 }
 
 impl PlacedFile {
-    /// Its permissions as a number; none unless they are an octal number up to 07777.
+    /// Returns the file's permission bits, or `None` if `mode` is not an octal number up to 07777.
     pub(crate) fn mode_bits(&self) -> Option<u32> {
         u32::from_str_radix(&self.mode, 8).ok().filter(|mode| *mode <= 0o7777)
     }
 
+    /// Returns the first invalid key of this entry together with a message, or `None` if the entry is valid.
     pub fn fault(&self) -> Option<(&'static str, String)> {
-        let plain = self.path.starts_with('/')
+        let is_plain_path = self.path.starts_with('/')
             && !self.path.contains(['\0', '\n'])
             && self.path[1..].split('/').all(|part| !matches!(part, "" | "." | ".."));
-        if !plain {
+        if !is_plain_path {
             return Some(("path", format!("{:?} is not a plain absolute path", self.path)));
         }
         if self.mode_bits().is_none() {
             return Some(("mode", format!("{:?} is not an octal mode such as 0644", self.mode)));
         }
-        let word = |text: &str| {
-            !text.is_empty()
-                && !text.starts_with('-')
-                && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+
+        let owner = self.owner.as_ref()?;
+        let is_valid_owner = match owner.split_once(':') {
+            Some((user, group)) => is_account_name(user) && is_account_name(group),
+            None => is_account_name(owner),
         };
-        let owner = self.owner.as_ref().filter(|owner| {
-            let (user, group) = owner.split_once(':').unwrap_or((owner, "x"));
-            !(word(user) && word(group))
-        });
-        owner.map(|owner| ("owner", format!("{owner:?} is not USER or USER:GROUP")))
+        if !is_valid_owner {
+            return Some(("owner", format!("{owner:?} is not USER or USER:GROUP")));
+        }
+        None
     }
 }
 
-/// Whether this is a package name, and not an option of the package manager.
+/// Returns whether `name` is a valid name for a user or a group, and cannot be mistaken for an option.
+fn is_account_name(name: &str) -> bool {
+    !name.is_empty()
+        && !name.starts_with('-')
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+/// Returns whether `name` is a valid package name, which a package manager cannot mistake for an option.
 fn is_package_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.len() <= 200
@@ -490,7 +537,9 @@ fn is_package_name(name: &str) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Script {
+    /// The text of a script that is written in the manifest itself.
     Inline(String),
+    /// The path of a script file, relative to the module's directory.
     #[serde(untagged)]
     File(String),
 }

@@ -1,3 +1,5 @@
+//! Tests loading, validating, ordering and packing modules.
+
 use raptor_sys::files::{create_folder, write_atomic};
 
 use super::*;
@@ -6,17 +8,17 @@ use crate::config::module::manifest::Script;
 use crate::config::module::ordered;
 
 fn home_with(files: &[(&str, &str)]) -> (tempfile::TempDir, Home) {
-    let folder = tempfile::tempdir().unwrap();
-    let home = Home::new(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
     for (name, content) in files {
         let path = home.modules_folder().join(name);
         create_folder(path.parent().unwrap()).unwrap();
         write_atomic(&path, content.as_bytes()).unwrap();
     }
-    (folder, home)
+    (directory, home)
 }
 
-/// The settings of the modules in one layer.
+/// Returns the merged settings that `modules` contribute to the layer `name`.
 fn settings(modules: &Modules, name: LayerName) -> Value {
     let mut merged = Value::Object(Map::new());
     for layer in modules.layers().into_iter().filter(|layer| layer.name == name) {
@@ -25,9 +27,9 @@ fn settings(modules: &Modules, name: LayerName) -> Value {
     merged
 }
 
-/// The first message, starting with the file's name.
-fn message(files: &[(&str, &str)]) -> String {
-    let (_folder, home) = home_with(files);
+/// Installs `files` as modules, and returns the first line of the load error without the directory in its path.
+fn error_message(files: &[(&str, &str)]) -> String {
+    let (_directory, home) = home_with(files);
     let message = Modules::load(&home).unwrap_err().to_string();
     message.lines().next().unwrap().rsplit('/').next().unwrap().to_owned()
 }
@@ -47,7 +49,7 @@ when = ["debian"]
 
 #[test]
 fn bundled_modules_are_valid() {
-    let (_folder, home) = home_with(&[]);
+    let (_directory, home) = home_with(&[]);
     let modules = Modules::load(&home).unwrap();
     assert_eq!(modules.compute_type("local").unwrap().manifest.driver, "local");
     assert!(modules.compute_type("docker").unwrap().file("module.toml").is_some());
@@ -61,7 +63,7 @@ fn bundled_modules_are_valid() {
 #[test]
 fn installed_module_replaces_a_bundled_module_of_the_same_name() {
     let mine = "kind = \"compute_type\"\nname = \"docker\"\ndriver = \"docker\"\n[config]\nimage = \"mine\"";
-    let (_folder, home) = home_with(&[
+    let (_directory, home) = home_with(&[
         ("provisioning/web/module.toml", WEB),
         ("provisioning/web/install.sh", "apt-get install nginx"),
         ("compute_types/docker/module.toml", mine),
@@ -111,15 +113,15 @@ fn error_in_a_module_manifest_names_its_place() {
              write { inline = \"...\" }",
         ),
     ] {
-        let error = message(&[(name, text)]);
+        let error = error_message(&[(name, text)]);
         assert!(error.starts_with(expected), "{error}");
     }
     assert_eq!(
-        message(&[("provisioning/web/other.txt", "")]),
+        error_message(&[("provisioning/web/other.txt", "")]),
         "module.toml: the module has no manifest (module.toml or module.json)"
     );
     assert_eq!(
-        message(&[("provisioning/web/module.json", "{\n \"kind\": 1\n}")]),
+        error_message(&[("provisioning/web/module.json", "{\n \"kind\": 1\n}")]),
         "module.json:2:2: kind: expected a string, found the number 1"
     );
 }
@@ -163,7 +165,7 @@ fn module_steps_that_cannot_work_are_refused_when_loaded() {
             "variables.a.default: expected a whole number, found \"b\"",
         ),
     ] {
-        let (_folder, home) = home_with(&[
+        let (_directory, home) = home_with(&[
             ("provisioning/web/module.toml", &format!("{manifest}{text}")),
             ("provisioning/web/conf", "a\n${prot}\n"),
         ]);
@@ -172,10 +174,10 @@ fn module_steps_that_cannot_work_are_refused_when_loaded() {
     }
 }
 
-/// The order of `wanted`, if each module requires those in `requires`.
+/// Returns the order in which the modules `wanted` run. `requires` has each module's name and its TOML requirements.
 fn order(requires: &[(&str, &str)], wanted: &[&str]) -> Result<Vec<String>, String> {
-    let folder = tempfile::tempdir().unwrap();
-    let home = Home::new(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
     for (name, required) in requires {
         let path = home.modules_folder().join("provisioning").join(name).join("module.toml");
         create_folder(path.parent().unwrap()).unwrap();

@@ -1,5 +1,5 @@
-//! Variables of provisioning modules: declared with a type, set in the configuration, and used in templates.
-//! There `${name}` stands for a variable's value, and `$${` for `${`. Pure.
+//! Variables of provisioning modules. A manifest declares them with a type, the configuration sets them, and
+//! scripts and templates use them. In a template, `${name}` stands for a variable's value, and `$${` for `${`.
 
 use std::collections::BTreeMap;
 
@@ -7,46 +7,56 @@ use serde::de::{self, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
+/// The maximum length of a variable's value as text, in bytes.
 const VALUE_LENGTH_MAX: usize = 64 * 1024;
 
-/// Names with a meaning for shells or the program loader: no module may set them.
+/// Environment variables that change how a shell behaves, and that no module may therefore declare.
 const RESERVED: [&str; 8] = ["PATH", "IFS", "HOME", "ENV", "SHELL", "PWD", "LC_ALL", "BASH_ENV"];
 
-/// Values by module and variable, as in the configuration.
-pub type VariableValues = BTreeMap<String, Map<String, Value>>;
+/// The configured values of variables, keyed by module name and then by variable name.
+pub(crate) type VariableValues = BTreeMap<String, Map<String, Value>>;
 
+/// The type of the values that a module variable accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VariableType {
+    /// A string.
     #[default]
     Text,
+    /// A signed 64-bit integer.
     Integer,
+    /// Either `true` or `false`.
     Boolean,
-    /// Strings; scripts get them as one string, joined by `separator`.
+    /// A list of strings. Scripts receive them as one string, joined by the variable's `separator`.
     List,
 }
 
-/// A variable. In a manifest, a bare value declares both type and default.
+/// The declaration of a module variable. In a manifest, a bare value declares both the type and the default.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Variable {
+    /// The type that a value must have.
     #[serde(rename = "type")]
     pub kind: VariableType,
-    /// Its default; without one, users must set it.
+    /// The default value. If it is `None`, users must set the variable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default: Option<Value>,
+    /// An explanation of the variable for users. It may be empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// The allowed strings; any when empty.
+    /// The allowed values of a string or of a list's items. If it is empty, any string is allowed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub choices: Vec<String>,
+    /// The smallest allowed value of an integer, or `None` for no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min: Option<i64>,
+    /// The largest allowed value of an integer, or `None` for no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max: Option<i64>,
-    /// Joins the strings of a list.
+    /// The string that joins the items of a list. The default is a space.
     pub separator: String,
 }
 
+/// The long form of a [`Variable`] in a manifest: a table instead of a bare default value.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct VariableDeclaration {
@@ -62,27 +72,50 @@ struct VariableDeclaration {
     min: Option<i64>,
     #[serde(default)]
     max: Option<i64>,
-    #[serde(default = "blank")]
+    #[serde(default = "default_separator")]
     separator: String,
 }
 
-fn blank() -> String {
+fn default_separator() -> String {
     " ".to_owned()
 }
 
-/// Why a value does not fit its [`Variable`].
+/// The reason why a value cannot be used for a [`Variable`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VariableError {
+    /// The module does not declare a variable of this name.
     #[error("there is none")]
     Undeclared,
+    /// The variable has neither a configured value nor a default.
     #[error("it has no default and must be set")]
     Unset,
+    /// The value does not have the declared type.
     #[error("expected {}, found {found}", expected.description())]
-    WrongType { expected: VariableType, found: Value },
+    WrongType {
+        /// The type that the manifest declares.
+        expected: VariableType,
+        /// The rejected value.
+        found: Value,
+    },
+    /// An integer is outside the declared range.
     #[error("expected a number from {min} to {max}, found {found}")]
-    OutOfRange { min: i64, max: i64, found: i64 },
+    OutOfRange {
+        /// The smallest allowed value.
+        min: i64,
+        /// The largest allowed value.
+        max: i64,
+        /// The rejected value.
+        found: i64,
+    },
+    /// A string is not among the declared choices.
     #[error("{found:?} is not one of {}", choices.join(", "))]
-    NotAChoice { choices: Vec<String>, found: String },
+    NotAChoice {
+        /// The strings that the manifest allows.
+        choices: Vec<String>,
+        /// The rejected string.
+        found: String,
+    },
+    /// The value cannot be passed in an environment variable, because it is too long or contains a NUL byte.
     #[error("expected at most {VALUE_LENGTH_MAX} bytes and no NUL")]
     UnfitForEnvironment,
 }
@@ -99,7 +132,7 @@ impl VariableType {
 }
 
 impl Variable {
-    fn plain(kind: VariableType, default: impl Into<Value>) -> Self {
+    fn with_default(kind: VariableType, default: impl Into<Value>) -> Self {
         Self {
             kind,
             default: Some(default.into()),
@@ -107,10 +140,11 @@ impl Variable {
             choices: Vec::new(),
             min: None,
             max: None,
-            separator: blank(),
+            separator: default_separator(),
         }
     }
 
+    /// Returns the reason why `value` does not fit this declaration, or `None` if it is valid.
     pub fn fault(&self, value: &Value) -> Option<VariableError> {
         self.text_of(value).err()
     }
@@ -125,6 +159,7 @@ impl Variable {
         self.text_of(value.ok_or(VariableError::Unset)?)
     }
 
+    /// Checks `value` against this declaration, and converts it to the string that scripts receive.
     fn text_of(&self, value: &Value) -> Result<String, VariableError> {
         let wrong_type = || VariableError::WrongType { expected: self.kind, found: value.clone() };
         let text = match self.kind {
@@ -168,6 +203,8 @@ impl Variable {
     }
 }
 
+/// Returns whether a module may declare a variable called `name`. It must be a valid shell variable name that is
+/// not reserved for the shell, the dynamic loader or raptor.
 pub(crate) fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     name.len() <= 64
@@ -195,24 +232,24 @@ impl<'de> Visitor<'de> for VariableVisitor {
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Variable, E> {
-        Ok(Variable::plain(VariableType::Text, text))
+        Ok(Variable::with_default(VariableType::Text, text))
     }
 
     fn visit_i64<E: de::Error>(self, number: i64) -> Result<Variable, E> {
-        Ok(Variable::plain(VariableType::Integer, number))
+        Ok(Variable::with_default(VariableType::Integer, number))
     }
 
     fn visit_u64<E: de::Error>(self, number: u64) -> Result<Variable, E> {
-        Ok(Variable::plain(VariableType::Integer, number))
+        Ok(Variable::with_default(VariableType::Integer, number))
     }
 
     fn visit_bool<E: de::Error>(self, flag: bool) -> Result<Variable, E> {
-        Ok(Variable::plain(VariableType::Boolean, flag))
+        Ok(Variable::with_default(VariableType::Boolean, flag))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<Variable, A::Error> {
         let items = Vec::<String>::deserialize(de::value::SeqAccessDeserializer::new(items))?;
-        Ok(Variable::plain(VariableType::List, items))
+        Ok(Variable::with_default(VariableType::List, items))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Variable, A::Error> {
@@ -224,38 +261,45 @@ impl<'de> Visitor<'de> for VariableVisitor {
     }
 }
 
+/// A malformed placeholder or an unknown variable in a template.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {what}")]
 pub struct TemplateError {
-    /// The line, from 1.
+    /// The line number in the template, starting at 1.
     pub line: usize,
+    /// The message that tells the user what is wrong.
     pub what: String,
 }
 
-/// Replaces every `${name}` in `text`. Values are not searched for more names. An unknown name is an error.
-pub fn fill(text: &str, values: &BTreeMap<String, String>) -> Result<String, TemplateError> {
+/// Replaces every `${name}` in `text` with its entry in `values`. Placeholders inside a value are not expanded.
+///
+/// # Errors
+///
+/// Fails if a placeholder is malformed, or names a variable that is not in `values`.
+pub(crate) fn fill(text: &str, values: &BTreeMap<String, String>) -> Result<String, TemplateError> {
     let mut filled = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(place) = rest.find("${") {
-        let line = text[..text.len() - rest.len() + place].matches('\n').count() + 1;
-        let wrong = |what: String| TemplateError { line, what };
-        if rest[..place].ends_with('$') {
-            filled.push_str(&rest[..place - 1]);
+    while let Some(offset) = rest.find("${") {
+        let line = text[..text.len() - rest.len() + offset].matches('\n').count() + 1;
+        let error_in_line = |what: String| TemplateError { line, what };
+        if rest[..offset].ends_with('$') {
+            filled.push_str(&rest[..offset - 1]);
             filled.push_str("${");
-            rest = &rest[place + 2..];
+            rest = &rest[offset + 2..];
             continue;
         }
-        filled.push_str(&rest[..place]);
-        let inner = &rest[place + 2..];
+        filled.push_str(&rest[..offset]);
+        let inner = &rest[offset + 2..];
         let name: String = inner
             .chars()
             .take_while(|character| character.is_ascii_alphanumeric() || *character == '_')
             .collect();
         if name.is_empty() || !inner[name.len()..].starts_with('}') {
-            return Err(wrong("expected ${name}; for a literal ${ write $${".into()));
+            return Err(error_in_line("expected ${name}; for a literal ${ write $${".into()));
         }
-        let value =
-            values.get(&name).ok_or_else(|| wrong(format!("there is no variable {name:?}")))?;
+        let value = values
+            .get(&name)
+            .ok_or_else(|| error_in_line(format!("there is no variable {name:?}")))?;
         filled.push_str(value);
         rest = &inner[name.len() + 1..];
     }

@@ -1,4 +1,4 @@
-//! Valid writes never make the cluster unusable, even if they contradict each other after a merge.
+//! Tests that valid writes never make the cluster unusable, even if they contradict each other after a merge.
 
 use proptest::prelude::*;
 use raptor_model::identity::testing::key;
@@ -10,7 +10,7 @@ use super::*;
 use crate::config::home::Home;
 use crate::config::module::Modules;
 
-/// Typical changes of the configuration.
+/// Returns typical changes that set a value in the configuration.
 fn values() -> Vec<FieldChange> {
     let set = |path: &str, value: Value| set(path, value);
     vec![
@@ -59,7 +59,7 @@ fn values() -> Vec<FieldChange> {
     ]
 }
 
-/// Typical removals.
+/// The paths that typical changes remove from the configuration.
 const REMOVED: [&str; 28] = [
     "rules",
     "rules.r",
@@ -91,7 +91,7 @@ const REMOVED: [&str; 28] = [
     "backup.targets.disk.url",
 ];
 
-/// The layers below the document on a member without configuration files.
+/// The layers below the document on a member without a configuration file, and the changes to try on top of them.
 struct World {
     base: Value,
     modules: ModuleVariables,
@@ -100,8 +100,8 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let modules = Modules::load(&Home::new(folder.path())).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let modules = Modules::load(&Home::new(directory.path())).unwrap();
         let mut base = json!({});
         modules.layers().iter().for_each(|layer| merge(&mut base, &layer.value));
         let changes = values().into_iter().chain(REMOVED.map(unset)).collect();
@@ -109,19 +109,20 @@ impl World {
     }
 
     fn load(&self, layer: &Value) -> UsableConfig {
-        let ground = BaseLayers { base: &self.base, modules: &self.modules };
-        ground.with(layer).unwrap_or_else(|problems| panic!("{layer}: {problems:?}"))
+        let base_layers = BaseLayers { base: &self.base, modules: &self.modules };
+        base_layers.with(layer).unwrap_or_else(|problems| panic!("{layer}: {problems:?}"))
     }
 
-    /// Whether a command accepts the change: returns the new layer.
+    /// Returns the layer after `change`, or `None` if a command would reject the change.
     fn accepts(&self, before: &Value, change: &FieldChange) -> Option<Value> {
         let mut after = before.clone();
         change.apply(&mut after).ok()?;
-        let (known, found) = (self.load(before).problems, self.load(&after).problems);
-        added((before, &known), (&after, found)).is_empty().then_some(after)
+        let known = self.load(before).problems;
+        let found = self.load(&after).problems;
+        if added((before, &known), (&after, found)).is_empty() { Some(after) } else { None }
     }
 
-    /// Applies the accepted ones of several changes at a member.
+    /// Writes the changes with the indices `picks` to `document` as the member `author`, skipping rejected changes.
     fn write(&self, document: &mut Document, author: u64, picks: &[usize]) {
         for pick in picks {
             let change = &self.changes[pick % self.changes.len()];
@@ -140,6 +141,8 @@ impl World {
     }
 }
 
+/// Returns the merged configuration after two members have shared the changes `common`, and then concurrently
+/// written `one` and `other`.
 fn merged(world: &World, common: &[usize], one: &[usize], other: &[usize]) -> Value {
     let genesis = genesis(&key(1));
     let mut first = Document::new(genesis.clone(), key(1).node_id());
@@ -155,7 +158,7 @@ fn merged(world: &World, common: &[usize], one: &[usize], other: &[usize]) -> Va
     first.config_layer()
 }
 
-/// Applies the suggested fix of each problem. At the end, there must be none left.
+/// Applies the suggested fix of each problem in `layer`, and panics unless that removes all problems.
 fn mend_all(world: &World, mut layer: Value) {
     for _ in 0..50 {
         let problems = world.load(&layer).problems;

@@ -1,26 +1,28 @@
+//! Tests encoding requests to plug-ins and parsing their responses.
+
 use serde_json::json;
 
 use super::*;
 use crate::compute::conformance::spec;
 
-fn said(lines: &[&str]) -> Result<Option<Result<Value, PluginRefusal>>, String> {
-    let mut conversation = PluginReplyReader::default();
+fn parse_output(lines: &[&str]) -> Result<Option<Result<Value, PluginRefusal>>, String> {
+    let mut reader = PluginReplyReader::default();
     for line in lines {
-        conversation.line(line.as_bytes()).map_err(|error| error.to_string())?;
+        reader.line(line.as_bytes()).map_err(|error| error.to_string())?;
     }
-    Ok(conversation.end())
+    Ok(reader.end())
 }
 
 #[test]
 fn plugin_sends_progress_lines_and_then_one_answer() {
-    let answer = said(&["{\"progress\": \"making it\"}", "", "{\"result\": null}\r"]);
-    assert_eq!(answer, Ok(Some(Ok(Value::Null))));
+    let response = parse_output(&["{\"progress\": \"making it\"}", "", "{\"result\": null}\r"]);
+    assert_eq!(response, Ok(Some(Ok(Value::Null))));
     let no = "{\"error\": {\"code\": \"quota\", \"message\": \"full\", \"new\": 1}}";
-    let refusal = said(&[no]).unwrap().unwrap().unwrap_err();
+    let refusal = parse_output(&[no]).unwrap().unwrap().unwrap_err();
     assert_eq!((refusal.code, refusal.message.as_str()), (PluginErrorCode::Quota, "full"));
     let later = "{\"error\": {\"code\": \"eclipse\", \"message\": \"dark\"}}";
-    assert_eq!(said(&[later]).unwrap().unwrap().unwrap_err().code, PluginErrorCode::Other);
-    assert_eq!(said(&["{\"progress\": \"a\"}"]), Ok(None));
+    assert_eq!(parse_output(&[later]).unwrap().unwrap().unwrap_err().code, PluginErrorCode::Other);
+    assert_eq!(parse_output(&["{\"progress\": \"a\"}"]), Ok(None));
 }
 
 #[test]
@@ -34,23 +36,23 @@ fn malformed_plugin_answer_is_refused_with_a_reason() {
         (&["{\"result\": 1, \"error\": {\"message\": \"x\"}}"], "no progress, result or error"),
         (&["{\"error\": \"x\"}"], "its error has a wrong format"),
     ] {
-        let error = said(lines).unwrap_err();
+        let error = parse_output(lines).unwrap_err();
         assert!(error.contains(why), "{error}");
     }
     let many = vec!["{\"progress\": \"x\"}"; PROGRESS_MAX + 1];
-    assert!(said(&many).unwrap_err().contains("more than"));
+    assert!(parse_output(&many).unwrap_err().contains("more than"));
 }
 
 #[test]
 fn plugin_request_is_one_complete_json_line() {
     let settings = json!({"image": "a\nb"});
-    let question = CallInput {
+    let input = CallInput {
         parameters: &json!({"request_id": "x"}),
         settings: settings.as_object().unwrap(),
         secrets: [("token", "hunter2")].into(),
         deadline: Duration::from_secs(2),
     };
-    let line = request(Method::EnsureKey, question).unwrap();
+    let line = request(Method::EnsureKey, input).unwrap();
     assert_eq!(line.split(|byte| *byte == b'\n').count(), 2);
     let read: Value = serde_json::from_slice(&line).unwrap();
     let expected = json!({
@@ -74,10 +76,10 @@ fn machine(change: impl FnOnce(&mut Value)) -> Result<Machine, ProtocolError> {
 
 #[test]
 fn machine_reported_by_a_plugin_must_have_valid_fields() {
-    let sound = machine(|_| {}).unwrap();
-    let Some(MachineAccess::Ssh { destination, .. }) = sound.access else { panic!() };
+    let valid = machine(|_| {}).unwrap();
+    let Some(MachineAccess::Ssh { destination, .. }) = valid.access else { panic!() };
     assert_eq!(destination.to_string(), "ann@[fd00::1]:2222");
-    assert!(sound.running);
+    assert!(valid.running);
     assert_eq!(machine(|response| response["ssh"] = Value::Null).unwrap().access, None);
     for (path, value) in [
         ("/id", json!("")),
@@ -100,12 +102,12 @@ fn machine_reported_by_a_plugin_must_have_valid_fields() {
 #[test]
 fn plugin_answer_parser_never_panics() {
     bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
-        let mut conversation = PluginReplyReader::default();
+        let mut reader = PluginReplyReader::default();
         for line in bytes.split(|byte| *byte == b'\n') {
-            let _ = conversation.line(line);
+            let _ = reader.line(line);
         }
-        if let Some(Ok(answer)) = conversation.end() {
-            let _ = serde_json::from_value::<PluginMachine>(answer).map(PluginMachine::machine);
+        if let Some(Ok(response)) = reader.end() {
+            let _ = serde_json::from_value::<PluginMachine>(response).map(PluginMachine::machine);
         }
     });
 }
