@@ -1,6 +1,7 @@
-//! The cluster's own SSH key. Its public half may log in to every machine that raptor created. The secret
-//! half is a cluster secret, encrypted for the full members and the recovery key, so any full member can
-//! reach those machines. See `docs/decisions/0013-cluster-ssh-key.md`.
+//! Manages the cluster's own SSH key, which can log in to every machine that raptor has created.
+//!
+//! The private half is a cluster secret that is encrypted for the full members and the recovery key, so any
+//! full member can reach those machines. See `docs/decisions/0013-cluster-ssh-key.md`.
 
 use std::time::Duration;
 
@@ -17,34 +18,44 @@ use crate::recovery_key;
 
 pub use raptor_model::secret::CLUSTER_KEY;
 
-/// The description in `raptor secret ls`.
+/// The description of the key that `raptor secret ls` shows.
 const NOTE: &str = "logs in to all machines that raptor created; managed by the members";
 
-/// Minimum age of a key that is replaced because an evicted member knows it. Otherwise a fleet that often
-/// loses machines would create keys all the time.
+/// The minimum age at which a key is replaced because an evicted member knows it. Without this limit, a cluster
+/// that often loses machines would create keys all the time.
 const REPLACE_AFTER: Duration = Duration::from_secs(3600);
 
+/// The reason why the cluster's SSH key could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterKeyError {
+    /// The private key could not be encrypted.
     #[error(transparent)]
     Seal(#[from] SealError),
+    /// The system provided no random numbers.
     #[error(transparent)]
     Random(#[from] RandomError),
 }
 
-/// Creates a key pair, encrypted for `holders` and the `recovery` keys. Returns the value and its id.
+/// Generates an SSH key pair, and encrypts its private half for the members in `recipients` and for the
+/// `recovery` keys. Returns a new value id and the encrypted value.
+///
+/// # Errors
+///
+/// Fails if the system provides no random numbers, or if the encryption fails.
 pub fn draw(
-    holders: impl IntoIterator<Item = NodeId>,
+    recipients: impl IntoIterator<Item = NodeId>,
     recovery: &[AgeRecipient],
     now: Timestamp,
 ) -> Result<(String, EncryptedValue), ClusterKeyError> {
     let key = SshKey::from_seed(&Zeroizing::new(clock::random()?));
     let seed = Zeroizing::new(clock::random()?);
-    let mut value = seal(&key.secret_file, holders, recovery, now, &seed)?;
+    let mut value = seal(&key.secret_file, recipients, recovery, now, &seed)?;
     value.public = Some(format!("{} {CLUSTER_KEY}", key.public_line()));
     Ok((clock::value_id()?, value))
 }
 
+/// Returns the secret's record for the document, with the value id and the value from [`draw`] as its only
+/// value.
 pub fn record((id, value): (String, EncryptedValue)) -> SecretRecord {
     let values = [(id, value)].into();
     SecretRecord {
@@ -55,26 +66,33 @@ pub fn record((id, value): (String, EncryptedValue)) -> SecretRecord {
     }
 }
 
-/// True if the cluster needs a new key: there is none, or an evicted member knows a key that is old enough.
-pub fn is_due(record: Option<&SecretRecord>, now: Timestamp) -> bool {
+/// Returns whether the cluster needs a new SSH key: either it has none, or an evicted member knows the key and
+/// the key is old enough.
+pub(crate) fn is_due(record: Option<&SecretRecord>, now: Timestamp) -> bool {
     let Some((_, value)) = record.and_then(SecretRecord::current) else { return true };
     let is_exposed = record.is_some_and(|record| !record.to_rotate().is_empty());
     is_exposed && now.since(value.set_at) >= REPLACE_AFTER
 }
 
-/// The public half of the current key, as a line of `authorized_keys`.
+/// Returns the public half of the current key as a line of `authorized_keys`, or `None` if it is missing or
+/// malformed.
 pub fn public(record: &SecretRecord) -> Option<&str> {
     let (_, value) = record.current()?;
     value.public.as_deref().filter(|line| is_key(line))
 }
 
+/// Returns the public half of the cluster's SSH key in `document`, or `None` if there is no valid one.
 pub(crate) fn public_of(document: &Value) -> Option<String> {
     let record = fields::secret(CLUSTER_KEY).get(document)?;
     public(&record).map(str::to_owned)
 }
 
-/// The change to `document` if a new key is due. It is encrypted for all full members and the recovery keys.
-/// If two members do this at once, one key wins.
+/// Returns the document change that stores a new SSH key, or `None` if no new key is due. If two members do
+/// this at the same time, one of the keys wins.
+///
+/// # Errors
+///
+/// Fails if the system provides no random numbers, or if the encryption fails.
 pub fn renewal(document: &Value, now: Timestamp) -> Result<Option<FieldChange>, ClusterKeyError> {
     let known = fields::secret(CLUSTER_KEY).json(document);
     let known = known.map(|record| serde_json::from_value::<SecretRecord>(record.clone()));
@@ -83,7 +101,12 @@ pub fn renewal(document: &Value, now: Timestamp) -> Result<Option<FieldChange>, 
     if is_due(known.as_ref(), now) { generate(document, now).map(Some) } else { Ok(None) }
 }
 
-/// The change to `document` for a new key, even if none is due.
+/// Returns the document change that stores a new SSH key, even if none is due. The key is encrypted for all
+/// full members and the recovery keys.
+///
+/// # Errors
+///
+/// Fails if the system provides no random numbers, or if the encryption fails.
 pub fn generate(document: &Value, now: Timestamp) -> Result<FieldChange, ClusterKeyError> {
     let secret = fields::secret(CLUSTER_KEY);
     let recovery = recovery_key::recipients(document).unwrap_or_default();
@@ -95,6 +118,7 @@ pub fn generate(document: &Value, now: Timestamp) -> Result<FieldChange, Cluster
     })
 }
 
+/// Returns the members in `document` that have the role `full` and are not evicted.
 pub fn full_members(document: &Value) -> Vec<NodeId> {
     let mut nodes = fields::members().keys(document);
     nodes.retain(|node| {
@@ -105,11 +129,11 @@ pub fn full_members(document: &Value) -> Vec<NodeId> {
     nodes
 }
 
-/// Longest accepted key, in bytes.
+/// The maximum length of a public key line, in bytes.
 const KEY_LENGTH_MAX: usize = 512;
 
-/// True if `line` is a key as `ssh-keygen -t ed25519` writes it, without options. Anything else must not get
-/// into `authorized_keys`.
+/// Returns whether `line` is a public key as `ssh-keygen -t ed25519` writes it, without options. Nothing else
+/// may be written to `authorized_keys`.
 pub fn is_key(line: &str) -> bool {
     let mut words = line.split(' ');
     let is_base64 = |word: &str| {
@@ -134,17 +158,17 @@ mod tests {
     fn member_decrypts_the_cluster_ssh_key_and_finds_its_public_key() {
         let member = key(1);
         let now = Timestamp::from_millis(1);
-        let made = record(draw([member.node_id()], &[], now).unwrap());
-        let (_, value) = made.current().unwrap();
+        let created = record(draw([member.node_id()], &[], now).unwrap());
+        let (_, value) = created.current().unwrap();
         let secret = Decryptor::member(&member).open(value).unwrap();
         assert!(secret.starts_with("-----BEGIN OPENSSH PRIVATE KEY-----\n"));
-        let line = public(&made).unwrap();
+        let line = public(&created).unwrap();
         assert!(line.starts_with("ssh-ed25519 ") && line.ends_with(" cluster-ssh"), "{line}");
         assert!(!line.contains(secret.lines().nth(1).unwrap()));
-        let document = json!({"secrets": {"cluster-ssh": made}});
+        let document = json!({"secrets": {"cluster-ssh": created}});
         assert_eq!(public_of(&document).as_deref(), Some(line));
         // An invalid key of a member must not be used.
-        let mut wrong = made.clone();
+        let mut wrong = created.clone();
         let value = wrong.values.values_mut().next().unwrap();
         value.public = Some(format!("command=\"true\" {line}"));
         assert_eq!(public(&wrong), None);
@@ -152,26 +176,29 @@ mod tests {
 
     #[test]
     fn cluster_ssh_key_is_created_for_full_members_and_replaced_when_exposed() {
-        let (full, worker, gone) = (key(1).node_id(), key(2).node_id(), key(3).node_id());
+        let full = key(1).node_id();
+        let worker = key(2).node_id();
+        let gone = key(3).node_id();
         let members = json!({
             full.to_string(): {"role": "full"}, worker.to_string(): {"role": "worker"},
             gone.to_string(): {"role": "full", "evicted": true},
         });
         let mut document = json!({"members": members});
         let now = Timestamp::from_millis(10_000_000);
-        let made = renewal(&document, now).unwrap();
-        let Some(FieldChange::Set { path, value }) = made else { panic!("none is made") };
+        let created = renewal(&document, now).unwrap();
+        let Some(FieldChange::Set { path, value }) = created else { panic!("none is made") };
         assert_eq!(path.to_string(), "secrets.cluster-ssh");
         let first: SecretRecord = serde_json::from_value(value.clone()).unwrap();
-        let (id, holders) = first.current().map(|(id, it)| (id.to_owned(), &it.keys)).unwrap();
-        assert_eq!(holders.keys().collect::<Vec<_>>(), [&full]);
+        let (id, recipients) =
+            first.current().map(|(id, value)| (id.to_owned(), &value.keys)).unwrap();
+        assert_eq!(recipients.keys().collect::<Vec<_>>(), [&full]);
         document["secrets"] = json!({ "cluster-ssh": value });
         let later = now.after(REPLACE_AFTER);
         assert!(renewal(&document, later).unwrap().is_none());
         document["secrets"]["cluster-ssh"]["exposed"] =
             json!({gone.to_string(): {"name": "m", "value": id, "reason": "r", "at": now}});
-        let made = renewal(&document, later).unwrap();
-        let Some(FieldChange::Set { path, .. }) = made else { panic!("none is made") };
+        let created = renewal(&document, later).unwrap();
+        let Some(FieldChange::Set { path, .. }) = created else { panic!("none is made") };
         let path = path.to_string();
         assert!(path.starts_with("secrets.cluster-ssh.values.") && !path.ends_with(&id), "{path}");
         document["secrets"]["cluster-ssh"] = json!({"values": 7});

@@ -33,7 +33,8 @@ pub fn add(home: &Home, note: &DataNote) -> Result<(), FileError> {
     sync_folder(&directory)
 }
 
-/// Replaces the existing notes `old` with `new`. It removes notes last, so that a crash leaves too many.
+/// Replaces the existing notes `old` with `new`. Notes are removed last, so that a crash can leave extra notes,
+/// but never too few.
 ///
 /// # Errors
 ///

@@ -1,7 +1,11 @@
-//! Executes plans. The planner makes all decisions; this module only carries them out.
+//! Performs plans that create, add and destroy machines. The planner makes all decisions.
 //!
-//! In its errors the outermost text is the step that failed, and the causes follow. Only this file turns them
-//! into words.
+//! The entry point is [`MachineExecutor`]. [`batch`] adds machines in parallel, [`create`] handles one of them,
+//! and [`destroy`] removes machines.
+//!
+//! Errors in this module are [`anyhow::Error`]s whose outermost context names the step that failed, such as
+//! `create the machine`. The causes follow in the chain. [`error_text`] and [`error_hint`] format them for
+//! users.
 
 pub mod batch;
 pub(crate) mod batching_client;
@@ -12,7 +16,7 @@ mod failed_requests;
 pub(crate) mod image;
 pub mod login_keys;
 pub mod machine_records;
-pub mod pending_cluster;
+pub(crate) mod pending_cluster;
 mod programs;
 mod provisioning_files;
 pub(crate) mod ssh_ready;
@@ -45,7 +49,7 @@ use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use crate::cluster_key::{CLUSTER_KEY, full_members};
-use crate::compute::cloud::DRIVERS as CLOUDS;
+use crate::compute::cloud::DRIVERS as CLOUD_DRIVERS;
 use crate::compute::pool::{PoolDriver, spare_hosts};
 use crate::compute::{
     self, BOOT_TIMEOUT_DEFAULT, ComputeError, Driver, LOCAL_DRIVER, SecretLookup,
@@ -58,114 +62,144 @@ use crate::recovery_key;
 use crate::ssh::{HostError, SecretFile, SshTarget, SudoAuth};
 
 pub use batch::{BatchReport, MachineFailure, MachineOutcome, MachineSource, MachineToAdd};
-pub use destroy::{
-    DestroyContext, DestroyResult, UninstallError, destroy_instance, evict_member, may_have_data,
-};
+pub(crate) use destroy::evict_member;
+pub use destroy::{DestroyContext, DestroyResult, UninstallError, destroy_instance, may_have_data};
 pub use pending_cluster::PendingCluster;
 pub use programs::Confirm;
 pub use ssh_tunnel::{SessionError, SshTunnel, TunnelError};
 pub use wait_until_alive::{AgentLocation, OpenAgentError, open_agent};
 
+/// The options of a [`MachineExecutor`] that depend on its caller, and not on the cluster's configuration.
 #[derive(Clone)]
 pub struct ExecutorSettings {
+    /// The maximum number of machines that are handled in parallel. Zero counts as one.
     pub concurrent: usize,
+    /// A private SSH key that takes precedence over the one in the configuration.
     pub identity_file: Option<PathBuf>,
+    /// The source of sudo passwords for logins other than root.
     pub sudo: SudoAuth,
-    /// True to accept machines that belong to another cluster, and to forget those that cannot be destroyed.
+    /// Whether to add machines that belong to another cluster, and to forget machines that cannot be destroyed.
     pub force: bool,
-    /// Asked before raptor's program is downloaded. `None` agrees.
+    /// The callback that asks the user before a raptor binary is downloaded. `None` downloads without asking.
     pub confirm: Option<Confirm>,
     /// The member that executes the plan; `None` for a user's command.
     pub member: Option<NodeId>,
 }
 
+/// Creates, adds and destroys the machines of one cluster. Clones are cheap and share their caches.
 #[derive(Clone)]
 pub struct MachineExecutor {
     inner: Arc<Inner>,
 }
 
 struct Inner {
-    parts: ExecutorContext,
-    program_sha256: OnceLock<String>,
-    /// Those of a command, so that each finds out only once what this computer has. An agent runs for too
-    /// long to rely on that.
+    context: ExecutorContext,
+    /// The SHA-256 of the running binary in hexadecimal, computed on first use.
+    binary_sha256: OnceLock<String>,
+    /// The open drivers, keyed by compute type. A command caches them, so that each driver inspects this host
+    /// only once. An agent does not, because it runs for so long that the host may change.
     drivers: Mutex<BTreeMap<String, Arc<dyn Driver>>>,
 }
 
+/// Everything that a [`MachineExecutor`] is built from.
 pub struct ExecutorContext {
+    /// Access to the drivers and to the agents of local machines.
     pub infrastructure: Arc<dyn Infrastructure>,
+    /// raptor's home directory, which holds the SSH keys, the known hosts and the local machines.
     pub home: Home,
+    /// The name of the cluster. The cluster may not exist yet.
     pub cluster: Name,
+    /// The merged configuration, including the compute types and the server types.
     pub config: Config,
+    /// The provisioning modules that server types can refer to.
     pub modules: Modules,
+    /// The function that looks up secrets, such as API tokens of drivers and the cluster's SSH key.
     pub secrets: SecretLookup,
+    /// The caller's options.
     pub settings: ExecutorSettings,
+    /// The receiver of each machine's progress messages.
     pub progress: Arc<dyn Progress>,
-    /// Becomes true when the user interrupts. Unfinished work stops then.
+    /// A flag that becomes `true` when the user presses Ctrl-C. Unfinished work then stops.
     pub interrupt: watch::Receiver<bool>,
 }
 
 impl MachineExecutor {
-    pub fn new(parts: ExecutorContext) -> Self {
-        let inner = Inner { parts, program_sha256: OnceLock::new(), drivers: Mutex::default() };
+    /// Creates an executor. Drivers are opened later, on first use.
+    pub fn new(context: ExecutorContext) -> Self {
+        let inner = Inner { context, binary_sha256: OnceLock::new(), drivers: Mutex::default() };
         Self { inner: Arc::new(inner) }
     }
 
-    /// Caches the program's checksum.
-    fn program_sha256(&self) -> &OnceLock<String> {
-        &self.inner.program_sha256
+    /// Returns the cache for the SHA-256 of the running binary.
+    fn binary_sha256(&self) -> &OnceLock<String> {
+        &self.inner.binary_sha256
     }
 
+    /// Returns the access to drivers and to the agents of local machines.
     pub fn infrastructure(&self) -> &Arc<dyn Infrastructure> {
-        &self.inner.parts.infrastructure
+        &self.inner.context.infrastructure
     }
 
+    /// Returns raptor's home directory on this host.
     pub fn home(&self) -> &Home {
-        &self.inner.parts.home
+        &self.inner.context.home
     }
 
+    /// Returns the name of the cluster whose machines this executor manages.
     pub fn cluster(&self) -> &Name {
-        &self.inner.parts.cluster
+        &self.inner.context.cluster
     }
 
+    /// Returns the configuration as it was when the executor was created.
     pub fn config(&self) -> &Config {
-        &self.inner.parts.config
+        &self.inner.context.config
     }
 
+    /// Returns all provisioning modules that server types can refer to.
     pub fn modules(&self) -> &Modules {
-        &self.inner.parts.modules
+        &self.inner.context.modules
     }
 
+    /// Returns the options that the caller has chosen.
     pub fn settings(&self) -> &ExecutorSettings {
-        &self.inner.parts.settings
+        &self.inner.context.settings
     }
 
+    /// Returns the receiver of progress messages.
     pub fn progress(&self) -> &Arc<dyn Progress> {
-        &self.inner.parts.progress
+        &self.inner.context.progress
     }
 
+    /// Waits until the user presses Ctrl-C. Never returns if no interruption can arrive any more.
     pub async fn interrupted(&self) {
-        let mut interrupt = self.inner.parts.interrupt.clone();
-        if interrupt.wait_for(|asked| *asked).await.is_err() {
+        let mut interrupt = self.inner.context.interrupt.clone();
+        if interrupt.wait_for(|is_interrupted| *is_interrupted).await.is_err() {
             // The sender is gone, so no interruption can come.
             std::future::pending::<()>().await;
         }
     }
 
-    fn is_interrupted(&self) -> &watch::Receiver<bool> {
-        &self.inner.parts.interrupt
+    /// Returns whether the user has pressed Ctrl-C.
+    fn is_interrupted(&self) -> bool {
+        *self.inner.context.interrupt.borrow()
     }
 
+    /// Returns the driver of the compute type `name`, and opens it if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the configuration has no such compute type, or if the driver rejects its settings.
     pub fn compute(&self, name: &str) -> Result<Arc<dyn Driver>> {
         if let Some(driver) = lock(&self.inner.drivers).get(name) {
             return Ok(Arc::clone(driver));
         }
-        let settings = driver_settings(&self.inner.parts.config, name)?;
+
+        let settings = driver_settings(&self.inner.context.config, name)?;
         if name == POOL {
             return Ok(Arc::new(self.pool()));
         }
 
-        let secrets = Arc::clone(&self.inner.parts.secrets);
+        let secrets = Arc::clone(&self.inner.context.secrets);
         let opened = self.infrastructure().open_driver(
             name,
             &settings,
@@ -179,13 +213,15 @@ impl MachineExecutor {
         Ok(driver)
     }
 
+    /// Returns the driver that takes machines from the configured pool of hosts.
     pub fn pool(&self) -> PoolDriver {
-        let secrets = Arc::clone(&self.inner.parts.secrets);
+        let secrets = Arc::clone(&self.inner.context.secrets);
         PoolDriver::new(spare_hosts(self.config()), self.home().known_hosts_file(), secrets)
             .with_login_timeout(self.config().ssh.connect_timeout())
     }
 
-    /// The UDP address on which machines of a compute type listen, if it is configured.
+    /// Returns the UDP address on which machines of a compute type listen, or `None` if there is no valid
+    /// setting for it.
     pub fn listen(&self, compute_type: &str) -> Option<SocketAddr> {
         let config = self.config();
         let settings = config.compute_types.get(compute_type)?;
@@ -193,31 +229,37 @@ impl MachineExecutor {
             return listen.as_str()?.parse().ok();
         }
 
-        // `local` machines share the addresses of this computer, so each needs a port of its own.
+        // Local machines share the addresses of this host, so each needs a port of its own.
         let address = config.mesh.listen.ip();
-        let is_restricted = settings.driver == compute::LOCAL_DRIVER && !address.is_unspecified();
-        is_restricted.then_some(SocketAddr::new(address, 0))
+        if settings.driver == LOCAL_DRIVER && !address.is_unspecified() {
+            return Some(SocketAddr::new(address, 0));
+        }
+        None
     }
 
-    /// How long a new machine may take until it accepts logins. Zero for drivers that wait themselves.
-    pub fn boot_timeout(&self, compute_type: &str) -> Duration {
-        let settings = self.inner.parts.config.compute_types.get(compute_type);
-        let boots = |driver: &str| CLOUDS.contains(&driver) || BOOTING_DRIVERS.contains(&driver);
+    /// Returns how long a new machine may take until it accepts logins. The time is zero if its driver already
+    /// waits for the boot.
+    pub(crate) fn boot_timeout(&self, compute_type: &str) -> Duration {
+        let settings = self.inner.context.config.compute_types.get(compute_type);
+        let boots =
+            |driver: &str| CLOUD_DRIVERS.contains(&driver) || BOOTING_DRIVERS.contains(&driver);
         let Some(settings) = settings.filter(|settings| boots(&settings.driver)) else {
             return Duration::ZERO;
         };
-        let given = settings.parameters.get("boot_timeout_ms").and_then(Value::as_u64);
-        given.map_or(BOOT_TIMEOUT_DEFAULT, Duration::from_millis)
+        let configured_ms = settings.parameters.get("boot_timeout_ms").and_then(Value::as_u64);
+        configured_ms.map_or(BOOT_TIMEOUT_DEFAULT, Duration::from_millis)
     }
 
-    /// True if the machines of this compute type are rented. The provider can then read their user data.
-    pub fn is_rented(&self, compute_type: &str) -> bool {
-        let settings = self.inner.parts.config.compute_types.get(compute_type);
-        settings.is_some_and(|settings| CLOUDS.contains(&settings.driver.as_str()))
+    /// Returns whether machines of this compute type are rented from a cloud provider, who can read their user
+    /// data.
+    pub(crate) fn is_rented(&self, compute_type: &str) -> bool {
+        let settings = self.inner.context.config.compute_types.get(compute_type);
+        settings.is_some_and(|settings| CLOUD_DRIVERS.contains(&settings.driver.as_str()))
     }
 
-    /// The login to a machine that a driver created. Its host key is stored under its request id, because its
-    /// address may have belonged to another machine.
+    /// Returns the SSH target for a machine that a driver has created. `title` names the machine in messages.
+    ///
+    /// The host key is stored under the request id, because the address may have belonged to another machine.
     pub fn spawned_login(
         &self,
         title: String,
@@ -235,15 +277,17 @@ impl MachineExecutor {
         target
     }
 
-    /// The cluster's own SSH key, if this home may have it. It opens machines that others created.
+    /// Returns the cluster's private SSH key, which can log in to machines that other members created. Returns
+    /// `None` if this process has no access to the secret, or cannot store it in a temporary file.
     fn cluster_key(&self) -> Option<Arc<SecretFile>> {
-        let text = (self.inner.parts.secrets)(CLUSTER_KEY).ok()?;
+        let text = (self.inner.context.secrets)(CLUSTER_KEY).ok()?;
         let file = SecretFile::new(&text);
         let file = file.inspect_err(|error| tracing::warn!(%error, "cannot store the SSH key"));
         file.ok().map(Arc::new)
     }
 
-    /// The login to an existing machine. If the document lists its host keys, only those are accepted.
+    /// Returns the SSH target for an existing machine that a user adds. `title` names the machine in messages.
+    /// Unless `host_keys` is empty, only those host keys are accepted.
     pub fn adopted_login(
         &self,
         title: String,
@@ -262,6 +306,8 @@ impl MachineExecutor {
         target
     }
 
+    /// Returns the SSH target for `destination`, with the configured SSH options and the caller's key and sudo
+    /// password.
     pub fn target(&self, destination: SshDestination) -> SshTarget {
         let mut target = self.config().ssh.target(destination, self.home().known_hosts_file());
         target.identity_file = self.settings().identity_file.clone().or(target.identity_file);
@@ -269,15 +315,15 @@ impl MachineExecutor {
         target
     }
 
-    /// The secret SSH key for machines that this home created.
-    pub fn own_key_file(&self) -> PathBuf {
+    /// Returns the path of the private SSH key for machines that were created from this home directory.
+    pub(crate) fn own_key_file(&self) -> PathBuf {
         spawned_key_file(self.home())
     }
 
-    /// The public SSH key for machines of a compute type. It is created on first use. `None` if the compute
-    /// type does not use SSH, or has a key of its own.
+    /// Returns this home directory's public SSH key for new machines, and creates the key on first use. Returns
+    /// `None` if the compute type does not use SSH, or has a key of its own.
     async fn own_key(&self, compute_type: &str) -> Result<Option<String>> {
-        let settings = self.inner.parts.config.compute_types.get(compute_type);
+        let settings = self.inner.context.config.compute_types.get(compute_type);
         if settings.is_some_and(|settings| [LOCAL_DRIVER, POOL].contains(&settings.driver.as_str()))
         {
             return Ok(None);
@@ -287,12 +333,13 @@ impl MachineExecutor {
 }
 
 impl SshConfig {
-    /// The login to `destination` with these settings.
+    /// Returns the SSH target for `destination` with these settings. Host keys are recorded in the file
+    /// `known_hosts`.
     pub fn target(&self, destination: SshDestination, known_hosts: PathBuf) -> SshTarget {
         self.apply_to(SshTarget::new(destination, known_hosts))
     }
 
-    /// Returns `target` with these settings. A key that `target` already names stays.
+    /// Applies these settings to `target`. An identity file that `target` already has takes precedence.
     pub fn apply_to(&self, target: SshTarget) -> SshTarget {
         SshTarget {
             identity_file: target.identity_file.or_else(|| self.identity_file.clone()),
@@ -308,38 +355,46 @@ impl SshConfig {
     }
 }
 
-/// Drivers, besides the clouds, whose machines may exist before they accept logins.
+/// The drivers, besides those for clouds, that may return a machine before it accepts logins.
 const BOOTING_DRIVERS: [&str; 2] = ["plugin", "vagrant"];
 
-/// Returns raptor's public SSH key in `home` as a line of `authorized_keys`. It is created on first use.
+/// Returns raptor's public SSH key in `home` as a line of `authorized_keys`. Creates the key on first use.
+///
+/// # Errors
+///
+/// Fails if `ssh-keygen` is missing or fails, or if the key files cannot be written or read.
 pub async fn own_public_key(home: &Home) -> Result<String> {
     let file = spawned_key_file(home);
     let public = file.with_extension("pub");
     if !public.exists() {
-        make_key(&file).await?;
+        create_key(&file).await?;
     }
+
     let text = std::fs::read_to_string(&public).context("read raptor's SSH key")?;
     Ok(text.trim().to_owned())
 }
 
-/// Creates a key pair under a lock, so that concurrent calls get the same one. It waits on its own thread,
-/// because the lock's owner may need this one to continue.
-async fn make_key(file: &Path) -> Result<()> {
+/// Creates an SSH key pair under a file lock, so that concurrent calls get the same key.
+///
+/// The lock is awaited on a blocking thread, because the task that holds it may need the current thread to
+/// finish.
+async fn create_key(file: &Path) -> Result<()> {
     let file = file.to_owned();
-    spawn_blocking(move || make_key_blocking(&file)).await.context(KEY_STEP)?
+    spawn_blocking(move || create_key_blocking(&file)).await.context(KEY_STEP)?
 }
 
 const KEY_STEP: &str = "create raptor's SSH key";
 
-fn make_key_blocking(file: &Path) -> Result<()> {
-    let folder = file.parent().unwrap_or(Path::new("/"));
-    raptor_sys::files::create_folder(folder).context(KEY_STEP)?;
-    let lock = raptor_sys::file_lock::wait(&folder.join("lock"));
+fn create_key_blocking(file: &Path) -> Result<()> {
+    let directory = file.parent().unwrap_or(Path::new("/"));
+    raptor_sys::files::create_folder(directory).context(KEY_STEP)?;
+    let lock = raptor_sys::file_lock::wait(&directory.join("lock"));
     let _lock = lock.context(KEY_STEP)?;
     if file.with_extension("pub").exists() {
         return Ok(());
     }
-    let made = Command::new("ssh-keygen")
+
+    let result = Command::new("ssh-keygen")
         .args(["-q", "-t", "ed25519", "-N", "", "-C", "raptor", "-f"])
         .arg(file)
         .stdin(Stdio::null())
@@ -347,14 +402,21 @@ fn make_key_blocking(file: &Path) -> Result<()> {
         .map_err(|error| {
             anyhow!("ssh-keygen: {error}").context(KEY_STEP).with_hint("install the OpenSSH client")
         })?;
-    if made.status.success() {
+
+    if result.status.success() {
         return Ok(());
     }
-    Err(anyhow!("{}", String::from_utf8_lossy(&made.stderr).trim()).context(KEY_STEP))
+    Err(anyhow!("{}", String::from_utf8_lossy(&result.stderr).trim()).context(KEY_STEP))
 }
 
 const OPEN_STEP: &str = "open the driver";
 
+/// Returns the settings of the compute type `name` as the JSON object that its driver expects. Vagrant also
+/// gets the settings of the compute type `docker`.
+///
+/// # Errors
+///
+/// Fails if the configuration has no such compute type.
 pub fn driver_settings(config: &Config, name: &str) -> Result<Value> {
     let types = &config.compute_types;
     let entry = types.get(name).ok_or_else(|| {
@@ -363,60 +425,77 @@ pub fn driver_settings(config: &Config, name: &str) -> Result<Value> {
             .context(OPEN_STEP)
             .with_hint(format!("choose one of {}", known.join(", ")))
     })?;
+
     let mut settings = entry.parameters.clone();
     settings.insert("driver".to_owned(), Value::from(entry.driver.as_str()));
-    if let Some(docker) = types.get("docker").filter(|_| entry.driver == "vagrant") {
+    if entry.driver == "vagrant"
+        && let Some(docker) = types.get("docker")
+    {
         let docker = Value::Object(docker.parameters.clone());
         settings.insert(compute::DOCKER_SETTINGS_KEY.to_owned(), docker);
     }
     Ok(Value::Object(settings))
 }
 
-/// The secret SSH key for machines that `home` created.
+/// Returns the path of the private SSH key for machines that were created from `home`.
 pub fn spawned_key_file(home: &Home) -> PathBuf {
     home.root().join("ssh").join("id_ed25519")
 }
 
-const STEP: &str = "publish the backup signing key";
+const BACKUP_KEY_STEP: &str = "publish the backup signing key";
 
-const NOTE: &str = "signs backups; derived from the recovery key";
+const BACKUP_KEY_NOTE: &str = "signs backups; derived from the recovery key";
 
 impl MachineExecutor {
-    /// Gives the members the key that signs backups, unless they have it or this computer has no recovery
-    /// key.
-    async fn publish_proof(&self, cluster: ClusterId, client: &ApiClient) -> Result<()> {
+    /// Stores the key that signs backups as a cluster secret. Does nothing if the secret exists, or if this
+    /// host has none of the cluster's current recovery keys.
+    async fn publish_backup_signing_key(
+        &self,
+        cluster: ClusterId,
+        client: &ApiClient,
+    ) -> Result<()> {
         let key = recovery_key::load(&self.home().recovery_file(cluster));
-        let Some(key) = key.context(STEP)? else { return Ok(()) };
-        let document = client.sections(&[MEMBERS, RECOVERY, SECRETS]).await.context(STEP)?;
+        let Some(key) = key.context(BACKUP_KEY_STEP)? else { return Ok(()) };
+
+        let document =
+            client.sections(&[MEMBERS, RECOVERY, SECRETS]).await.context(BACKUP_KEY_STEP)?;
         let is_known = fields::secret(PROOF_SECRET).exists(&document);
         let recipients = recovery_key::recipients(&document).unwrap_or_default();
         if is_known || !recipients.contains(&key.recipient()) {
             return Ok(());
         }
+
         let changes = vec![proof_of(&key, &document)?];
         let note = "backup signing key".to_owned();
-        client.write(&WriteRequest { note, changes }).await.context(STEP)
+        client.write(&WriteRequest { note, changes }).await.context(BACKUP_KEY_STEP)
     }
 }
 
-/// The change to `document` that lets full members sign backups for the recovery `key`.
+/// Returns the document change that stores the key for signing backups. That key is derived from the recovery
+/// `key`, and encrypted for it and for all full members.
+///
+/// # Errors
+///
+/// Fails if the system provides no random numbers, or if the encryption fails.
 pub fn proof_of(key: &AgeIdentity, document: &Value) -> Result<FieldChange> {
-    let seed = Zeroizing::new(clock::random().context(STEP)?);
-    let id = clock::value_id().context(STEP)?;
+    let seed = Zeroizing::new(clock::random().context(BACKUP_KEY_STEP)?);
+    let id = clock::value_id().context(BACKUP_KEY_STEP)?;
     let text = BackupMacKey::of(key).to_text();
     let recovery = [key.recipient()];
     let value = seal(&text, full_members(document), &recovery, wall_clock(), &seed);
-    let value = value.context(STEP)?;
+    let value = value.context(BACKUP_KEY_STEP)?;
     let values = [(id, value)].into();
-    let record = SecretRecord { note: NOTE.to_owned(), values, ..SecretRecord::default() };
+    let record =
+        SecretRecord { note: BACKUP_KEY_NOTE.to_owned(), values, ..SecretRecord::default() };
     Ok(fields::secret(PROOF_SECRET).set(&record))
 }
 
-/// Ctrl-C stopped the work.
+/// The error that a step returns when the user presses Ctrl-C.
 #[derive(Debug, thiserror::Error)]
 #[error("stopped by the user")]
 pub struct Interrupted;
 
+/// An error together with advice for the user. It displays exactly like the inner error.
 #[derive(Debug)]
 struct HintedError {
     error: anyhow::Error,
@@ -435,7 +514,9 @@ impl Error for HintedError {
     }
 }
 
-pub trait WithHint {
+/// An extension trait for attaching advice for the user to an error.
+pub(crate) trait WithHint {
+    /// Wraps the error, so that [`error_hint`] returns `hint` for it.
     fn with_hint(self, hint: impl Into<String>) -> anyhow::Error;
 }
 
@@ -445,31 +526,41 @@ impl<E: Into<anyhow::Error>> WithHint for E {
     }
 }
 
-fn find<E: Error + 'static>(error: &anyhow::Error) -> Option<&E> {
+/// Returns the outermost error of type `E` in the chain of `error`.
+fn find_cause<E: Error + 'static>(error: &anyhow::Error) -> Option<&E> {
     error.chain().find_map(|cause| cause.downcast_ref())
 }
 
-/// True if Ctrl-C stopped the work.
+/// Returns whether `error` was caused by the user pressing Ctrl-C.
 pub fn is_interrupted(error: &anyhow::Error) -> bool {
-    find::<Interrupted>(error).is_some()
+    find_cause::<Interrupted>(error).is_some()
 }
 
+/// Returns the name of the step that failed, such as `create the machine` or `headless/hosts`.
 pub fn failed_step(error: &anyhow::Error) -> String {
-    let provisioning = find::<ProvisionError>(error);
+    let provisioning = find_cause::<ProvisionError>(error);
     provisioning.map_or_else(|| error.to_string(), |error| error.step.clone())
 }
 
+/// Returns the causes of an executor's error, joined by colons and without the name of the failed step.
 pub fn error_cause(error: &anyhow::Error) -> String {
-    // The machine and its compute type are named already, and so is the step.
-    let news = |cause: &(dyn Error + 'static)| match cause.downcast_ref::<ComputeError>() {
-        Some(driver) => driver.is_step_specific().then(|| format!("could not {}", driver.step)),
-        None if cause.is::<HostError>() => None,
-        None if matches!(cause.downcast_ref(), Some(ProvisionCause::Host(_))) => None,
-        None => Some(cause.to_string()),
-    };
-    error.chain().skip(1).filter_map(news).collect::<Vec<_>>().join(": ")
+    let mut causes = Vec::new();
+    for cause in error.chain().skip(1) {
+        // Leave out errors that only repeat the machine, its compute type or the step.
+        if let Some(driver_error) = cause.downcast_ref::<ComputeError>() {
+            if driver_error.is_step_specific() {
+                causes.push(format!("could not {}", driver_error.step));
+            }
+        } else if !cause.is::<HostError>()
+            && !matches!(cause.downcast_ref(), Some(ProvisionCause::Host(_)))
+        {
+            causes.push(cause.to_string());
+        }
+    }
+    causes.join(": ")
 }
 
+/// Returns the outermost advice for the user in the chain of `error`, or `None` if there is none.
 pub fn error_hint(error: &anyhow::Error) -> Option<String> {
     let hint = error.chain().find_map(|cause| {
         let own = cause.downcast_ref().map(|error: &HintedError| error.hint.clone());
@@ -480,14 +571,17 @@ pub fn error_hint(error: &anyhow::Error) -> Option<String> {
     hint.filter(|hint| !hint.is_empty())
 }
 
+/// Formats an executor's error as `step: causes`, without its hint.
 pub fn error_text(error: &anyhow::Error) -> String {
-    let (step, cause) = (failed_step(error), error_cause(error));
+    let step = failed_step(error);
+    let cause = error_cause(error);
     if cause.is_empty() { step } else { format!("{step}: {cause}") }
 }
 
-/// The exit status of the command that failed on a machine, and the last lines of its output.
+/// Returns the exit status and the last output lines of the provisioning step that failed. Both are empty for
+/// other errors.
 pub fn error_output(error: &anyhow::Error) -> (Option<i32>, &[String]) {
-    let provisioning = find::<ProvisionError>(error);
+    let provisioning = find_cause::<ProvisionError>(error);
     provisioning.map_or((None, &[]), |error| (error.exit_status, &error.last_lines))
 }
 
@@ -501,11 +595,11 @@ mod tests {
     #[tokio::test]
     #[ignore = "needs the OpenSSH client: run by ./runtests.sh"]
     async fn concurrent_attempts_to_create_the_ssh_key_all_succeed() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("ssh/id_ed25519");
-        let makers = (0..5).map(|_| make_key(&file));
-        for made in futures_util::future::join_all(makers).await {
-            assert!(made.is_ok());
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("ssh/id_ed25519");
+        let attempts = (0..5).map(|_| create_key(&file));
+        for result in futures_util::future::join_all(attempts).await {
+            assert!(result.is_ok());
         }
         assert!(file.exists() && file.with_extension("pub").exists());
     }

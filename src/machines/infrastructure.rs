@@ -11,6 +11,7 @@ use crate::compute::{self, ComputeError, Driver, SecretLookup};
 use crate::config::Home;
 use crate::executor::create::start_local;
 
+/// The executor's access to drivers and to the agents of local machines, which a simulation can replace.
 pub trait Infrastructure: Send + Sync {
     /// Opens the driver of a compute type. [`compute::open_with`] describes the arguments.
     ///
@@ -40,6 +41,7 @@ pub trait Infrastructure: Send + Sync {
     fn agent_client(&self, home: &Home) -> Result<ApiClient, ClientError>;
 }
 
+/// The [`Infrastructure`] that opens real drivers and starts real processes.
 #[derive(Debug, Clone, Copy)]
 pub struct RealInfrastructure;
 

@@ -1,7 +1,8 @@
-//! Creates the home of a machine: its key, its name and its cluster.
+//! Initialises a machine's home directory with its key, its name and its cluster. This implements `raptor agent
+//! init` and `raptor agent adopt`.
 //!
-//! A new description (server type, labels, login) waits in a file of its own until the agent's next start,
-//! because a running agent owns `agent.json`.
+//! A running agent owns `agent.json`. A new description (server type, labels, SSH login) therefore waits in a
+//! separate file until the agent's next start.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -29,46 +30,78 @@ use crate::machine_file::{
 
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// The answer of `agent init`.
+/// The output of `raptor agent init` and `raptor agent adopt`: the identity of the machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitResponse {
+    /// The machine's public key, which identifies it as a member.
     pub node_id: NodeId,
+    /// The machine's IPv6 address in the mesh, which is derived from its key.
     pub address: std::net::Ipv6Addr,
+    /// The id of the cluster that the machine belongs to, or `None` if it has none yet.
     pub cluster_id: Option<ClusterId>,
+    /// The genesis of the cluster that the machine belongs to, or `None` if it has none yet.
     pub genesis: Option<Genesis>,
-    /// The UDP addresses of its agent, if its port is known.
+    /// The UDP addresses of the machine's agent. Empty if its port is not known yet.
     #[serde(default)]
     pub endpoints: Vec<SocketAddr>,
+    /// The version of raptor on the machine.
     pub build: String,
-    /// The answer to the request's challenge.
+    /// The machine's signature over the request's challenge, or `None` if the request had no challenge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proof: Option<String>,
 }
 
+/// The reason why a machine's home directory could not be read or initialised.
 #[derive(Debug, thiserror::Error)]
 pub enum HomeError {
+    /// A file or directory could not be read, written or removed.
     #[error(transparent)]
     File(#[from] FileError),
+    /// The file with the machine's key could not be read or created.
     #[error(transparent)]
     Identity(#[from] IdentityFileError),
+    /// The store of the cluster's document could not be opened or written.
     #[error(transparent)]
     Store(#[from] DocumentStoreError),
-    /// An agent is running in this home.
+    /// The home directory could not be locked, usually because an agent is running in it.
     #[error(transparent)]
     Lock(#[from] LockError),
+    /// The system provided no random numbers for the machine's key.
     #[error(transparent)]
     Random(#[from] RandomError),
+    /// A file has invalid content, or a format version that this raptor does not read.
     #[error("{path} is not valid: {why}")]
-    Malformed { path: String, why: String },
+    Malformed {
+        /// The path of the file.
+        path: String,
+        /// What is wrong with the content.
+        why: String,
+    },
+    /// The machine's key or its `agent.json` is missing.
     #[error("there is no machine in {home} yet")]
-    NotInitialised { home: String },
+    NotInitialised {
+        /// The path of the home directory.
+        home: String,
+    },
+    /// The machine is a member of a different cluster than the requested one.
     #[error("this machine already belongs to cluster {name} ({id})")]
-    OtherCluster { name: Name, id: ClusterId },
+    OtherCluster {
+        /// The name of the machine's current cluster.
+        name: Name,
+        /// The id of the machine's current cluster.
+        id: ClusterId,
+    },
+    /// The first update of a new cluster's document was rejected, for the given reason.
     #[error("the cluster could not be created: {0}")]
     Found(String),
 }
 
-/// Reads the machine's key and file. Fails with [`HomeError::NotInitialised`] if either is missing.
+/// Reads the machine's private key and its `agent.json`.
+///
+/// # Errors
+///
+/// Returns [`HomeError::NotInitialised`] if either file is missing, and another error if one is unreadable or
+/// invalid.
 pub fn load(home: &Home) -> Result<(SecretKey, MachineFile), HomeError> {
     let missing = || HomeError::NotInitialised { home: home.root().display().to_string() };
     let key = identity_file::load(&home.identity_file())?.ok_or_else(missing)?;
@@ -76,8 +109,8 @@ pub fn load(home: &Home) -> Result<(SecretKey, MachineFile), HomeError> {
     Ok((key, file))
 }
 
-/// True if this is the machine that `file` was written for, judged by the hardware, and not a copy. If the
-/// hardware is not recorded yet, it is recorded.
+/// Returns whether `file` was written on this hardware, as opposed to being on a copy of the disk. If `file`
+/// has no hardware fingerprint yet, the current one is saved in it.
 pub fn is_original(home: &Home, file: &mut MachineFile) -> bool {
     let hardware = machine_facts::hardware();
     if file.hardware.is_none() && hardware.is_some() {
@@ -89,6 +122,11 @@ pub fn is_original(home: &Home, file: &mut MachineFile) -> bool {
     file.hardware == hardware
 }
 
+/// Writes the machine's `agent.json` atomically.
+///
+/// # Errors
+///
+/// Fails if the file cannot be written.
 pub fn save_machine_file(home: &Home, file: &MachineFile) -> Result<(), HomeError> {
     let text = serde_json::to_vec_pretty(file).map_err(|error| malformed(home, &error))?;
     Ok(write_atomic(&home.machine_file(), &text)?)
@@ -116,53 +154,67 @@ fn malformed(home: &Home, error: &serde_json::Error) -> HomeError {
     HomeError::Malformed { path: home.machine_file().display().to_string(), why: error.to_string() }
 }
 
-/// Creates the machine's home, and a cluster if requested. Repeating a request keeps the key and gives the
-/// same answer.
+/// Creates the machine's key and `agent.json`, and bootstraps a cluster if the request asks for one. Repeating
+/// a request keeps the key and gives the same response.
+///
+/// # Errors
+///
+/// Fails if the machine belongs to another cluster than the one to bootstrap, if another process prevents the
+/// change by holding the lock, or if the files cannot be read or written.
 pub fn initialise(home: &Home, request: &InitRequest) -> Result<InitResponse, HomeError> {
     create_folder(&home.agent_folder())?;
     let _lock = match FileLock::acquire(&home.lock_file()) {
         Ok(lock) => lock,
         Err(held @ LockError::Held { .. }) => {
-            return beside_the_agent(home, request)?.ok_or_else(|| held.into());
+            return initialise_while_locked(home, request)?.ok_or_else(|| held.into());
         }
         Err(error) => return Err(error.into()),
     };
+
     let mut seeds = clock::random::<32>().map(SeedStream)?;
     let key = identity_file::load_or_create(&home.identity_file(), |seed| {
         *seed = seeds.next_seed();
     })?;
+
     let known = load_machine_file(home)?;
     let mut file = machine_file(request, known);
     if let Some(found) = &request.found {
         let is_other = |genesis: &Genesis| !is_founded_by(genesis, found);
-        let is_free = request.force || file.evicted;
-        if is_free && file.genesis.as_ref().is_some_and(is_other) {
+        let may_leave_cluster = request.force || file.evicted;
+        if may_leave_cluster && file.genesis.as_ref().is_some_and(is_other) {
             file = without_cluster(home, file)?;
         }
         match &file.genesis {
             Some(genesis) if is_other(genesis) => return Err(other_cluster(genesis)),
             Some(_) => {}
             None => {
-                let genesis = found_cluster(home, &key, &file, found)?;
+                let genesis = bootstrap_cluster(home, &key, &file, found)?;
                 file.genesis = Some(genesis);
                 file.joined_at = Some(wall_clock());
             }
         }
     }
+
     save_machine_file(home, &file)?;
     remove_next_description(home)?;
-    Ok(reply(&key, &file).proving(&key, request))
+    Ok(init_response(&key, &file).with_proof(&key, request))
 }
 
-/// The answer while the machine's agent runs. The agent is not interrupted: the new description is stored for
-/// its next start.
-fn beside_the_agent(home: &Home, request: &InitRequest) -> Result<Option<InitResponse>, HomeError> {
+/// Handles an init request while another process holds the lock on the home directory. A running agent is not
+/// interrupted: the new description is stored for its next start.
+///
+/// Returns `None` if the request cannot be handled without the lock.
+fn initialise_while_locked(
+    home: &Home,
+    request: &InitRequest,
+) -> Result<Option<InitResponse>, HomeError> {
     let (key, known) = match load(home) {
         Err(HomeError::NotInitialised { .. }) => return Ok(None),
         other => other?,
     };
+
     match (&known.genesis, &request.found) {
-        // Another process is creating it right now.
+        // The lock's owner is not an agent, but a process that is initialising the home directory.
         (None, _) => return Ok(None),
         (Some(genesis), Some(found)) if !is_founded_by(genesis, found) => {
             return if request.force { Ok(None) } else { Err(other_cluster(genesis)) };
@@ -170,14 +222,15 @@ fn beside_the_agent(home: &Home, request: &InitRequest) -> Result<Option<InitRes
         _ => {}
     }
     store_next_description(home, &known.description, &request.description)?;
-    Ok(Some(reply(&key, &known).proving(&key, request)))
+    Ok(Some(init_response(&key, &known).with_proof(&key, request)))
 }
 
 fn is_founded_by(genesis: &Genesis, found: &NewCluster) -> bool {
     genesis.name == found.cluster && genesis.nonce == found.nonce
 }
 
-/// The file's new content: the request, and what only the machine itself knows.
+/// Returns the new content of `agent.json`: the requested description, and everything else from the `known`
+/// file.
 fn machine_file(request: &InitRequest, known: Option<MachineFile>) -> MachineFile {
     MachineFile {
         version: MACHINE_FILE_VERSION,
@@ -193,7 +246,7 @@ fn machine_file(request: &InitRequest, known: Option<MachineFile>) -> MachineFil
     }
 }
 
-fn reply(key: &SecretKey, file: &MachineFile) -> InitResponse {
+fn init_response(key: &SecretKey, file: &MachineFile) -> InitResponse {
     let node_id = key.node_id();
     InitResponse {
         node_id,
@@ -207,15 +260,15 @@ fn reply(key: &SecretKey, file: &MachineFile) -> InitResponse {
 }
 
 impl InitResponse {
-    fn proving(self, key: &SecretKey, request: &InitRequest) -> Self {
+    fn with_proof(self, key: &SecretKey, request: &InitRequest) -> Self {
         Self { proof: request.challenge.as_ref().map(|challenge| challenge.answer(key)), ..self }
     }
 }
 
-/// The agent's UDP addresses; empty if the system will choose the port.
+/// Returns the agent's UDP addresses. The list is empty if the system will choose the port.
 fn endpoints(file: &MachineFile) -> Vec<SocketAddr> {
     let listen = file.description.listen.filter(|listen| listen.port() != 0);
-    // On an error they are omitted; the agent finds them later.
+    // After an error the addresses are omitted, and the agent finds them later.
     let found = listen.and_then(|listen| interfaces::local_endpoints(listen, &[]).ok());
     found.map(|found| found.all()).unwrap_or_default()
 }
@@ -224,8 +277,8 @@ fn other_cluster(genesis: &Genesis) -> HomeError {
     HomeError::OtherCluster { name: genesis.name.clone(), id: genesis.cluster_id() }
 }
 
-/// Generates secret seeds from one random value with SHA-512 in counter mode. Searching for a key with a
-/// suitable address needs many seeds.
+/// A generator of secret seeds, which repeatedly hashes one random value with SHA-512. Searching for a key with
+/// a suitable address needs many seeds.
 struct SeedStream([u8; 32]);
 
 impl SeedStream {
@@ -247,7 +300,7 @@ impl Drop for SeedStream {
 }
 
 /// Writes the first update of a new document: the cluster and its first member.
-fn found_cluster(
+fn bootstrap_cluster(
     home: &Home,
     key: &SecretKey,
     file: &MachineFile,
@@ -257,18 +310,25 @@ fn found_cluster(
     let genesis = Genesis { founder: key.node_id(), nonce: found.nonce, name: cluster.clone() };
     let now = wall_clock();
     let OpenedStore { mut store, mut document, .. } = open_document(home, &genesis, key)?;
+
     let changes = first_changes(key, file, &genesis, found.recovery.as_deref(), now);
     let batch = document
         .write(key, now, &format!("create cluster {cluster}"), &changes)
         .map_err(|error| HomeError::Found(chain(&error)))?;
+
     let batches: Vec<Batch> = batch.into_iter().collect();
     store.append(std::slice::from_ref(&batches))?;
     document.commit(&batches);
-    // So that there is a second copy of the beginning.
+    // Write a snapshot too, so that the first update exists in two copies.
     store.rewrite(&document.snapshot())?;
     Ok(genesis)
 }
 
+/// Opens the store of the cluster's document in `home`, for the member with this `key`.
+///
+/// # Errors
+///
+/// Fails if the store's files cannot be created or read, or are not usable for this cluster.
 pub fn open_document(
     home: &Home,
     genesis: &Genesis,
@@ -278,11 +338,12 @@ pub fn open_document(
 }
 
 fn remove_document(home: &Home) -> Result<(), HomeError> {
-    let folder = home.document_folder();
-    unless_missing(std::fs::remove_dir_all(&folder), &folder)
+    let directory = home.document_folder();
+    ignore_not_found(std::fs::remove_dir_all(&directory), &directory)
 }
 
-fn unless_missing(removed: std::io::Result<()>, path: &Path) -> Result<(), HomeError> {
+/// Converts the result of removing `path`, and treats a path that did not exist as success.
+fn ignore_not_found(removed: std::io::Result<()>, path: &Path) -> Result<(), HomeError> {
     match removed {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(FileError::new("remove", path)(error).into())
@@ -291,13 +352,14 @@ fn unless_missing(removed: std::io::Result<()>, path: &Path) -> Result<(), HomeE
     }
 }
 
-/// Removes everything about the machine's cluster, so that nothing of it reaches the next one.
+/// Deletes the machine's document, journal and peers, and returns `file` without its cluster. Nothing of the
+/// old cluster may reach the next one.
 fn without_cluster(home: &Home, file: MachineFile) -> Result<MachineFile, HomeError> {
     remove_document(home)?;
     let journal = home.journal_folder();
-    unless_missing(std::fs::remove_dir_all(&journal), &journal)?;
+    ignore_not_found(std::fs::remove_dir_all(&journal), &journal)?;
     for path in [home.export_file(), home.peers_file()] {
-        unless_missing(std::fs::remove_file(&path), &path)?;
+        ignore_not_found(std::fs::remove_file(&path), &path)?;
     }
     Ok(MachineFile {
         genesis: None,
@@ -309,6 +371,7 @@ fn without_cluster(home: &Home, file: MachineFile) -> Result<MachineFile, HomeEr
     })
 }
 
+/// Returns the first changes to a new document: its version, the cluster, its founder and its recovery key.
 fn first_changes(
     key: &SecretKey,
     file: &MachineFile,
@@ -331,18 +394,25 @@ fn first_changes(
         "name": genesis.name,
         "created_at": now,
     });
-    let recovery =
-        recovery.map(|public| set(root().join(RECOVERY).join(public), json!({ "added_at": now })));
-    let first = [
+
+    let mut changes = vec![
         set(root().join("version"), json!(1)),
         set(root().join("cluster"), cluster),
         set(root().join(MEMBERS).join(key.node_id().to_string()), member),
     ];
-    first.into_iter().chain(recovery).collect()
+    if let Some(public) = recovery {
+        changes.push(set(root().join(RECOVERY).join(public), json!({ "added_at": now })));
+    }
+    changes
 }
 
-/// Stores the machine's cluster and the members to connect to. Repeating it is harmless. A machine of another
-/// cluster that has not evicted it is refused, unless `force` removes it from there.
+/// Stores the machine's cluster, its name and the members to connect to. Repeating the call is harmless. With
+/// `force`, the machine leaves a previous cluster.
+///
+/// # Errors
+///
+/// Fails if the machine is not initialised, if it still belongs to another cluster and `force` is not set, if a
+/// running agent prevents the change, or if the files cannot be written.
 pub fn adopt(
     home: &Home,
     bootstrap: &BootstrapInfo,
@@ -354,9 +424,10 @@ pub fn adopt(
         // A running agent knows the members better than this request does.
         let same = file.genesis.as_ref() == Some(&bootstrap.genesis);
         if same && !file.evicted {
-            return Ok(reply(&key, &file));
+            return Ok(init_response(&key, &file));
         }
     }
+
     let _lock = lock?;
     match &file.genesis {
         Some(genesis) if *genesis != bootstrap.genesis => {
@@ -365,13 +436,15 @@ pub fn adopt(
             }
             file = without_cluster(home, file)?;
         }
-        // Its own document still contains the eviction; the members have a newer one.
+        // Delete the machine's copy of the document, which still contains its eviction. The members have a
+        // newer one.
         Some(_) if file.evicted => {
             remove_document(home)?;
             file.joined_at = None;
         }
         _ => {}
     }
+
     file.genesis = Some(bootstrap.genesis.clone());
     file.description.name = bootstrap.name.clone();
     file.peers.clone_from(&bootstrap.peers);
@@ -379,20 +452,21 @@ pub fn adopt(
     file.copied = false;
     file.joined_at = file.joined_at.or_else(|| Some(wall_clock()));
     save_machine_file(home, &file)?;
-    Ok(reply(&key, &file))
+    Ok(init_response(&key, &file))
 }
 
-/// Stores the new description if it differs from the current one.
+/// Stores the `wanted` description for the agent's next start, or removes a stored one if nothing would change.
 fn store_next_description(
     home: &Home,
-    is: &MachineDescription,
+    current: &MachineDescription,
     wanted: &MachineDescription,
 ) -> Result<(), HomeError> {
     // The cluster decides the name.
-    let wanted = MachineDescription { name: is.name.clone(), ..wanted.clone() };
-    if wanted == *is {
+    let wanted = MachineDescription { name: current.name.clone(), ..wanted.clone() };
+    if wanted == *current {
         return remove_next_description(home);
     }
+
     let path = home.next_description_file();
     let failed = |error: serde_json::Error| HomeError::Malformed {
         path: path.display().to_string(),
@@ -404,27 +478,28 @@ fn store_next_description(
 
 fn remove_next_description(home: &Home) -> Result<(), HomeError> {
     let path = home.next_description_file();
-    unless_missing(std::fs::remove_file(&path), &path)
+    ignore_not_found(std::fs::remove_file(&path), &path)
 }
 
-/// Applies the stored description when the agent starts. An error is only logged, because a full disk must
-/// not stop the agent.
+/// Applies the machine description that was stored while the previous agent ran. Errors are only logged,
+/// because a full disk must not keep the agent from starting.
 pub fn apply_next_description(home: &Home, file: &mut MachineFile) {
     let path = home.next_description_file();
     if !path.exists() {
         return;
     }
+
     let read = read_bounded(&path, FILE_BYTES_MAX).map_err(|error| chain(&error));
     let next = read.and_then(|text| {
         serde_json::from_slice::<MachineDescription>(&text).map_err(|error| error.to_string())
     });
-    let taken = next.and_then(|next| {
+    let applied = next.and_then(|next| {
         file.description = MachineDescription { name: file.description.name.clone(), ..next };
         save_machine_file(home, file)
             .and_then(|()| remove_next_description(home))
             .map_err(|error| chain(&error))
     });
-    if let Err(why) = taken {
+    if let Err(why) = applied {
         tracing::warn!(path = %path.display(), why, "the machine's new description could not be saved");
     }
 }

@@ -13,9 +13,11 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// How long the machine's `sshd` may take to answer.
+/// How long the machine's `sshd` may take to send its greeting.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Returns the name of the operating system from `/etc/os-release`, such as `Debian GNU/Linux 13 (trixie)`.
+/// Falls back to a generic name such as `linux`.
 pub fn os_name() -> String {
     let text = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     pretty_name(&text).unwrap_or_else(|| std::env::consts::OS.to_owned())
@@ -24,10 +26,13 @@ pub fn os_name() -> String {
 fn pretty_name(os_release: &str) -> Option<String> {
     let value = os_release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="))?;
     let value = value.trim().trim_matches(['"', '\'']);
-    (!value.is_empty()).then(|| value.chars().take(100).collect())
+    if value.is_empty() {
+        return None;
+    }
+    Some(value.chars().take(100).collect())
 }
 
-/// True if an SSH server answers on `port` of this machine (RFC 4253, section 4.2).
+/// Returns whether an SSH server sends its greeting on `port` of this machine (RFC 4253, section 4.2).
 async fn greets_as_ssh(port: u16) -> bool {
     let greeting = async {
         let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.ok()?;
@@ -38,45 +43,55 @@ async fn greets_as_ssh(port: u16) -> bool {
     timeout(GREETING_TIMEOUT, greeting).await.ok().flatten().unwrap_or(false)
 }
 
-/// The port of the machine's `sshd`. That is the port of the first login, or the default port if the first
-/// one was forwarded by another computer.
-pub async fn answering_ssh_port(entered: Option<u16>) -> Option<u16> {
-    const USUAL: u16 = 22;
-    let entered = entered?;
-    let other = (entered != USUAL).then_some(USUAL);
-    for port in std::iter::once(entered).chain(other) {
-        if greets_as_ssh(port).await {
-            return Some(port);
-        }
+/// Returns the port on which this machine's `sshd` listens. Returns `None` if there is no `login_port`, or no
+/// server is found.
+///
+/// `login_port` is the port of the first login. Port 22 is tried too, because another host may have forwarded
+/// the login port.
+pub async fn answering_ssh_port(login_port: Option<u16>) -> Option<u16> {
+    const DEFAULT_PORT: u16 = 22;
+    let login_port = login_port?;
+    if greets_as_ssh(login_port).await {
+        return Some(login_port);
+    }
+    if login_port != DEFAULT_PORT && greets_as_ssh(DEFAULT_PORT).await {
+        return Some(DEFAULT_PORT);
     }
     None
 }
 
-/// A hash that differs between this machine and a copy of its disk. It covers the container's id, or the ids
-/// of the mainboard and the network cards. `None` if there are none.
+/// Returns a fingerprint that differs between this machine and a copy of its disk. It is a hash of the
+/// container's id, or else of the ids of the mainboard and the network cards. Returns `None` if there are no
+/// such ids.
 pub(crate) fn hardware() -> Option<String> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let marks = match container_id(&mounts) {
+    let ids = match container_id(&mounts) {
         Some(container) => vec![container.to_owned()],
-        None => board().into_iter().chain(network_cards()).collect(),
+        None => mainboard_id().into_iter().chain(mac_addresses()).collect(),
     };
-    let digest = Sha256::digest(marks.join("\n"));
-    (!marks.is_empty()).then(|| HEXLOWER.encode(&digest[..16]))
+    if ids.is_empty() {
+        return None;
+    }
+
+    let digest = Sha256::digest(ids.join("\n"));
+    Some(HEXLOWER.encode(&digest[..16]))
 }
 
-/// Docker mounts a file from the container's own folder, and the path contains the container's id.
+/// Returns the id of the Docker container with this mount table. Docker mounts files from a directory whose
+/// path contains the id.
 fn container_id(mounts: &str) -> Option<&str> {
     let id = mounts.split("/containers/").nth(1)?.split('/').next()?;
-    (id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
+    let is_id = id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if is_id { Some(id) } else { None }
 }
 
-fn board() -> Option<String> {
+fn mainboard_id() -> Option<String> {
     let id = std::fs::read_to_string("/sys/class/dmi/id/product_uuid").ok()?;
     Some(id.trim().to_lowercase()).filter(|id| !id.is_empty())
 }
 
-/// MAC addresses of physical network cards.
-fn network_cards() -> Vec<String> {
+/// Returns the sorted MAC addresses of the physical network cards.
+fn mac_addresses() -> Vec<String> {
     let entries = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
     let cards = entries.map(|entry| entry.path()).filter(|path| path.join("device").exists());
     let mut found: Vec<String> =
@@ -85,7 +100,8 @@ fn network_cards() -> Vec<String> {
     found
 }
 
-/// The standard process metrics of Prometheus' client libraries.
+/// Returns the CPU time, resident memory and open file descriptors of this process, under the standard names of
+/// Prometheus' client libraries. Values that cannot be read are left out.
 pub fn process_metrics() -> Vec<MetricFamily> {
     let mut families = Vec::new();
     let mut add = |name: &str, kind: MetricKind, help: &str, value: Option<f64>| {

@@ -1,4 +1,5 @@
-//! `agent/agent.json`: the machine's own data, which the agent keeps between two runs.
+//! Defines `agent/agent.json`, in which an agent keeps the machine's own data between runs, and the request
+//! that creates that file.
 
 use std::net::SocketAddr;
 
@@ -11,55 +12,65 @@ use serde_json::{Map, Value};
 /// an existing document must increase this number too.
 pub(crate) const MACHINE_FILE_VERSION: u32 = 2;
 
+/// The properties of a machine that are chosen when it is created or added.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineDescription {
+    /// The machine's name. The cluster may assign a different one when the machine joins.
     pub name: Name,
+    /// The compute type that created the machine, or the one that stands for existing machines.
     pub compute_type: String,
+    /// The server type with which the machine was provisioned.
     pub server_type: String,
+    /// The labels that the user or a rule has given the machine.
     #[serde(default)]
     pub labels: Labels,
-    /// The UDP address to listen on. With `None` the system chooses a port once.
+    /// The UDP address to listen on. With `None`, the system chooses a port at the first start, and the agent
+    /// keeps it.
     #[serde(default)]
     pub listen: Option<SocketAddr>,
-    /// Port of the machine's `sshd` for `raptor ssh`, if there is one.
+    /// The port of the machine's `sshd` for `raptor ssh`, or `None` if the machine has no SSH access.
     #[serde(default)]
     pub ssh_port: Option<u16>,
-    /// The login user for `raptor ssh`.
+    /// The login user for `raptor ssh`, if one is known.
     #[serde(default)]
     pub ssh_user: Option<String>,
 }
 
 impl MachineDescription {
-    /// True if the machine is a process on a shared computer.
+    /// Returns whether the machine is a group of processes on a shared host.
     pub fn is_local(&self) -> bool {
         self.compute_type == "local"
     }
 }
 
-/// The content of the file. Unknown fields of newer versions are kept.
+/// The content of `agent.json`. Unknown fields of newer versions are preserved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineFile {
+    /// The version of the file format. raptor rejects a file with another version than its own.
     pub version: u32,
+    /// The machine's name, types, labels and ports.
     #[serde(flatten)]
     pub description: MachineDescription,
-    /// The port that the system chose.
+    /// The UDP port that the system chose, because the description names none.
     #[serde(default)]
     pub chosen_port: Option<u16>,
-    /// The genesis of its cluster; `None` until it joins.
+    /// The genesis of the machine's cluster, or `None` until it joins.
     #[serde(default)]
     pub genesis: Option<Genesis>,
-    /// Members to connect to while there is no document.
+    /// The members to connect to while the machine has no document yet.
     #[serde(default)]
     pub peers: Vec<BootstrapPeer>,
+    /// When the machine joined its cluster, or `None` until it does.
     #[serde(default)]
     pub joined_at: Option<Timestamp>,
-    /// True after an eviction. The agent does not start again by itself then.
+    /// Whether the machine was evicted. Its agent then does not start again by itself.
     #[serde(default)]
     pub evicted: bool,
-    /// True after another machine with the same key was seen and kept the key.
+    /// Whether another machine with the same key was found, and that machine has kept the key.
     #[serde(default)]
     pub copied: bool,
-    /// The hardware when the machine joined. A copy of its disk runs on other hardware.
+    /// The hardware fingerprint of the machine, once it is recorded. A copy of the disk runs on hardware with a
+    /// different fingerprint.
     #[serde(default)]
     pub hardware: Option<String>,
     /// Unknown fields of newer versions.
@@ -67,28 +78,31 @@ pub struct MachineFile {
     pub rest: Map<String, Value>,
 }
 
-/// The standard input of `agent init`.
+/// The standard input of `raptor agent init`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitRequest {
+    /// The properties that the machine should have.
     #[serde(flatten)]
     pub description: MachineDescription,
-    /// The cluster to create; only for its first machine.
+    /// The cluster to bootstrap. Only the first machine of a cluster gets one.
     #[serde(default)]
     pub found: Option<NewCluster>,
-    /// True to leave another cluster for the new one.
+    /// Whether to leave a previous cluster in order to bootstrap the new one.
     #[serde(default)]
     pub force: bool,
-    /// The machine signs it to prove that it has its key.
+    /// A random value that the machine signs to prove that it has its key, or `None` if no proof is needed.
     #[serde(default)]
     pub challenge: Option<Challenge>,
 }
 
+/// The data from which a machine bootstraps a new cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewCluster {
+    /// The name of the cluster.
     pub cluster: Name,
-    /// Random number that makes the cluster's id unique.
+    /// A random number that makes the cluster's id unique.
     pub nonce: u64,
-    /// Public half of the recovery key.
+    /// The public half of the cluster's recovery key, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<String>,
 }

@@ -1,5 +1,5 @@
-//! Whether the machines of a compute type can be set up as a server type, and which rights they need for it
-//! (`docs/decisions/0027-modules-declare-their-needs.md`).
+//! Decides whether the machines of a compute type can be provisioned as a server type, and which rights they
+//! need for that (`docs/decisions/0027-modules-declare-their-needs.md`).
 
 use std::path::PathBuf;
 
@@ -16,10 +16,12 @@ use crate::config::{Config, Modules, ProvisioningModule};
 use crate::executor::{MachineExecutor, WithHint};
 use crate::initialise;
 
-/// The default. It installs nothing that a computer lacks.
+/// The name of the default module. It installs nothing that a local machine would miss, so local machines can
+/// have it without being provisioned.
 pub const BASIC_MODULE: &str = "headless";
 
-/// The modules of a server type. What is unknown is refused elsewhere.
+/// Returns the modules of a server type and those that they require, in order. The list is empty if the server
+/// type or a module is unknown, which is reported elsewhere.
 pub fn modules_of<'m>(
     config: &Config,
     modules: &'m Modules,
@@ -29,7 +31,12 @@ pub fn modules_of<'m>(
     entry.and_then(|entry| ordered(modules, &entry.modules).ok()).unwrap_or_default()
 }
 
-/// The rights that a new machine of `driver` must be given. Only containers lack any.
+/// Returns the rights that a new machine of `driver` needs for `server_type`. Only containers lack any rights,
+/// so the set is empty for other machines.
+///
+/// # Errors
+///
+/// Fails if the driver creates containers, and a module needs its own kernel or an init system.
 pub async fn rights_for(
     driver: &dyn Driver,
     config: &Config,
@@ -37,7 +44,7 @@ pub async fn rights_for(
     server_type: &str,
 ) -> Result<Needs> {
     let wanted = modules_of(config, modules, server_type);
-    // Vagrant takes seconds to choose its provider.
+    // Ask the driver only if it matters, because Vagrant takes seconds to choose its provider.
     let has_needs = wanted.iter().any(|module| !module.manifest.needs.is_empty());
     if has_needs && driver.makes_containers().await {
         container_rights(driver.name(), &wanted)
@@ -46,11 +53,14 @@ pub async fn rights_for(
     }
 }
 
+/// Returns the rights that a container needs for the `wanted` modules. Fails if a module cannot work in a
+/// container.
 fn container_rights(compute_type: &str, wanted: &[&ProvisioningModule]) -> Result<Needs> {
     let mut rights = Needs::new();
     for module in wanted {
-        let (name, needs) = (&module.manifest.name, &module.manifest.needs);
-        let why = if needs.contains(&Need::Kernel) {
+        let name = &module.manifest.name;
+        let needs = &module.manifest.needs;
+        let reason = if needs.contains(&Need::Kernel) {
             "changes the kernel, which a container shares with its computer"
         } else if needs.contains(&Need::Init) {
             "needs an init system, with its logs and timers"
@@ -58,13 +68,18 @@ fn container_rights(compute_type: &str, wanted: &[&ProvisioningModule]) -> Resul
             rights.extend(needs);
             continue;
         };
-        let error = anyhow!("{compute_type} machines are containers, and the module {name} {why}");
+        let error =
+            anyhow!("{compute_type} machines are containers, and the module {name} {reason}");
         return Err(error.with_hint("use a virtual machine, or add a server with `raptor slave`"));
     }
     Ok(rights)
 }
 
-/// Refuses a server type that would have no effect on local machines, which are never provisioned.
+/// Checks that a server type would not be silently ignored on local machines, which are never provisioned.
+///
+/// # Errors
+///
+/// Fails if `compute_type` uses the local driver, and `server_type` has modules other than [`BASIC_MODULE`].
 pub fn check_local(
     config: &Config,
     modules: &Modules,
@@ -88,7 +103,8 @@ pub fn check_local(
     ))
 }
 
-/// What the fleet planner must know about the compute types and the server types.
+/// Returns what the planner must know about the compute types and the server types: the pool hosts, which types
+/// create guests, each server type's needs, and the unsupported combinations.
 pub fn source_settings(config: &Config, modules: &Modules) -> SourceSettings {
     let mut settings =
         SourceSettings { spare_hosts: spare_hosts(config), ..SourceSettings::default() };
@@ -121,10 +137,12 @@ pub fn source_settings(config: &Config, modules: &Modules) -> SourceSettings {
 }
 
 impl MachineExecutor {
-    /// The rights for the machine of `record`.
+    /// Returns the rights that `driver` must give the new machine of `record`.
     ///
     /// # Errors
-    /// Fails if the machine must be a privileged container, and neither its rule nor this computer allows that.
+    ///
+    /// Fails if a module cannot work in a container, or if the machine must be a privileged container and
+    /// neither its rule nor this host allows that.
     pub async fn grant_to(
         &self,
         driver: &dyn Driver,
@@ -138,7 +156,9 @@ impl MachineExecutor {
         self.grant(driver, &record.server_type, cluster).await
     }
 
-    /// Whether this member may create privileged containers for a rule that has no consent of its own.
+    /// Returns whether this member may create privileged containers for `cluster` if their rule does not allow
+    /// that itself. It may if the host's owner has consented, or if a driver other than the local one has
+    /// created this machine.
     pub fn allows_nesting(&self, cluster: ClusterId) -> bool {
         if self.consents_directory().join(cluster.to_string()).exists() {
             return true;
@@ -147,12 +167,15 @@ impl MachineExecutor {
         own.is_ok_and(|own| !is_existing_host(&own.compute_type) && !own.is_local())
     }
 
+    /// Returns the directory with one file for each cluster that may create privileged containers on this host.
     fn consents_directory(&self) -> PathBuf {
         self.home().root().join("nesting")
     }
 
-    /// The rights for a new machine. A command has asked its user for nesting, and records that
-    /// here. A member needs such a record, unless raptor has created its machine for the cluster.
+    /// Returns the rights for a new machine of `server_type`, and checks the consent for privileged containers.
+    ///
+    /// A command has already asked its user, so it records the consent. A member needs such a record, unless
+    /// raptor has created the member's machine.
     async fn grant(
         &self,
         driver: &dyn Driver,
@@ -161,23 +184,25 @@ impl MachineExecutor {
     ) -> Result<Needs> {
         const STEP: &str = "give it the rights to run containers";
         let rights = rights_for(driver, self.config(), self.modules(), server_type).await?;
-        let folder = self.consents_directory();
-        let consent = folder.join(cluster.to_string());
+
+        let directory = self.consents_directory();
+        let consent = directory.join(cluster.to_string());
         if !rights.contains(&Need::Nesting) || consent.exists() {
             return Ok(rights);
         }
         if self.settings().member.is_none() {
-            create_folder(&folder).context(STEP)?;
+            create_folder(&directory).context(STEP)?;
             open_or_create(&consent).context(STEP)?;
             return Ok(rights);
         }
         if self.allows_nesting(cluster) {
             return Ok(rights);
         }
+
         Err(anyhow!(
             "they make it root on the computer of the member that creates it, whose owner has not agreed; \
              `mkdir -p {} && touch {}` there agrees",
-            hint_argument(folder.display()),
+            hint_argument(directory.display()),
             hint_argument(consent.display())
         )
         .context(STEP))

@@ -1,5 +1,5 @@
-//! What a file of raptor's program says about itself. It is read and never run: it may be for another
-//! processor.
+//! Reads the architecture, version and protocols of a raptor binary. The binary is never run, because it may be
+//! for another architecture.
 
 use std::env::consts::ARCH;
 use std::io::{BufRead as _, Read as _};
@@ -12,21 +12,25 @@ use raptor_model::{Name, Platform};
 use crate::config::ARTEFACT_BYTES_MAX;
 use crate::provision::probe::elf_header;
 
-const MARKER: &str = concat!("<raptor-version>", env!("CARGO_PKG_VERSION"), "</raptor-version>");
+/// The text that every raptor binary contains, so that its version can be found without running it.
+const VERSION_MARKER: &str =
+    concat!("<raptor-version>", env!("CARGO_PKG_VERSION"), "</raptor-version>");
 
-/// `PROTOCOL_MIN` and `PROTOCOL`, which `concat!` cannot read. A test compares them.
+/// The text by which a binary states its `PROTOCOL_MIN` and `PROTOCOL`. The numbers are repeated here because
+/// `concat!` cannot read constants. A test compares them.
 const PROTOCOL_MARKER: &str = "<raptor-protocols>1-1</raptor-protocols>";
 
 const VERSION_LENGTH_MAX: usize = 64;
 
-const ELF: &[u8] = b"\x7fELF";
-/// For one processor, and for several.
-const MACH_O: [&[u8]; 2] = [b"\xcf\xfa\xed\xfe", b"\xca\xfe\xba\xbe"];
+const ELF_MAGIC: &[u8] = b"\x7fELF";
+/// The magic numbers of macOS binaries: for a single architecture, and for universal binaries.
+const MACH_O_MAGICS: [&[u8]; 2] = [b"\xcf\xfa\xed\xfe", b"\xca\xfe\xba\xbe"];
 
-/// Raptor's name for what `uname -m`, Debian, Docker or a Rust target for Linux calls `name`.
+/// Converts the name of an architecture from `uname -m`, Debian, Docker or a Rust target for Linux to raptor's
+/// name for it. Unknown names are returned unchanged.
 pub fn architecture(name: &str) -> &str {
     let triple = name.split_once('-').filter(|(_, rest)| rest.contains("linux"));
-    match triple.map_or(name, |(processor, _)| processor) {
+    match triple.map_or(name, |(cpu, _)| cpu) {
         "amd64" | "x86-64" => "x86_64",
         "arm64" => "aarch64",
         "arm" | "armhf" | "armv7l" | "armv8l" => "armv7",
@@ -35,31 +39,43 @@ pub fn architecture(name: &str) -> &str {
     }
 }
 
-/// The architecture of the machines that can run this very program; none if it is not for Linux. Tests set
-/// `RAPTOR_TEST_PLATFORM` to a value such as `aarch64-macos`.
+/// Returns the architecture of the machines that can run the current binary, or `None` if it is not for Linux.
+///
+/// Tests override the platform by setting `RAPTOR_TEST_PLATFORM` to a value such as `aarch64-macos`.
 pub fn own_architecture() -> Option<String> {
     let pretended = std::env::var("RAPTOR_TEST_PLATFORM").ok();
-    let own = (Platform::OWN == Platform::Linux).then_some(ARCH);
-    let processor = pretended.as_deref().map_or(own, |platform| platform.strip_suffix("-linux"));
-    processor.map(|processor| architecture(processor).to_owned())
+    let cpu = match pretended.as_deref() {
+        Some(platform) => platform.strip_suffix("-linux")?,
+        None if Platform::OWN == Platform::Linux => ARCH,
+        None => return None,
+    };
+    Some(architecture(cpu).to_owned())
 }
 
+/// Returns the name of the artefact that holds the raptor binary for `architecture`.
 pub fn artefact_name(architecture: &str) -> Name {
     Name::from_hostname(&format!("raptor-{architecture}"))
 }
 
-/// A static raptor for Linux.
+/// A statically linked raptor binary for Linux.
 pub struct Program {
+    /// The content of the binary, unpacked if it came in an archive.
     pub bytes: Vec<u8>,
+    /// The architecture, as [`architecture`] names it.
     pub architecture: &'static str,
+    /// The version of raptor that the binary contains, such as `0.1.0`.
     pub version: String,
 }
 
 impl Program {
-    /// Reads a program, or the archive of a release. The error says why machines cannot run it, or not those
-    /// of the architecture `wanted`.
+    /// Inspects the content of a raptor binary, or of a release archive that contains one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is not a static raptor binary for Linux, or if it is not for the architecture
+    /// `wanted`.
     pub fn read(file: Vec<u8>, wanted: Option<&str>) -> Result<Self> {
-        let bytes = unpacked(&file).unwrap_or(file);
+        let bytes = extract_binary(&file).unwrap_or(file);
         ensure!(!is_mach_o(&bytes), "it is a program for macOS, but members run Linux");
         let header = elf_header(&bytes)
             .context("it is neither a program for Linux nor the archive of a release")?;
@@ -72,26 +88,28 @@ impl Program {
         Ok(Self { bytes, architecture: found, version })
     }
 
-    /// The protocols that it speaks. None for a build from before the first release.
+    /// Returns the range of protocol versions that the binary supports, or `None` for a build from before the
+    /// first release.
     pub fn protocols(&self) -> Option<RangeInclusive<u32>> {
-        let text = marked(&self.bytes, PROTOCOL_MARKER)?;
+        let text = find_marked_text(&self.bytes, PROTOCOL_MARKER)?;
         let (oldest, newest) = text.split_once('-')?;
         Some(oldest.parse().ok()?..=newest.parse().ok()?)
     }
 }
 
-/// Whether `file` is raptor or its archive, also one that [`Program::read`] refuses.
+/// Returns whether `file` is a raptor binary or a release archive, including one that [`Program::read`]
+/// rejects.
 pub fn is_raptor(file: &[u8]) -> bool {
-    let is_program = file.starts_with(ELF) || is_mach_o(file);
-    if is_program { version_in(file).is_some() } else { unpacked(file).is_some() }
+    let is_program = file.starts_with(ELF_MAGIC) || is_mach_o(file);
+    if is_program { version_in(file).is_some() } else { extract_binary(file).is_some() }
 }
 
 fn is_mach_o(file: &[u8]) -> bool {
-    MACH_O.iter().any(|magic| file.starts_with(magic))
+    MACH_O_MAGICS.iter().any(|magic| file.starts_with(magic))
 }
 
-/// The file `raptor-*/raptor` of a `.tar.gz`.
-fn unpacked(file: &[u8]) -> Option<Vec<u8>> {
+/// Extracts the file `raptor-*/raptor` from a `.tar.gz` archive. Returns `None` if it is missing or truncated.
+fn extract_binary(file: &[u8]) -> Option<Vec<u8>> {
     let mut archive = tar::Archive::new(GzDecoder::new(file).take(ARTEFACT_BYTES_MAX));
     let mut entry = archive.entries().ok()?.map_while(Result::ok).find(|entry| {
         let path = entry.path_bytes();
@@ -101,16 +119,17 @@ fn unpacked(file: &[u8]) -> Option<Vec<u8>> {
     })?;
     let mut bytes = Vec::new();
     entry.read_to_end(&mut bytes).ok()?;
-    (bytes.len() as u64 == entry.size()).then_some(bytes)
+    if bytes.len() as u64 == entry.size() { Some(bytes) } else { None }
 }
 
 fn version_in(program: &[u8]) -> Option<String> {
-    marked(program, MARKER)
+    find_marked_text(program, VERSION_MARKER)
 }
 
-/// What `program` has between the tags of `marker`.
-fn marked(mut program: &[u8], marker: &str) -> Option<String> {
-    // The optimiser cannot see through this, so the whole marker stays in this program.
+/// Searches `program` for the opening tag of `marker`, and returns the text between that tag and the closing
+/// tag.
+fn find_marked_text(mut program: &[u8], marker: &str) -> Option<String> {
+    // `black_box` keeps the optimiser from dropping parts of the marker, which must stay whole in this binary.
     let tag = std::hint::black_box(marker).get(1..)?.split_inclusive('>').next()?;
     while program.skip_until(b'<').ok()? > 0 {
         let Some(rest) = program.strip_prefix(tag.as_bytes()) else { continue };
@@ -135,12 +154,12 @@ pub(crate) mod tests {
     pub(crate) const AARCH64: u8 = 183;
     pub(crate) const ARMV7: u8 = 40;
 
-    /// A header without segments, and the marker.
+    /// Returns a minimal binary: an ELF header without segments, followed by the version marker.
     pub(crate) fn program(machine: u8, version: &str) -> Vec<u8> {
         let mut bytes = b"\x7fELF\x02\x01".to_vec();
         bytes.resize(64, 0);
         bytes[18] = machine;
-        bytes.extend(MARKER.replace(BUILD, version).bytes());
+        bytes.extend(VERSION_MARKER.replace(BUILD, version).bytes());
         bytes
     }
 
@@ -171,11 +190,14 @@ pub(crate) mod tests {
 
     #[test]
     fn files_that_machines_cannot_run_are_refused_with_the_reason() {
-        let for_mac = [MACH_O[0], MARKER.as_bytes()].concat();
+        let for_mac = [MACH_O_MAGICS[0], VERSION_MARKER.as_bytes()].concat();
         let mut dynamic = program(AARCH64, "1");
         // One segment, which names the dynamic linker.
-        (dynamic[32], dynamic[54], dynamic[56], dynamic[40]) = (40, 4, 1, 3);
-        for (file, wanted, is_meant, why) in [
+        dynamic[32] = 40;
+        dynamic[54] = 4;
+        dynamic[56] = 1;
+        dynamic[40] = 3;
+        for (file, wanted, is_recognised, reason) in [
             (archive("raptor-aarch64-macos/raptor", &for_mac), "arm64", true, "for macOS"),
             (for_mac, "arm64", true, "for macOS"),
             (dynamic, "arm64", true, "not static"),
@@ -183,12 +205,12 @@ pub(crate) mod tests {
             (program(AARCH64, "1"), "aarch64-apple-darwin", true, "not for aarch64-apple"),
             (program(ARMV7, "1"), "armv6l", true, "not for armv6l"),
             (program(AARCH64, "../1"), "arm64", false, "not raptor"),
-            (format!("#!/bin/sh\n# {MARKER}\n").into_bytes(), "arm64", false, "neither"),
+            (format!("#!/bin/sh\n# {VERSION_MARKER}\n").into_bytes(), "arm64", false, "neither"),
             (archive("photos/raptor", b"bird"), "arm64", false, "neither"),
         ] {
-            assert_eq!(is_raptor(&file), is_meant, "{why}");
+            assert_eq!(is_raptor(&file), is_recognised, "{reason}");
             let error = Program::read(file, Some(wanted)).err().unwrap().to_string();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(reason), "{error}");
         }
     }
 

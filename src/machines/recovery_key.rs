@@ -1,7 +1,8 @@
-//! The recovery key. It is created with the cluster, and only the operator has it. It decrypts secrets and
-//! backups when no member is left.
+//! Stores the recovery keys of clusters in raptor's home directory.
 //!
-//! The file has the format of `age-keygen`, so `age --decrypt --identity` accepts it, too.
+//! A recovery key is created with its cluster, and only the operator has it. It decrypts secrets and backups
+//! when no member is left. The file has the format of `age-keygen`, so `age --decrypt --identity` accepts it
+//! too.
 
 use std::path::{Path, PathBuf};
 
@@ -16,33 +17,46 @@ use zeroize::Zeroizing;
 
 use crate::config::{Home, IdentityFileError, identity_file};
 
-const KEPT_MAX: usize = 1000;
+/// The maximum number of key files that [`kept`] reads.
+const KEY_FILES_MAX: usize = 1000;
 
+/// The reason why a recovery key could not be read, created or stored.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryKeyError {
-    /// Its file cannot be read, or other users can read it.
+    /// The key file cannot be read, or other users can read it.
     #[error(transparent)]
     Private(#[from] IdentityFileError),
+    /// The key file or its directory cannot be written.
     #[error(transparent)]
     File(#[from] FileError),
+    /// The file does not contain an age identity.
     #[error("{path} is not a recovery key")]
     Malformed {
+        /// The path of the file.
         path: String,
+        /// The error of the parser.
         #[source]
         source: SealError,
     },
-    /// A recovery key in the document is not valid.
+    /// The public half of a recovery key in the document is not valid.
     #[error("the recovery key {key:?} in the document is not valid")]
     Public {
+        /// The invalid text in the document.
         key: String,
+        /// The error of the parser.
         #[source]
         source: SealError,
     },
+    /// The system provided no random numbers for a new key.
     #[error(transparent)]
     Random(#[from] RandomError),
 }
 
-/// Public halves of the recovery keys in `document`.
+/// Returns the public halves of the recovery keys in `document`.
+///
+/// # Errors
+///
+/// Returns [`RecoveryKeyError::Public`] if one of them is malformed.
 pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, RecoveryKeyError> {
     let parse = |key: &String| {
         key.parse().map_err(|source| RecoveryKeyError::Public { key: key.clone(), source })
@@ -51,7 +65,11 @@ pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, RecoveryKeyErro
     keys.into_iter().flatten().map(|(key, _)| parse(key)).collect()
 }
 
-/// Reads a key file; `None` if it does not exist.
+/// Reads a recovery key from a file. Returns `None` if the file does not exist.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable, can be read by other users, or contains no key.
 pub fn load(path: &Path) -> Result<Option<AgeIdentity>, RecoveryKeyError> {
     let Some(content) = identity_file::read_private(path)? else { return Ok(None) };
     let malformed =
@@ -61,7 +79,11 @@ pub fn load(path: &Path) -> Result<Option<AgeIdentity>, RecoveryKeyError> {
     AgeIdentity::from_file(&text).map(Some).map_err(malformed)
 }
 
-/// Returns the public half of a cluster's key. The key is created if `home` has none.
+/// Returns the public half of a cluster's recovery key, and creates the key if `home` has none.
+///
+/// # Errors
+///
+/// Fails if an existing key file is unusable, or if a new key cannot be created.
 pub fn ensure(
     home: &Home,
     cluster: ClusterId,
@@ -73,7 +95,12 @@ pub fn ensure(
     }
 }
 
-/// Creates a new key. The old one is kept beside it, because it opens older backups.
+/// Creates a new recovery key for a cluster, and returns its public half. An old key is kept under another
+/// name, because it decrypts older backups.
+///
+/// # Errors
+///
+/// Fails if the system provides no random numbers, or if the key file cannot be written.
 pub fn create(
     home: &Home,
     cluster: ClusterId,
@@ -84,7 +111,12 @@ pub fn create(
     Ok(identity.recipient())
 }
 
-/// Copies a key into `home`, if it is not there.
+/// Stores `identity` as the cluster's recovery key in `home`, unless it is already there. A different key is
+/// kept under another name.
+///
+/// # Errors
+///
+/// Fails if an existing key file is unusable, or if the new one cannot be written.
 pub fn keep(
     home: &Home,
     cluster: ClusterId,
@@ -106,7 +138,8 @@ fn write(
 ) -> Result<(), RecoveryKeyError> {
     let path = home.recovery_file(cluster);
     create_folder(path.parent().unwrap_or(home.root()))?;
-    let (recipient, now) = (identity.recipient(), wall_clock());
+    let recipient = identity.recipient();
+    let now = wall_clock();
     if path.exists() {
         let kept = path.with_extension(format!("until-{}.key", now.as_millis()));
         std::fs::rename(&path, &kept).map_err(FileError::new("keep", &path))?;
@@ -119,27 +152,31 @@ fn write(
     Ok(write_atomic(&path, text.as_bytes())?)
 }
 
-/// Deletes the key of a cluster that was never created, or that has ended without a backup.
+/// Deletes the recovery key of a cluster that was never created, or that was destroyed without a backup.
 pub fn forget(home: &Home, cluster: ClusterId) {
-    // A leftover file is harmless: the key opens nothing.
+    // A leftover file is harmless, because the key decrypts nothing.
     let path = home.recovery_file(cluster);
     let _ = std::fs::remove_file(&path);
-    // The folder stays if it has keys of other clusters.
+    // This fails harmlessly if the directory has keys of other clusters.
     let _ = path.parent().map(std::fs::remove_dir);
 }
 
+/// A recovery key that was found in raptor's home directory.
 #[derive(Debug, Clone)]
 pub struct StoredRecoveryKey {
+    /// The file that holds the key.
     pub path: PathBuf,
+    /// The private key.
     pub key: AgeIdentity,
 }
 
-/// All recovery keys in `home`, including replaced ones, which open older backups. Invalid files are skipped.
+/// Returns all recovery keys in `home`, including replaced ones, which decrypt older backups. Invalid files are
+/// skipped.
 pub fn kept(home: &Home) -> Vec<StoredRecoveryKey> {
     let entries = std::fs::read_dir(home.recovery_folder()).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     paths.sort();
-    let keys = paths.into_iter().take(KEPT_MAX);
+    let keys = paths.into_iter().take(KEY_FILES_MAX);
     keys.filter_map(|path| Some(StoredRecoveryKey { key: load(&path).ok()??, path })).collect()
 }
 
@@ -165,8 +202,8 @@ mod tests {
 
     #[test]
     fn recovery_key_is_created_once_and_kept_after_its_replacement() {
-        let folder = tempfile::tempdir().unwrap();
-        let home = Home::new(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let home = Home::new(directory.path());
         let name: Name = "default".parse().unwrap();
         let cluster = ClusterId::derive(1, &name);
         let path = home.recovery_file(cluster);
@@ -203,8 +240,8 @@ mod tests {
 
     #[test]
     fn malformed_key_file_is_reported() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("k");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("k");
         write_atomic(&path, b"# nothing\n").unwrap();
         let error = load(&path).unwrap_err();
         assert!(error.to_string().ends_with("k is not a recovery key"), "{error}");

@@ -1,6 +1,6 @@
-//! Fetches raptor's program from a release, and trusts only what the release's key has signed.
+//! Downloads the raptor binary from a release, and trusts only what the release's key has signed.
 //!
-//! `SHA256SUMS.sig` signs `SHA256SUMS`, which names the version and has the hash of each archive.
+//! `SHA256SUMS.sig` signs `SHA256SUMS`, which names the version and lists the hash of each archive.
 
 use std::fs::{self, File};
 use std::time::Duration;
@@ -19,19 +19,24 @@ use crate::program::Program;
 
 const LIST_BYTES_MAX: u64 = 64 * 1024;
 const REDIRECTS_MAX: usize = 5;
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a server may send nothing, and how long `ssh-keygen` may take to verify a signature.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 
+/// A published version of raptor, from which binaries can be downloaded.
 #[derive(Debug, Clone)]
 pub struct Release {
+    /// The version that the release must contain, such as `0.1.0`.
     pub version: String,
-    /// The folder with its files.
+    /// The URL of the directory with the release's files, without a trailing slash.
     pub url: String,
+    /// The public SSH key with which the release is signed.
     pub public_key: String,
 }
 
 impl Release {
-    /// The release of `version`, if `config` or the build gives both an address and a key.
+    /// Returns the release of `version`. The URL and the key come from `config`, or else from the build of this
+    /// binary. Returns `None` if either is missing.
     pub fn of(version: &str, config: &ReleaseConfig) -> Option<Self> {
         let given = |own: &str, built: Option<&str>| {
             let choices = [own, built.unwrap_or_default()].map(str::trim);
@@ -45,7 +50,13 @@ impl Release {
         })
     }
 
-    /// The program for Linux on `architecture`. `machine` is the line of `progress` that shows the download.
+    /// Downloads and verifies the Linux binary for `architecture`. The download is reported to `progress` under
+    /// the name `machine`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a download fails, if the signature or the checksum is wrong, or if the release has no binary of
+    /// this version and architecture.
     pub async fn fetch(
         &self,
         architecture: &str,
@@ -57,21 +68,27 @@ impl Release {
         let list = self.download("SHA256SUMS", LIST_BYTES_MAX, |_, _| {}).await?;
         let signature = self.download("SHA256SUMS.sig", LIST_BYTES_MAX, |_, _| {}).await?;
         self.verify(&list, &signature).await?;
-        let (list, heading) = (String::from_utf8_lossy(&list), format!("# raptor {version}"));
+
+        let list = String::from_utf8_lossy(&list);
+        let heading = format!("# raptor {version}");
         ensure!(
             list.lines().any(|line| line == heading),
             "{url} is not the release of raptor {version}"
         );
+
         let name = format!("raptor-{architecture}-linux.tar.gz");
-        let listed =
+        let expected_sha256 =
             list.lines().find_map(|line| line.strip_suffix(name.as_str())?.strip_suffix("  "));
-        let listed = listed.with_context(|| format!("{url} has no program for {architecture}"))?;
+        let expected_sha256 =
+            expected_sha256.with_context(|| format!("{url} has no program for {architecture}"))?;
+
         let report = |bytes, total| progress.transferred(machine, bytes, total);
         let archive = self.download(&name, ARTEFACT_BYTES_MAX, report).await?;
         ensure!(
-            digest_of(&archive) == listed,
+            digest_of(&archive) == expected_sha256,
             "{url}/{name} is damaged or forged: its SHA-256 is wrong"
         );
+
         let wanted = architecture.to_owned();
         let read = spawn_blocking(move || Program::read(archive, Some(&wanted))).await?;
         let program = read.with_context(|| format!("{url}/{name}"))?;
@@ -79,6 +96,8 @@ impl Release {
         Ok(program)
     }
 
+    /// Downloads the release's file `name`. Calls `report` with the bytes received so far, and the total if it
+    /// is known.
     async fn download(
         &self,
         name: &str,
@@ -86,18 +105,20 @@ impl Release {
         report: impl Fn(u64, Option<u64>),
     ) -> Result<Vec<u8>> {
         let address = format!("{}/{name}", self.url);
-        // The causes in between only repeat the address.
+        // Report only the root cause, because the causes in between repeat the address.
         let failed =
             |error: anyhow::Error| anyhow!("cannot download {address}: {}", error.root_cause());
         let work = async {
             let url = reqwest::Url::parse(&address)?;
-            // No request has credentials, and what arrives is checked, so a redirect can do no harm.
+            // A redirect can do no harm, because no request has credentials and every download is verified.
             let client =
                 http::client(http::is_loopback(&url))?.redirect(Policy::limited(REDIRECTS_MAX));
-            let client = client.read_timeout(SILENCE_TIMEOUT).timeout(DOWNLOAD_TIMEOUT).build()?;
+            let client = client.read_timeout(STALL_TIMEOUT).timeout(DOWNLOAD_TIMEOUT).build()?;
             let mut response = client.get(url).send().await?;
             ensure!(response.status().is_success(), "the server answers {}", response.status());
-            let (total, mut bytes) = (response.content_length(), Vec::new());
+
+            let total = response.content_length();
+            let mut bytes = Vec::new();
             while let Some(chunk) = response.chunk().await? {
                 bytes.extend_from_slice(&chunk);
                 ensure!(bytes.len() as u64 <= bytes_max, "it is longer than {bytes_max} bytes");
@@ -108,23 +129,26 @@ impl Release {
         work.await.map_err(failed)
     }
 
+    /// Verifies with `ssh-keygen` that the release's key has signed the checksum `list`.
     async fn verify(&self, list: &[u8], signature: &[u8]) -> Result<()> {
-        let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
+        let directory = tempfile::tempdir().context("cannot create a temporary folder")?;
         let signers = format!("raptor {}\n", self.public_key);
         for (name, content) in
             [("list", list), ("signature", signature), ("signers", signers.as_bytes())]
         {
-            fs::write(folder.path().join(name), content)
+            fs::write(directory.path().join(name), content)
                 .context("cannot write a temporary file")?;
         }
+
         let mut command = Command::new("ssh-keygen");
         command.args("-Y verify -n raptor-release -I raptor -f signers -s signature".split(' '));
         command
-            .current_dir(folder.path())
-            .stdin(File::open(folder.path().join("list"))?)
+            .current_dir(directory.path())
+            .stdin(File::open(directory.path().join("list"))?)
             .kill_on_drop(true);
-        let output = tokio::time::timeout(SILENCE_TIMEOUT, command.output()).await;
+        let output = tokio::time::timeout(STALL_TIMEOUT, command.output()).await;
         let output = output.context("ssh-keygen hangs")?.context("cannot run ssh-keygen")?;
+
         let is_old = String::from_utf8_lossy(&output.stderr).contains("option -- Y");
         ensure!(!is_old, "checking a signature needs ssh-keygen of OpenSSH 8.1 or later");
         ensure!(
@@ -148,80 +172,85 @@ mod tests {
 
     const ARCHIVE: &str = "raptor-aarch64-linux.tar.gz";
 
-    fn ssh_keygen(folder: &Path, arguments: &[&str]) {
-        let run =
-            std::process::Command::new("ssh-keygen").args(arguments).current_dir(folder).output();
+    fn ssh_keygen(directory: &Path, arguments: &[&str]) {
+        let run = std::process::Command::new("ssh-keygen")
+            .args(arguments)
+            .current_dir(directory)
+            .output();
         assert!(run.unwrap().status.success(), "{arguments:?}");
     }
 
-    /// Writes the release 2.0.0 into `folder`, with a list that names `version` and is signed with `key`.
-    fn publish(folder: &Path, content: &[u8], version: &str, key: &str) {
-        let (folder, packed) =
-            (folder.join("v2.0.0"), archive("raptor-aarch64-linux/raptor", content));
-        let _absent = fs::remove_dir_all(&folder);
-        fs::create_dir(&folder).unwrap();
+    /// Writes the release 2.0.0 to `directory`, with a checksum list that names `version` and is signed with
+    /// `key`.
+    fn publish(directory: &Path, content: &[u8], version: &str, key: &str) {
+        let directory = directory.join("v2.0.0");
+        let packed = archive("raptor-aarch64-linux/raptor", content);
+        let _absent = fs::remove_dir_all(&directory);
+        fs::create_dir(&directory).unwrap();
         let list = format!("# raptor {version}\n{}  {ARCHIVE}\n", digest_of(&packed));
-        fs::write(folder.join("SHA256SUMS"), list).unwrap();
-        fs::write(folder.join(ARCHIVE), packed).unwrap();
+        fs::write(directory.join("SHA256SUMS"), list).unwrap();
+        fs::write(directory.join(ARCHIVE), packed).unwrap();
         ssh_keygen(
-            &folder,
+            &directory,
             &["-Y", "sign", "-n", "raptor-release", "-f", &format!("../{key}"), "SHA256SUMS"],
         );
     }
 
-    async fn serve(folder: &Path) -> String {
+    async fn serve(directory: &Path) -> String {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, folder) = (listener.local_addr().unwrap(), folder.to_owned());
+        let address = listener.local_addr().unwrap();
+        let directory = directory.to_owned();
         let file = move |uri: Uri| {
             std::future::ready(
-                fs::read(folder.join(&uri.path()[1..])).map_err(|_| StatusCode::NOT_FOUND),
+                fs::read(directory.join(&uri.path()[1..])).map_err(|_| StatusCode::NOT_FOUND),
             )
         };
         tokio::spawn(axum::serve(listener, axum::Router::new().fallback(file)).into_future());
         format!("http://{address}/v{{version}}/")
     }
 
-    async fn refusal(release: &Release, architecture: &str, why: &str) {
+    async fn assert_rejected(release: &Release, architecture: &str, expected: &str) {
         let error = release.fetch(architecture, &NoProgress, "pi").await.err().unwrap();
-        assert!(format!("{error:#}").contains(why), "{error:#}");
+        assert!(format!("{error:#}").contains(expected), "{error:#}");
     }
 
     #[tokio::test]
     #[ignore = "needs the OpenSSH client: run by ./runtests.sh"]
     async fn only_the_signed_program_of_this_version_and_architecture_is_accepted() {
         let temporary = tempfile::tempdir().unwrap();
-        let folder = temporary.path();
+        let directory = temporary.path();
         for key in ["key", "other"] {
-            ssh_keygen(folder, &["-q", "-t", "ed25519", "-N", "", "-f", key]);
+            ssh_keygen(directory, &["-q", "-t", "ed25519", "-N", "", "-f", key]);
         }
-        let public_key = fs::read_to_string(folder.join("key.pub")).unwrap();
-        let config = ReleaseConfig { url: serve(folder).await, public_key };
-        let (release, good) = (Release::of("2.0.0", &config).unwrap(), program(AARCH64, "2.0.0"));
-        for (content, version, key, why) in [
+        let public_key = fs::read_to_string(directory.join("key.pub")).unwrap();
+        let config = ReleaseConfig { url: serve(directory).await, public_key };
+        let release = Release::of("2.0.0", &config).unwrap();
+        let good = program(AARCH64, "2.0.0");
+        for (content, version, key, expected) in [
             (&good, "2.0.0", "other", "is not signed with the release's key"),
             (&good, "1.0.0", "key", "is not the release of raptor 2.0.0"),
             (&program(AARCH64, "1.0.0"), "2.0.0", "key", "contains raptor 1.0.0"),
             (&program(ARMV7, "2.0.0"), "2.0.0", "key", "it is for armv7, not for aarch64"),
         ] {
-            publish(folder, content, version, key);
-            refusal(&release, "aarch64", why).await;
+            publish(directory, content, version, key);
+            assert_rejected(&release, "aarch64", expected).await;
         }
-        publish(folder, &good, "2.0.0", "key");
+        publish(directory, &good, "2.0.0", "key");
         assert_eq!(release.fetch("aarch64", &NoProgress, "pi").await.unwrap().bytes, good);
-        refusal(&release, "armv7", "has no program for armv7").await;
+        assert_rejected(&release, "armv7", "has no program for armv7").await;
 
-        let files = folder.join("v2.0.0");
+        let files = directory.join("v2.0.0");
         let forged = archive("raptor-aarch64-linux/raptor", &[&good[..], b"!"].concat());
         fs::write(files.join(ARCHIVE), &forged).unwrap();
-        refusal(&release, "aarch64", "its SHA-256 is wrong").await;
+        assert_rejected(&release, "aarch64", "its SHA-256 is wrong").await;
         let list = format!("# raptor 2.0.0\n{}  {ARCHIVE}\n", digest_of(&forged));
         fs::write(files.join("SHA256SUMS"), list).unwrap();
-        refusal(&release, "aarch64", "is not signed").await;
+        assert_rejected(&release, "aarch64", "is not signed").await;
         fs::remove_file(files.join("SHA256SUMS.sig")).unwrap();
-        refusal(&release, "aarch64", "SHA256SUMS.sig: the server answers 404").await;
+        assert_rejected(&release, "aarch64", "SHA256SUMS.sig: the server answers 404").await;
         fs::write(files.join("SHA256SUMS"), vec![0; 100_000]).unwrap();
-        refusal(&release, "aarch64", "it is longer than").await;
+        assert_rejected(&release, "aarch64", "it is longer than").await;
         let offline = Release { url: "http://127.0.0.1:0".to_owned(), ..release };
-        refusal(&offline, "aarch64", "cannot download http://127.0.0.1:0/SHA256SUMS").await;
+        assert_rejected(&offline, "aarch64", "cannot download http://127.0.0.1:0/SHA256SUMS").await;
     }
 }

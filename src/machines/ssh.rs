@@ -1,21 +1,22 @@
-//! Runs commands on hosts and copies files to them, through OpenSSH or on this computer.
+//! Runs commands on hosts and copies files to them, either through OpenSSH or on the local host.
 //!
-//! `host` is the interface, and `session_runner` implements it for any transport: `openssh` or `local`.
-//! `shell` has the shell text that runs on the other side. Tests use `mock_host`.
+//! [`Host`] is the interface. [`OpenSshHost`] implements it for the remote host that an [`SshTarget`]
+//! describes, and [`LocalHost`] implements it for the host on which raptor runs. Both share the logic in
+//! `session_runner`, and the shell code in [`shell`] that runs on the other side. Tests use `mock_host`.
 
-pub mod error;
-pub mod host;
+pub(crate) mod error;
+pub(crate) mod host;
 pub(crate) mod install_paths;
 pub mod keys;
 pub(crate) mod known_hosts;
 pub(crate) mod local;
 #[cfg(test)]
-pub mod mock_host;
+pub(crate) mod mock_host;
 pub mod openssh;
-pub mod session_runner;
+pub(crate) mod session_runner;
 pub(crate) mod stderr_parser;
-pub mod target;
-pub mod upload;
+pub(crate) mod target;
+pub(crate) mod upload;
 
 mod parent_death;
 mod session;
@@ -26,10 +27,11 @@ pub use error::{HostError, SshCause};
 pub use host::{Command, CommandOutput, FileContent, Host, Script, SudoPassword, Upload, Uploaded};
 pub use install_paths::InstallPaths;
 pub use keys::SecretFile;
-pub use known_hosts::{KnownHosts, configured_login, resolved_destination};
+pub(crate) use known_hosts::configured_login;
+pub use known_hosts::{KnownHosts, resolved_destination};
 pub use local::LocalHost;
 #[cfg(test)]
-pub use mock_host::{HostAnswer, HostCall, MockHost};
+pub(crate) use mock_host::{HostCall, HostResponse, MockHost};
 pub use openssh::OpenSshHost;
 pub use sudo::{SudoAuth, SudoQuestion};
 pub use target::SshTarget;

@@ -1,8 +1,8 @@
 //! Creates the machines of a plan in parallel. Each machine request is recorded first. If there is no cluster
 //! yet, one of the machines bootstraps it, and the others wait and join it.
 //!
-//! A new machine may only be able to reach others of its batch, so it keeps waiting while any are in
-//! progress.
+//! A new machine may be able to reach only other machines of its batch. Its timeout for joining therefore does
+//! not run while any of those are still in progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,123 +21,148 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 use crate::compute::Driver;
-use crate::executor::batching_client::batching;
+use crate::executor::batching_client::with_batching;
 use crate::executor::machine_records::joined_changes;
 use crate::executor::pending_cluster::PendingCluster;
-use crate::executor::programs::Programs;
+use crate::executor::programs::BinaryFinder;
 use crate::executor::{self, MachineExecutor, WithHint, failed_requests};
 use crate::provision::Rollback;
 use crate::recovery_key;
 
+/// The result of adding a batch of machines with [`MachineExecutor::build`].
 pub struct BatchReport {
     /// One outcome per job, in the order of the jobs.
     pub outcomes: Vec<MachineOutcome>,
-    /// The cluster's genesis, as the cluster reports it to non-members.
+    /// The cluster's genesis. `None` if the cluster was unreachable, or if an agent performed the batch.
     pub genesis: Option<Genesis>,
-    /// The members afterwards; `None` if the cluster could not be asked.
+    /// The members after the batch. `None` if the cluster was unreachable, or if an agent performed the batch.
     pub members: Option<Vec<Member>>,
     /// Warnings for the user, as sentences.
     pub notes: Vec<String>,
+    /// A client for the cluster, which the batch may just have bootstrapped. `None` if there is still no
+    /// cluster.
     pub client: Option<ApiClient>,
 }
 
+/// The state that all machines of one batch share.
 pub(super) struct BatchContext {
     pub(super) executor: MachineExecutor,
-    /// Always known, except when machines are only provisioned and there is no cluster.
+    /// The id of the cluster that the machines join. If no cluster exists yet, this is the id that it will get.
     pub(super) cluster_id: ClusterId,
-    pub(super) founding: Option<PendingCluster>,
-    pub(super) computes: BTreeMap<String, Arc<dyn Driver>>,
+    /// The cluster that this batch bootstraps, or `None` if the cluster already exists.
+    pub(super) pending_cluster: Option<PendingCluster>,
+    /// The open drivers, keyed by compute type.
+    pub(super) drivers: BTreeMap<String, Arc<dyn Driver>>,
     pub(super) gate: BootstrapGate,
+    /// The semaphore that limits how many machines are handled in parallel.
     pub(super) permits: Arc<Semaphore>,
     pub(super) in_flight: InFlight,
-    pub(super) programs: Programs,
+    pub(super) binaries: BinaryFinder,
 }
 
 impl MachineExecutor {
-    /// Creates or adds the machines of `jobs`. Without a `client`, one of them bootstraps the cluster. An
-    /// error means that nothing has been done.
+    /// Creates or adds the machines of `jobs`. Without a `client`, one of them bootstraps the cluster.
     ///
     /// After a bootstrap, call [`PendingCluster::forget`] once the cluster's endpoints are saved.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a driver cannot be opened, or if the machine requests cannot be recorded. No machine has been
+    /// created then. The failure of a single machine is not an error: it is in [`BatchReport::outcomes`].
     pub async fn build(
         &self,
         mut jobs: Vec<MachineToAdd>,
         client: Option<ApiClient>,
     ) -> Result<BatchReport> {
-        let computes = self.computes(&jobs)?;
-        set_scopes(&mut jobs, &computes).await;
-        let (cluster_id, founding, makes_key) = if let Some(client) = &client {
-            (cluster_of(client).await?, None, false)
+        let drivers = self.drivers(&jobs)?;
+        record_driver_scopes(&mut jobs, &drivers).await;
+        let (cluster_id, pending_cluster, created_recovery_key) = if let Some(client) = &client {
+            (fetch_cluster_id(client).await?, None, false)
         } else {
-            let (founding, makes_key) = self.begin_founding(&jobs)?;
-            (founding.cluster_id(), Some(founding), makes_key)
+            let (pending_cluster, created_recovery_key) = self.prepare_bootstrap(&jobs)?;
+            (pending_cluster.cluster_id(), Some(pending_cluster), created_recovery_key)
         };
         if let Some(client) = &client {
             write_requests(client, &jobs).await?;
         }
-        let founder = founding.as_ref().and_then(|founding| reserved_founder(founding, &jobs));
+
+        let founder = pending_cluster
+            .as_ref()
+            .and_then(|pending_cluster| reserved_founder(pending_cluster, &jobs));
         let batch = Arc::new(BatchContext {
             executor: self.clone(),
             cluster_id,
-            founding,
-            computes,
+            pending_cluster,
+            drivers,
             gate: BootstrapGate::new(client),
             permits: Arc::new(Semaphore::new(self.settings().concurrent.max(1))),
             in_flight: InFlight::default(),
-            programs: Programs::default(),
+            binaries: BinaryFinder::default(),
         });
         if founder.is_some() {
-            batch.gate.try_lead();
+            batch.gate.try_become_founder();
         }
+
         let requests: MachineRecords =
-            requested(&jobs).map(|job| (job.request_id, job.record.clone())).collect();
+            jobs_to_record(&jobs).map(|job| (job.request_id, job.record.clone())).collect();
         let work = run_all(&batch, jobs, founder);
-        let mut outcomes = failed_requests::renewing(&batch.gate, &requests, work).await;
+        let mut outcomes = failed_requests::run_while_renewing(&batch.gate, &requests, work).await;
         let client = batch.gate.client();
         if let Some(client) = &client {
-            failed_requests::settle(client, &requests, &mut outcomes).await;
+            failed_requests::record_failures(client, &requests, &mut outcomes).await;
         }
-        // A new member has already written its own SSH key when it reported its drivers.
-        let (mut genesis, mut members, mut notes) = (None, None, Vec::new());
-        if let (Some(client), None) = (&client, self.settings().member) {
-            let results = tokio::join!(
+
+        // A member skips this: it has already published its SSH key when it reported its drivers.
+        let mut genesis = None;
+        let mut members = None;
+        let mut notes = Vec::new();
+        if let Some(client) = &client
+            && self.settings().member.is_none()
+        {
+            let (warnings, genesis_result, members_result) = tokio::join!(
                 self.publish(&batch, client),
                 async { client.status().await.map(|status| status.genesis) },
                 client.members()
             );
-            (notes, genesis, members) = (results.0, results.1.ok(), results.2.ok());
+            notes = warnings;
+            genesis = genesis_result.ok();
+            members = members_result.ok();
         }
-        let earlier = batch.founding.iter().flat_map(|founding| &founding.machines);
-        let earlier =
-            earlier.filter(|(id, it)| !requests.contains_key(*id) && it.is_meant_to_join());
-        notes.extend(earlier.map(|(_, record)| {
-            let name = &record.name;
-            format!(
-                "{name} of an earlier attempt may still exist; `raptor destroy {name}` removes it"
-            )
-        }));
-        let has_founded = client.is_some() && batch.founding.is_some();
-        if !has_founded && (client.is_some() || self.settle_pending(&mut outcomes)) {
+
+        for (request_id, record) in
+            batch.pending_cluster.iter().flat_map(|pending| &pending.machines)
+        {
+            if !requests.contains_key(request_id) && record.is_meant_to_join() {
+                let name = &record.name;
+                notes.push(format!(
+                    "{name} of an earlier attempt may still exist; `raptor destroy {name}` removes it"
+                ));
+            }
+        }
+
+        let has_founded = client.is_some() && batch.pending_cluster.is_some();
+        if !has_founded && (client.is_some() || self.record_pending_failures(&mut outcomes)) {
             PendingCluster::forget(self.home(), self.cluster());
-            // An existing recovery key may still open backups.
-            if client.is_none() && makes_key {
+            // Keep a recovery key that existed before, because it may still decrypt backups.
+            if client.is_none() && created_recovery_key {
                 recovery_key::forget(self.home(), cluster_id);
             }
         }
         Ok(BatchReport { outcomes, genesis, members, notes, client })
     }
 
-    /// Writes what the members need from this computer into the document. A failure does not stop the batch:
-    /// it is returned as a sentence.
+    /// Shares with the cluster what only this host has: the key for signing backups, binaries for other
+    /// architectures, and its public SSH key. Returns a warning for each part that failed.
     async fn publish(&self, batch: &BatchContext, client: &ApiClient) -> Vec<String> {
         let mut notes = Vec::new();
-        if let Err(error) = self.publish_proof(batch.cluster_id, client).await {
+        if let Err(error) = self.publish_backup_signing_key(batch.cluster_id, client).await {
             notes.push(format!("members cannot sign backups: {}", executor::error_cause(&error)));
         }
-        if let Err(error) = batch.programs.share(self.home(), client).await {
+        if let Err(error) = batch.binaries.share(self.home(), client).await {
             let cause = executor::error_text(&error);
             notes.push(format!("the members did not get raptor for the other processor: {cause}"));
         }
-        for compute_type in batch.computes.keys() {
+        for compute_type in batch.drivers.keys() {
             if let Err(error) = self.publish_key(compute_type, client).await {
                 let cause = executor::error_cause(&error);
                 notes.push(format!(
@@ -148,89 +173,112 @@ impl MachineExecutor {
         notes
     }
 
-    pub(super) fn computes(
+    /// Opens the drivers for those `jobs` that create a machine. Returns them keyed by compute type.
+    pub(super) fn drivers(
         &self,
         jobs: &[MachineToAdd],
     ) -> Result<BTreeMap<String, Arc<dyn Driver>>> {
-        let mut computes = BTreeMap::new();
+        let mut drivers = BTreeMap::new();
         for job in jobs.iter().filter(|job| job.origin == MachineSource::Created) {
             let name = &job.record.compute_type;
-            if !computes.contains_key(name) {
-                computes.insert(name.clone(), self.compute(name)?);
+            if !drivers.contains_key(name) {
+                drivers.insert(name.clone(), self.compute(name)?);
             }
         }
-        Ok(computes)
+        Ok(drivers)
     }
 
-    /// Records the machine requests in this home, or resumes an interrupted bootstrap. The flag is true if a
-    /// new recovery key was created.
-    fn begin_founding(&self, jobs: &[MachineToAdd]) -> Result<(PendingCluster, bool)> {
+    /// Records the machine requests for a new cluster in the home directory, or resumes an interrupted
+    /// bootstrap. Returns the pending cluster, and whether a new recovery key was created for it.
+    fn prepare_bootstrap(&self, jobs: &[MachineToAdd]) -> Result<(PendingCluster, bool)> {
         const STEP: &str = "record the machine requests";
         let earlier = PendingCluster::load(self.home(), self.cluster()).context(STEP)?;
-        let mut founding = match earlier {
+        let mut pending_cluster = match earlier {
             Some(earlier) => earlier,
             None => PendingCluster::new(self.cluster().clone()).context(STEP)?,
         };
-        founding.machines.extend(requested(jobs).map(|job| (job.request_id, job.record.clone())));
-        let save = |founding: &PendingCluster| {
-            let saved = founding.save(self.home()).context(STEP);
+
+        pending_cluster
+            .machines
+            .extend(jobs_to_record(jobs).map(|job| (job.request_id, job.record.clone())));
+        let save = |pending_cluster: &PendingCluster| {
+            let saved = pending_cluster.save(self.home()).context(STEP);
             saved.map_err(|error| error.with_hint("choose another home folder with --home DIR"))
         };
-        save(&founding)?;
-        let makes_key = !self.home().recovery_file(founding.cluster_id()).exists();
-        let recovery = recovery_key::ensure(self.home(), founding.cluster_id(), self.cluster());
+        save(&pending_cluster)?;
+
+        let created_recovery_key =
+            !self.home().recovery_file(pending_cluster.cluster_id()).exists();
+        let recovery =
+            recovery_key::ensure(self.home(), pending_cluster.cluster_id(), self.cluster());
         let recovery = recovery.context("create the recovery key")?;
-        founding.recovery = Some(recovery.to_string());
-        save(&founding)?;
-        Ok((founding, makes_key))
+        pending_cluster.recovery = Some(recovery.to_string());
+        save(&pending_cluster)?;
+        Ok((pending_cluster, created_recovery_key))
     }
 }
 
-/// Records for each new machine from which members its instance is visible.
-async fn set_scopes(jobs: &mut [MachineToAdd], computes: &BTreeMap<String, Arc<dyn Driver>>) {
-    for (name, compute) in computes {
-        let mut made = jobs.iter_mut().filter(|job| {
+/// Records the driver's scope in each new machine's record. The scope tells which members can see the machine
+/// through their own driver.
+async fn record_driver_scopes(
+    jobs: &mut [MachineToAdd],
+    drivers: &BTreeMap<String, Arc<dyn Driver>>,
+) {
+    for (name, compute) in drivers {
+        let mut unscoped = jobs.iter_mut().filter(|job| {
             job.record.compute_type == *name
                 && job.origin == MachineSource::Created
                 && job.record.lifecycle.driver_scope.is_none()
         });
-        let Some(first) = made.next() else { continue };
-        // If the driver cannot tell, creating the machine fails soon enough.
+        let Some(first) = unscoped.next() else { continue };
+        // Ignore the error, because creating the machine will report the same problem.
         let Ok(scope) = compute.scope().await else { continue };
-        for job in std::iter::once(first).chain(made) {
+        for job in std::iter::once(first).chain(unscoped) {
             job.record.lifecycle.driver_scope = Some(scope.clone());
         }
     }
 }
 
-/// The machine that must bootstrap the cluster. After an interruption it is the one from the last attempt.
-/// Among existing machines it is the first on the command line, so a repeated command picks the same one.
-/// Among new machines it is the first that is ready, so that nobody waits for a slow one.
-fn reserved_founder(founding: &PendingCluster, jobs: &[MachineToAdd]) -> Option<usize> {
+/// Returns the index of the job that must bootstrap the cluster, or `None` if whichever machine is ready first
+/// may do so.
+///
+/// After an interruption, the machine of the last attempt is chosen again. If existing machines are added, the
+/// first job is chosen, so that a repeated command picks the same machine. New machines need no reservation, so
+/// that nobody waits for a slow one.
+fn reserved_founder(pending_cluster: &PendingCluster, jobs: &[MachineToAdd]) -> Option<usize> {
     let mut joining = jobs.iter().filter(|job| job.join);
-    if founding.founder.is_none() && joining.all(|job| job.origin == MachineSource::Created) {
+    if pending_cluster.founder.is_none() && joining.all(|job| job.origin == MachineSource::Created)
+    {
         return None;
     }
-    let earlier = jobs.iter().position(|job| job.join && founding.founder == Some(job.request_id));
+    let earlier =
+        jobs.iter().position(|job| job.join && pending_cluster.founder == Some(job.request_id));
     earlier.or_else(|| jobs.iter().position(|job| job.join))
 }
 
+/// Runs each job in its own task, and returns the outcomes in the order of the jobs. `founder` is the index of
+/// the job that bootstraps the cluster.
 async fn run_all(
     batch: &Arc<BatchContext>,
     jobs: Vec<MachineToAdd>,
     founder: Option<usize>,
 ) -> Vec<MachineOutcome> {
-    // The others wait for the first machine, so it must not wait for a permit behind them.
-    let mut first = founder.and_then(|_| Arc::clone(&batch.permits).try_acquire_owned().ok());
+    // The other machines wait for the founder, so the founder must not queue for a permit behind them.
+    let mut founder_permit = None;
+    if founder.is_some() {
+        founder_permit = Arc::clone(&batch.permits).try_acquire_owned().ok();
+    }
+
     let mut tasks = JoinSet::new();
     for (index, job) in jobs.into_iter().enumerate() {
         let batch = Arc::clone(batch);
         let is_founder = founder == Some(index);
-        let permit = first.take_if(|_| is_founder);
-        let mut slot = batch.in_flight.enter();
-        slot.permit = permit;
-        tasks.spawn(async move { (index, batch.run(job, is_founder, slot).await) });
+        let permit = if is_founder { founder_permit.take() } else { None };
+        let mut guard = batch.in_flight.enter();
+        guard.permit = permit;
+        tasks.spawn(async move { (index, batch.run(job, is_founder, guard).await) });
     }
+
     let mut outcomes: Vec<(usize, MachineOutcome)> = Vec::new();
     while let Some(joined) = tasks.join_next().await {
         match joined {
@@ -241,25 +289,29 @@ async fn run_all(
             }
         }
     }
+
     outcomes.sort_by_key(|(index, _)| *index);
     outcomes.into_iter().map(|(_, outcome)| outcome).collect()
 }
 
-async fn cluster_of(client: &ApiClient) -> Result<ClusterId> {
+async fn fetch_cluster_id(client: &ApiClient) -> Result<ClusterId> {
     let id = client.field(&fields::cluster_id()).await.context("ask the cluster")?;
     id.context("its document has no cluster id").context("ask the cluster")
 }
 
-/// Jobs whose machine request must be recorded before the driver is called. An existing machine cannot be
-/// lost, so its record is written later, when its name is known.
-fn requested(jobs: &[MachineToAdd]) -> impl Iterator<Item = &MachineToAdd> {
+/// Returns the jobs whose machine request must be recorded before their driver is called.
+///
+/// An existing machine cannot be leaked, so its record is written later, when its name is known.
+fn jobs_to_record(jobs: &[MachineToAdd]) -> impl Iterator<Item = &MachineToAdd> {
     jobs.iter().filter(|job| job.origin == MachineSource::Created && !job.is_recorded)
 }
 
-pub(super) fn request_changes(request_id: RequestId, record: &MachineRecord) -> FieldChange {
+/// Returns the document change that writes the whole record of a machine.
+pub(super) fn record_change(request_id: RequestId, record: &MachineRecord) -> FieldChange {
     fields::machine(request_id).set(record)
 }
 
+/// Returns the document changes that replace the record of a machine with its tombstone.
 pub(super) fn tombstone_changes(request_id: RequestId, tombstone: &Tombstone) -> Vec<FieldChange> {
     vec![
         fields::tombstones().entry(&request_id).set(tombstone),
@@ -269,15 +321,15 @@ pub(super) fn tombstone_changes(request_id: RequestId, tombstone: &Tombstone) ->
 
 async fn write_requests(client: &ApiClient, jobs: &[MachineToAdd]) -> Result<()> {
     let changes: Vec<FieldChange> =
-        requested(jobs).map(|job| request_changes(job.request_id, &job.record)).collect();
+        jobs_to_record(jobs).map(|job| record_change(job.request_id, &job.record)).collect();
     if changes.is_empty() {
         return Ok(());
     }
-    let names: Vec<&str> = requested(jobs).map(|job| job.record.name.as_str()).collect();
+    let names: Vec<&str> = jobs_to_record(jobs).map(|job| job.record.name.as_str()).collect();
     write(client, &format!("request {}", names.join(", ")), changes).await
 }
 
-/// Records a machine that has joined.
+/// Writes the record of a machine that has joined to the document.
 pub(super) async fn write_joined(
     client: &ApiClient,
     note: &str,
@@ -291,83 +343,102 @@ pub(super) async fn write_joined(
     write(client, note, joined_changes(job, record, &known)).await
 }
 
+/// Applies `changes` to the cluster's document. `note` describes them in the history.
 pub(super) async fn write(client: &ApiClient, note: &str, changes: Vec<FieldChange>) -> Result<()> {
     let request = WriteRequest { note: note.to_owned(), changes };
     client.write(&request).await.context("write to the document")
 }
 
+/// How far a batch has got with bootstrapping its cluster.
 #[derive(Clone)]
 enum BootstrapState {
     /// One machine is bootstrapping the cluster.
-    Founding,
+    Bootstrapping,
     /// Nobody is bootstrapping the cluster, or the attempt failed. The next machine that is ready does it.
     Vacant,
+    /// The cluster exists, and this client reaches it.
     Open(ApiClient),
+    /// The cluster will never exist, for the given reason.
     Closed(String),
 }
 
-/// Shared by the machines of one batch.
+/// The gate at which the machines of a batch wait until the cluster exists. It lets one machine at a time try
+/// to bootstrap the cluster.
 pub(super) struct BootstrapGate {
     state: watch::Sender<BootstrapState>,
 }
 
+/// How a machine becomes a member.
 pub(super) enum JoinMode {
+    /// The machine joins the cluster that this client reaches.
     Existing(ApiClient),
-    /// It bootstraps the cluster while the others wait.
-    Found,
+    /// The machine bootstraps the cluster while the other machines wait.
+    Bootstrap,
 }
 
 impl BootstrapGate {
-    /// With a `client` the cluster exists; without one, a machine of the batch must bootstrap it.
+    /// Creates a gate that is open if there is a `client`. Without a client, a machine of the batch must
+    /// bootstrap the cluster.
     pub(super) fn new(client: Option<ApiClient>) -> Self {
-        let state =
-            client.map_or(BootstrapState::Vacant, |client| BootstrapState::Open(batching(client)));
+        let state = client
+            .map_or(BootstrapState::Vacant, |client| BootstrapState::Open(with_batching(client)));
         Self { state: watch::Sender::new(state) }
     }
 
-    /// Returns true if the caller must bootstrap the cluster.
-    pub(super) fn try_lead(&self) -> bool {
-        self.exchange(|state| matches!(state, BootstrapState::Vacant), BootstrapState::Founding)
+    /// Tries to become the machine that bootstraps the cluster. Returns `false` if another machine is doing
+    /// that, or if no bootstrap is needed or possible any more.
+    pub(super) fn try_become_founder(&self) -> bool {
+        self.transition(
+            |state| matches!(state, BootstrapState::Vacant),
+            BootstrapState::Bootstrapping,
+        )
     }
 
     /// Waits until the cluster exists or the caller must bootstrap it.
     pub(super) async fn enter(&self) -> Result<JoinMode> {
-        let failed = |why: &str| Err(anyhow!("{why}").context("join the cluster"));
+        let failed = |reason: &str| Err(anyhow!("{reason}").context("join the cluster"));
         let mut states = self.state.subscribe();
         loop {
-            let seen = states.wait_for(|state| !matches!(state, BootstrapState::Founding)).await;
+            let seen =
+                states.wait_for(|state| !matches!(state, BootstrapState::Bootstrapping)).await;
             match seen.as_deref() {
                 Ok(BootstrapState::Open(client)) => {
                     return Ok(JoinMode::Existing(client.clone()));
                 }
-                Ok(BootstrapState::Closed(why)) => return failed(why),
-                Ok(BootstrapState::Vacant | BootstrapState::Founding) => {}
+                Ok(BootstrapState::Closed(reason)) => return failed(reason),
+                Ok(BootstrapState::Vacant | BootstrapState::Bootstrapping) => {}
                 Err(_) => return failed("there is no cluster"),
             }
+
             drop(seen);
-            if self.try_lead() {
-                return Ok(JoinMode::Found);
+            if self.try_become_founder() {
+                return Ok(JoinMode::Bootstrap);
             }
         }
     }
 
+    /// Announces that the cluster exists, so that the waiting machines join it through `client`.
     pub(super) fn open(&self, client: ApiClient) {
-        self.state.send_replace(BootstrapState::Open(batching(client)));
+        self.state.send_replace(BootstrapState::Open(with_batching(client)));
     }
 
-    /// Bootstrapping failed; another machine may try.
+    /// Reports that bootstrapping has failed, so that another machine may try.
     pub(super) fn resign(&self) {
-        self.exchange(|state| matches!(state, BootstrapState::Founding), BootstrapState::Vacant);
-    }
-
-    /// Makes all waiting machines fail with `why`.
-    pub(super) fn close(&self, why: &str) {
-        self.exchange(
-            |state| matches!(state, BootstrapState::Founding | BootstrapState::Vacant),
-            BootstrapState::Closed(why.to_owned()),
+        self.transition(
+            |state| matches!(state, BootstrapState::Bootstrapping),
+            BootstrapState::Vacant,
         );
     }
 
+    /// Makes all waiting machines fail with `reason`. Does nothing if the cluster already exists.
+    pub(super) fn close(&self, reason: &str) {
+        self.transition(
+            |state| matches!(state, BootstrapState::Bootstrapping | BootstrapState::Vacant),
+            BootstrapState::Closed(reason.to_owned()),
+        );
+    }
+
+    /// Returns a client for the cluster, or `None` if the cluster does not exist yet.
     pub(super) fn client(&self) -> Option<ApiClient> {
         match &*self.state.borrow() {
             BootstrapState::Open(client) => Some(client.clone()),
@@ -375,17 +446,19 @@ impl BootstrapGate {
         }
     }
 
-    fn exchange(&self, from: impl Fn(&BootstrapState) -> bool, to: BootstrapState) -> bool {
+    /// Sets the state to `to` if the current state satisfies `from`. Returns whether it did.
+    fn transition(&self, from: impl Fn(&BootstrapState) -> bool, to: BootstrapState) -> bool {
         self.state.send_if_modified(|state| {
-            let takes = from(state);
-            if takes {
+            let is_allowed = from(state);
+            if is_allowed {
                 *state = to;
             }
-            takes
+            is_allowed
         })
     }
 }
 
+/// A shared count of the machines of a batch that are queued or being set up.
 #[derive(Debug, Clone, Default)]
 pub(super) struct InFlight(Arc<AtomicUsize>);
 
@@ -396,17 +469,18 @@ impl InFlight {
         InFlightGuard { in_flight: self.clone(), permit: None }
     }
 
-    /// True while any machine is in progress or queued.
+    /// Returns whether any machine is queued or being set up.
     pub(super) fn is_working(&self) -> bool {
         self.0.load(Ordering::Relaxed) > 0
     }
 }
 
-/// One machine in progress. It is dropped when the machine only waits for the members.
+/// A guard that counts one machine as in progress. The machine drops it as soon as it only waits for the
+/// members to see it.
 #[derive(Debug)]
 pub(super) struct InFlightGuard {
     in_flight: InFlight,
-    /// Limits how many machines are handled at the same time.
+    /// The machine's share of the limit on parallel work, or `None` while the machine is queued.
     pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -416,33 +490,43 @@ impl Drop for InFlightGuard {
     }
 }
 
+/// One job of a batch: a machine to create or to add, and what to do with it.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(clippy::struct_excessive_bools)] // Each says one thing that holds or not, in any mixture.
+#[allow(clippy::struct_excessive_bools)] // The flags are independent of each other.
 pub struct MachineToAdd {
+    /// The key of the machine's record in the document.
     pub request_id: RequestId,
+    /// The record for the document. The machine's node id and address are filled in when it joins.
     pub record: MachineRecord,
-    /// True if the user chose the name. Otherwise the machine takes the name of its host.
+    /// Whether the user chose the machine's name. Otherwise the machine is named after its hostname.
     pub is_named: bool,
+    /// Whether the machine must be created or already exists.
     pub origin: MachineSource,
-    /// True if the machine was already recorded in the document. A rollback must then leave the record and the
-    /// machine alone.
+    /// Whether the document had the machine's record before this job. A rollback must then leave the record and
+    /// the machine alone.
     pub is_recorded: bool,
+    /// Whether to apply the modules of the machine's server type.
     pub provision: bool,
+    /// Whether to install the agent and make the machine a member.
     pub join: bool,
 }
 
+/// Where a machine that is added to the cluster comes from.
 #[derive(Debug, Clone, PartialEq)]
 pub enum MachineSource {
-    /// The driver of its compute type creates it.
+    /// The driver of the machine's compute type creates it.
     Created,
+    /// The machine already exists, and is reached through SSH.
     ExistingHost {
+        /// The SSH login, as the user gave it.
         destination: SshDestination,
+        /// The jump hosts, or `None` for a direct connection.
         via: Option<JumpHosts>,
     },
 }
 
 impl MachineToAdd {
-    /// The SSH host keys that the document lists for the machine.
+    /// Returns the SSH host keys in the machine's record. The list is empty if none are known yet.
     pub fn host_keys(&self) -> &[String] {
         match &self.record.access {
             Some(MachineAccess::Ssh { host_keys, .. }) => host_keys,
@@ -450,6 +534,8 @@ impl MachineToAdd {
         }
     }
 
+    /// Returns what to call the machine in progress messages: its name, or its SSH destination if the user gave
+    /// no name.
     pub fn title(&self) -> String {
         match &self.origin {
             MachineSource::ExistingHost { destination, .. } if !self.is_named => {
@@ -460,12 +546,14 @@ impl MachineToAdd {
     }
 }
 
-/// Turns a plan into jobs: each `Create` together with the `Slave` step of the same request, and the
-/// remaining `Slave` steps. `known` are the machines of the cluster; their recorded SSH host keys are
-/// required.
+/// Converts the `Create` and `Slave` steps of a plan into jobs. The two steps of one request become one job.
+///
+/// `known` holds the cluster's machine records. A job for a recorded machine takes over its identity file, and
+/// accepts only its recorded SSH host keys.
 pub fn machine_jobs(plan: &Plan, known: &MachineRecords, now: Timestamp) -> Vec<MachineToAdd> {
     let jobs = plan.steps.iter().filter_map(|step| machine_job(plan, &step.action, now));
     let mut jobs: Vec<MachineToAdd> = jobs.collect();
+
     for job in &mut jobs {
         let record = known.get(&job.request_id).and_then(|record| record.access.as_ref());
         if let (
@@ -480,10 +568,11 @@ pub fn machine_jobs(plan: &Plan, known: &MachineRecords, now: Timestamp) -> Vec<
     jobs
 }
 
+/// Returns the job for one step of `plan`, or `None` if the step needs no job of its own.
 fn machine_job(plan: &Plan, action: &PlanAction, now: Timestamp) -> Option<MachineToAdd> {
     match action {
         PlanAction::Create { request_id, name, compute_type, server_type, labels, ttl_ms } => {
-            let slaved = plan.steps.iter().find_map(|step| match step.action {
+            let slave_step = plan.steps.iter().find_map(|step| match step.action {
                 PlanAction::Slave { request_id: of, role, provision, join, .. }
                     if of == *request_id =>
                 {
@@ -491,7 +580,7 @@ fn machine_job(plan: &Plan, action: &PlanAction, now: Timestamp) -> Option<Machi
                 }
                 _ => None,
             });
-            let (role, provision, join) = slaved.unwrap_or_default();
+            let (role, provision, join) = slave_step.unwrap_or_default();
             let mut record = record(name, compute_type, server_type, labels, role, now, join);
             record.lifecycle.expires_at = ttl_ms.map(|ttl| now.after(Duration::from_millis(ttl)));
             let origin = MachineSource::Created;
@@ -516,8 +605,9 @@ fn machine_job(plan: &Plan, action: &PlanAction, now: Timestamp) -> Option<Machi
             provision,
             join,
         } => {
-            let called = name.clone().unwrap_or_else(|| Name::from_hostname(&destination.host));
-            let mut record = record(&called, ADOPTED, server_type, labels, *role, now, *join);
+            let machine_name =
+                name.clone().unwrap_or_else(|| Name::from_hostname(&destination.host));
+            let mut record = record(&machine_name, ADOPTED, server_type, labels, *role, now, *join);
             record.access = Some(MachineAccess::Ssh {
                 destination: destination.clone(),
                 via: via.clone(),
@@ -541,6 +631,7 @@ fn machine_job(plan: &Plan, action: &PlanAction, now: Timestamp) -> Option<Machi
     }
 }
 
+/// Returns the record of a machine that is requested at `now` and has no address or node id yet.
 fn record(
     name: &Name,
     compute_type: &str,
@@ -569,26 +660,35 @@ fn record(
     record
 }
 
+/// The result of adding or removing one machine.
 #[derive(Debug)]
 pub struct MachineOutcome {
-    /// Its name, or its SSH destination.
+    /// The machine's name, or its SSH destination if the name is unknown.
     pub machine: String,
+    /// The key of the machine's record. `None` for a removed member that no driver had to destroy.
     pub request_id: Option<RequestId>,
-    /// True if the machine existed before and was added.
+    /// Whether a user added the machine, as opposed to a driver creating it.
     pub is_adopted: bool,
+    /// The machine's id as a member, or `None` if it has no key.
     pub node: Option<NodeId>,
+    /// The role with which the machine was to join. Always [`Role::Full`] for a removal.
     pub role: Role,
+    /// How to reach the machine. `None` if it never got an address, and for a removal.
     pub access: Option<MachineAccess>,
     /// The result in a word or two, such as `joined`, `repaired` or `destroyed`.
     pub summary: String,
     /// Warnings about a machine that succeeded.
     pub notes: Vec<String>,
+    /// Why the work failed, or `None` if it succeeded.
     pub failure: Option<MachineFailure>,
 }
 
+/// The failure of one machine, and the result of rolling it back.
 #[derive(Debug)]
 pub struct MachineFailure {
+    /// The error, whose outermost context names the step that failed.
     pub error: anyhow::Error,
+    /// What was undone after the failure, and what was left behind.
     pub rollback: Rollback,
 }
 
@@ -598,6 +698,7 @@ impl From<anyhow::Error> for MachineFailure {
     }
 }
 
+/// The step name of errors that Ctrl-C has caused.
 pub(super) const INTERRUPTED: &str = "interrupted";
 
 #[cfg(test)]
@@ -609,14 +710,14 @@ mod tests {
     #[tokio::test]
     async fn one_other_machine_bootstraps_the_cluster_when_the_first_fails() {
         let gate = Arc::new(BootstrapGate::new(None));
-        assert!(gate.try_lead() && !gate.try_lead());
+        assert!(gate.try_become_founder() && !gate.try_become_founder());
         let wait = || {
             let gate = Arc::clone(&gate);
-            tokio::spawn(async move { matches!(gate.enter().await, Ok(JoinMode::Found)) })
+            tokio::spawn(async move { matches!(gate.enter().await, Ok(JoinMode::Bootstrap)) })
         };
-        let (one, two) = (wait(), wait());
+        let mut one = wait();
+        let mut two = wait();
         gate.resign();
-        let (mut one, mut two) = (one, two);
         let (first, other) = tokio::select! {
             first = &mut one => (first, two),
             first = &mut two => (first, one),
@@ -631,7 +732,8 @@ mod tests {
     #[test]
     fn work_is_in_flight_until_the_last_guard_is_dropped() {
         let in_flight = InFlight::default();
-        let (one, two) = (in_flight.enter(), in_flight.enter());
+        let one = in_flight.enter();
+        let two = in_flight.enter();
         drop(one);
         assert!(in_flight.is_working());
         drop(two);

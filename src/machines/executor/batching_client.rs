@@ -1,6 +1,7 @@
-//! The client that all machines of a batch share. It merges equal reads and batches writes, because each
-//! request costs a round trip and perhaps an SSH session. It repeats requests that fail while the agent
-//! restarts.
+//! The API client that all machines of a batch share.
+//!
+//! It merges equal reads and batches writes, because each request costs a round trip and perhaps an SSH
+//! session. It also retries requests that fail while the agent restarts.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -14,36 +15,40 @@ use raptor_sys::retry::{Backoff, Retryable as _};
 use raptor_sys::sync::lock;
 use tokio::sync::{Semaphore, oneshot};
 
-/// Limit of parallel requests: the number of connections that the client keeps. One more would open an SSH
-/// session, which takes longer than waiting.
+/// The maximum number of parallel requests, which is the size of the client's connection pool. A further
+/// request would open an SSH session, which takes longer than waiting.
 const REQUESTS_MAX: usize = 3;
 
-/// How long the agent may be unreachable. An agent restarts when its machine is changed.
+/// How long requests are retried while the agent is unreachable. An agent restarts when its machine is changed.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
 const RESTART_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) fn batching(client: ApiClient) -> ApiClient {
-    ApiClient::over(Arc::new(Batching {
+/// Wraps `client`, so that concurrent requests are merged and requests survive a restart of the agent.
+pub(super) fn with_batching(client: ApiClient) -> ApiClient {
+    ApiClient::over(Arc::new(BatchingTransport {
         client,
         permits: Semaphore::new(REQUESTS_MAX),
         members: tokio::sync::Mutex::default(),
         queue: Mutex::default(),
-        writing: tokio::sync::Mutex::default(),
+        write_lock: tokio::sync::Mutex::default(),
     }))
 }
 
-struct Batching {
+/// The transport that merges, limits and retries the requests of a batch.
+struct BatchingTransport {
     client: ApiClient,
-    /// Never closed.
+    /// The semaphore that limits parallel requests. It is never closed, so acquiring a permit cannot fail.
     permits: Semaphore,
     members: tokio::sync::Mutex<Option<CachedMembers>>,
+    /// The writes that wait to be sent together.
     queue: Mutex<Vec<QueuedWrite>>,
-    writing: tokio::sync::Mutex<()>,
+    /// The lock that is held while queued writes are sent.
+    write_lock: tokio::sync::Mutex<()>,
 }
 
 struct CachedMembers {
-    asked: Instant,
+    requested_at: Instant,
     members: Result<Vec<Member>, ClientError>,
 }
 
@@ -53,7 +58,7 @@ struct QueuedWrite {
 }
 
 #[async_trait]
-impl Transport for Batching {
+impl Transport for BatchingTransport {
     async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
         if request.is::<ListMembers>() {
             json_response(&self.members().await?)
@@ -67,7 +72,7 @@ impl Transport for Batching {
             let _permit = self.permits.acquire().await;
             json_response(&retry(|| self.client.call(&admit)).await?)
         } else if request.is::<ExecRequest>() {
-            // The connection is in use until the program has ended.
+            // The connection is in use until the remote command has exited.
             let _permit = self.permits.acquire().await;
             Ok(RawResponse::new(self.client.read(request).await?.into()))
         } else {
@@ -76,66 +81,72 @@ impl Transport for Batching {
     }
 }
 
-impl Batching {
-    /// Never returns a list that is older than the call.
+impl BatchingTransport {
+    /// Returns the members. Concurrent callers share one request, but never one that was sent before their
+    /// call.
     async fn members(&self) -> Result<Vec<Member>, ClientError> {
-        let called = Instant::now();
+        let called_at = Instant::now();
         let mut cached = self.members.lock().await;
-        if let Some(cached) = cached.as_ref().filter(|cached| cached.asked >= called) {
+        if let Some(cached) = cached.as_ref().filter(|cached| cached.requested_at >= called_at) {
             return cached.members.clone();
         }
+
         let _permit = self.permits.acquire().await;
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let members = retry(|| self.client.members()).await;
-        *cached = Some(CachedMembers { asked, members: members.clone() });
+        *cached = Some(CachedMembers { requested_at, members: members.clone() });
         members
     }
 
+    /// Queues a write, and waits until this task or another one has sent it.
     async fn write(&self, request: WriteRequest) -> Result<(), ClientError> {
-        let (done, answer) = oneshot::channel();
+        let (done, outcome) = oneshot::channel();
         lock(&self.queue).push(QueuedWrite { request, done });
-        let writing = self.writing.lock().await;
+
+        let write_lock = self.write_lock.lock().await;
         self.flush().await;
-        drop(writing);
-        answer.await.unwrap_or_else(|_| {
+        drop(write_lock);
+        outcome.await.unwrap_or_else(|_| {
             let why = "the task of another machine ended".to_owned();
             Err(ClientError::BrokenOff { request: "a write".to_owned(), why })
         })
     }
 
-    /// Sends all queued writes as one. If the cluster refuses that, it sends each alone, so that one bad
-    /// write does not fail the others.
+    /// Sends all queued writes in one request. If the cluster rejects that request, sends each write
+    /// separately, so that one invalid write does not fail the others.
     async fn flush(&self) {
         let queue = std::mem::take(&mut *lock(&self.queue));
         if queue.is_empty() {
             return;
         }
+
         let notes: Vec<&str> = queue.iter().map(|write| write.request.note.as_str()).collect();
         let changes = queue.iter().flat_map(|write| write.request.changes.iter().cloned());
         let all = WriteRequest { note: notes.join(", "), changes: changes.collect() };
         let _permit = self.permits.acquire().await;
         let written = retry(|| self.client.write(&all)).await;
+
         let is_merged = queue.len() > 1;
         for QueuedWrite { request, done } in queue {
-            let own = match &written {
+            let result = match &written {
                 Err(error) if is_merged && !error.is_agent_gone() => {
                     self.client.write(&request).await
                 }
                 written => written.clone(),
             };
             // The caller may have been cancelled.
-            let _ = done.send(own);
+            let _ = done.send(result);
         }
     }
 }
 
-/// Repeats a request, which must be idempotent, until it is answered or [`RESTART_TIMEOUT`] has passed.
-async fn retry<T, F>(ask: impl Fn() -> F) -> Result<T, ClientError>
+/// Retries an idempotent request until the agent responds or [`RESTART_TIMEOUT`] has passed.
+async fn retry<T, F>(send: impl Fn() -> F) -> Result<T, ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
     let delays = Backoff::constant(RESTART_INTERVAL).until(RESTART_TIMEOUT);
-    ask.retry(delays).when(ClientError::is_agent_gone).await
+    send.retry(delays).when(ClientError::is_agent_gone).await
 }
 
 #[cfg(test)]
@@ -145,7 +156,7 @@ mod tests {
 
     use super::*;
 
-    /// A client that counts requests and refuses writes with the note `bad`.
+    /// A fake transport that counts reads, records writes, and rejects writes whose note contains `bad`.
     #[derive(Default)]
     struct CountingClient {
         gate: tokio::sync::Mutex<()>,
@@ -197,7 +208,7 @@ mod tests {
     #[tokio::test]
     async fn concurrent_writes_are_batched_and_only_the_invalid_one_fails() {
         let counting = Arc::new(CountingClient::default());
-        let shared = batching(ApiClient::over(counting.clone()));
+        let shared = with_batching(ApiClient::over(counting.clone()));
         let closed = counting.gate.lock().await;
         let requests = ["one", "two", "bad", "four"].map(request);
         let notes = requests.iter().map(|request| shared.write(request));

@@ -1,6 +1,7 @@
 //! Creates one machine, from the machine request until the members see it, and rolls back if that fails.
 //!
-//! Machines of the `local` driver are groups of processes on this computer, and are started here.
+//! Machines of the `local` driver are groups of processes on this host, and this module starts them. Machines
+//! that are reached through SSH continue in `existing_host`.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
@@ -28,147 +29,152 @@ use crate::config::Home;
 use crate::data_notes;
 use crate::executor::batch::{
     BatchContext, INTERRUPTED, InFlightGuard, JoinMode, MachineFailure, MachineOutcome,
-    MachineSource, MachineToAdd, request_changes, write, write_joined,
+    MachineSource, MachineToAdd, record_change, write, write_joined,
 };
-use crate::executor::batching_client::batching;
+use crate::executor::batching_client::with_batching;
 use crate::executor::destroy::{DestroyResult, destroy_instance};
 use crate::executor::existing_host::Membership;
 use crate::executor::failed_requests::{LOG_TIMEOUT, last_lines};
 use crate::executor::pending_cluster::PendingCluster;
-use crate::executor::wait_until_alive::{LocalProcessWatch, open_agent, wait_while_others_come};
+use crate::executor::wait_until_alive::{LocalProcessWatch, open_agent, wait_until_alive_in_batch};
 use crate::executor::{self, AgentLocation, Interrupted, WithHint, is_interrupted};
 use crate::initialise::{self, InitResponse};
 use crate::machine_file::{InitRequest, MachineDescription, NewCluster};
 use crate::provision::{Leftover, Rollback};
 use crate::ssh::{InstallPaths, KnownHosts};
 
-/// How long the machine that has bootstrapped the cluster may go on after an interruption.
+/// How long the machine that has bootstrapped the cluster may continue its setup after Ctrl-C.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long an expired machine waits to be destroyed in order, before it ends by itself.
+/// How long an expired machine waits for the cluster to destroy it, before it shuts itself down.
 const EXPIRY_GRACE: Duration = Duration::from_secs(15);
 
-/// How far the work on a machine got, for a rollback.
+/// How far the setup of one machine has got, so that a failure can be rolled back.
 #[derive(Default)]
 pub(super) struct RollbackState {
+    /// The machine as its driver returned it. `None` until then, and for an existing machine.
     pub(super) machine: Option<Machine>,
     pub(super) node: Option<NodeId>,
+    /// The name under which the machine joins, once that is known.
     pub(super) name: Option<Name>,
     pub(super) access: Option<MachineAccess>,
-    /// True if something may have changed on an existing machine.
-    pub(super) has_begun: bool,
-    /// True if this machine bootstraps the cluster, either as the first choice or after another one failed.
-    pub(super) founds: bool,
-    /// True once the others may join the cluster that it has bootstrapped.
+    /// Whether provisioning has started, so that something may have changed on the machine.
+    pub(super) has_started_provisioning: bool,
+    /// Whether this machine bootstraps the cluster, either as the first choice or after another machine failed.
+    pub(super) is_founder: bool,
+    /// Whether this machine has bootstrapped the cluster, so that the other machines may join.
     has_founded: Arc<AtomicBool>,
-    /// Its membership, if it joined through SSH.
-    pub(super) entry: Option<Membership>,
-    /// Locked while a blocking thread writes into the machine's home.
-    pub(super) at_work: Arc<tokio::sync::Mutex<()>>,
+    /// The machine's membership, if it joins through SSH.
+    pub(super) membership: Option<Membership>,
+    /// The lock that is held while a blocking thread writes to the machine's home directory.
+    pub(super) home_lock: Arc<tokio::sync::Mutex<()>>,
     /// Warnings about a machine that succeeded.
     pub(super) notes: Vec<String>,
-    /// What was changed on a machine that was a member before.
-    pub(super) repair: Option<String>,
+    /// A summary of the changes to a machine that was already a member. `None` for a new member.
+    pub(super) repair_summary: Option<String>,
     pub(super) rollback: Rollback,
-    /// Counts the machine as in progress. `None` once it only waits for the members.
-    pub(super) slot: Option<InFlightGuard>,
+    /// The guard that counts the machine as in progress. `None` once the machine only waits for the members.
+    pub(super) guard: Option<InFlightGuard>,
 }
 
 impl RollbackState {
     /// Records under which name and key the machine joins.
-    pub(super) fn joins_as(&mut self, name: &Name, entry: Membership) {
-        self.node = Some(entry.node);
+    pub(super) fn joins_as(&mut self, name: &Name, membership: Membership) {
+        self.node = Some(membership.node);
         self.name = Some(name.clone());
-        self.entry = Some(entry);
+        self.membership = Some(membership);
     }
 
-    /// Waits until no thread writes into the machine's home, and locks it.
-    async fn at_work(&self) -> HomeLockGuard {
-        Arc::clone(&self.at_work).lock_owned().await
+    /// Waits until no thread writes to the machine's home directory, and locks it.
+    async fn home_lock(&self) -> HomeLockGuard {
+        Arc::clone(&self.home_lock).lock_owned().await
     }
 }
 
 impl BatchContext {
-    /// Handles one machine and rolls back on failure. Waits for a permit unless `first` is given.
+    /// Sets up one machine, and rolls back if that fails or is interrupted. First waits for a permit, unless
+    /// `guard` already has one.
     pub(super) async fn run(
         &self,
         job: MachineToAdd,
         is_founder: bool,
-        mut slot: InFlightGuard,
+        mut guard: InFlightGuard,
     ) -> MachineOutcome {
         let title = job.title();
-        let mut reached = RollbackState { founds: is_founder, ..RollbackState::default() };
-        let has_founded = Arc::clone(&reached.has_founded);
+        let mut state = RollbackState { is_founder, ..RollbackState::default() };
+        let has_founded = Arc::clone(&state.has_founded);
         let interrupted = async {
             self.executor.interrupted().await;
             if has_founded.load(Ordering::Relaxed) {
                 tokio::time::sleep(FINISH_TIMEOUT).await;
             }
         };
-        let made = tokio::select! {
+
+        let result = tokio::select! {
             // Checked first, so that nothing starts after an interruption.
             biased;
             () = interrupted => {
                 Err(anyhow!(Interrupted).context(INTERRUPTED))
             }
-            made = async {
-                if slot.permit.is_none() {
+            result = async {
+                if guard.permit.is_none() {
                     // The semaphore is never closed. If it were, only the limit would be lost.
-                    slot.permit = Arc::clone(&self.permits).acquire_owned().await.ok();
+                    guard.permit = Arc::clone(&self.permits).acquire_owned().await.ok();
                 }
-                reached.slot = Some(slot);
-                self.make(&job, &mut reached).await
-            } => made,
+                state.guard = Some(guard);
+                self.set_up(&job, &mut state).await
+            } => result,
         };
-        reached.slot = None;
+
+        state.guard = None;
         let progress = self.executor.progress();
-        let failure = match made {
+        let failure = match result {
             Ok(()) => None,
-            // The others need its agent to roll themselves back.
+            // Keep the founder, because the other machines need its agent to roll themselves back.
             Err(error) if has_founded.load(Ordering::Relaxed) && is_interrupted(&error) => {
-                reached
-                    .notes
-                    .push("its last steps were interrupted; see `raptor status`".to_owned());
+                state.notes.push("its last steps were interrupted; see `raptor status`".to_owned());
                 None
             }
             Err(mut error) => {
-                self.undo(&job, &error, &mut reached).await;
+                self.roll_back_created(&job, &error, &mut state).await;
                 if is_interrupted(&error)
                     && job.origin != MachineSource::Created
-                    && reached.has_begun
+                    && state.has_started_provisioning
                 {
-                    self.cancel(&mut reached).await;
+                    self.withdraw_interrupted(&mut state).await;
                     error = error.with_hint("run `raptor slave` on it again to continue");
                 }
-                if reached.founds {
+                if state.is_founder {
                     self.gate.resign();
                 }
                 progress.failed(&title, "not set up");
-                Some(MachineFailure { error, rollback: reached.rollback })
+                Some(MachineFailure { error, rollback: state.rollback })
             }
         };
+
         let summary = match (&failure, job.join) {
             (Some(_), _) => "failed",
-            (None, true) => reached.repair.as_deref().unwrap_or("joined"),
+            (None, true) => state.repair_summary.as_deref().unwrap_or("joined"),
             (None, false) => "created",
         };
         if failure.is_none() {
             progress.done(&title, summary);
         }
         MachineOutcome {
-            machine: reached.name.map_or(title, |name| name.to_string()),
+            machine: state.name.map_or(title, |name| name.to_string()),
             request_id: Some(job.request_id),
-            node: reached.node,
+            node: state.node,
             role: job.record.role,
             is_adopted: job.origin != MachineSource::Created,
-            access: reached.access,
+            access: state.access,
             summary: summary.to_owned(),
-            notes: reached.notes,
+            notes: state.notes,
             failure,
         }
     }
 
-    async fn make(&self, job: &MachineToAdd, reached: &mut RollbackState) -> Result<()> {
+    /// Creates the machine unless it already exists, then provisions it and lets it join.
+    async fn set_up(&self, job: &MachineToAdd, state: &mut RollbackState) -> Result<()> {
         if let MachineSource::ExistingHost { destination, via } = &job.origin {
             let mut login = self.executor.adopted_login(
                 job.title(),
@@ -185,32 +191,37 @@ impl BatchContext {
                 identity_file = Some(used.clone());
                 login.identity_file.clone_from(&identity_file);
             }
-            reached.access = Some(MachineAccess::Ssh {
+
+            state.access = Some(MachineAccess::Ssh {
                 destination: destination.clone(),
                 via: via.clone(),
                 identity_file,
                 host_keys: login.host_keys.clone(),
             });
+
             let known = KnownHosts::new(self.executor.home().known_hosts_file());
             let name = login.key_name();
-            let is_stranger = known.keys(&name).is_ok_and(|keys| keys.is_empty());
-            let placed = self.place_remote(job, login, reached).await;
-            // Its host key would keep out a new installation at this address.
-            if placed.is_err() && is_stranger && job.host_keys().is_empty() {
+            let is_first_contact = known.keys(&name).is_ok_and(|keys| keys.is_empty());
+            let result = self.set_up_remote(job, login, state).await;
+            // A host key that only this failed attempt has recorded would block a reinstalled machine at the
+            // same address.
+            if result.is_err() && is_first_contact && job.host_keys().is_empty() {
                 let _ = known.forget(&name);
             }
-            return placed;
+            return result;
         }
+
         let machine = self.create(job).await?;
-        reached.machine = Some(machine.clone());
-        reached.access.clone_from(&machine.access);
+        state.machine = Some(machine.clone());
+        state.access.clone_from(&machine.access);
         if job.record.compute_type == POOL {
             let login = self.executor.pool().login(job.request_id).context("log in")?;
-            return self.place_remote(job, login, reached).await;
+            return self.set_up_remote(job, login, state).await;
         }
+
         match machine.access {
             Some(MachineAccess::Local { home }) => {
-                self.place_local(job, Home::new(home), reached).await
+                self.set_up_local(job, Home::new(home), state).await
             }
             Some(MachineAccess::Ssh { destination, identity_file, host_keys, .. }) => {
                 let login = self.executor.spawned_login(
@@ -220,7 +231,7 @@ impl BatchContext {
                     identity_file,
                     host_keys,
                 );
-                self.place_remote(job, login, reached).await
+                self.set_up_remote(job, login, state).await
             }
             None => Err(anyhow!("the driver returned no address").context("create the machine")),
         }
@@ -231,12 +242,13 @@ impl BatchContext {
         self.executor.authorized_keys(compute_type, client.as_ref()).await
     }
 
+    /// Asks the driver to create the machine of `job`.
     async fn create(&self, job: &MachineToAdd) -> Result<Machine> {
         let name = &job.record.name;
-        let compute = &self.computes[&job.record.compute_type];
-        let stage = format!("creating machine ({})", compute.title().await);
+        let driver = &self.drivers[&job.record.compute_type];
+        let stage = format!("creating machine ({})", driver.title().await);
         self.executor.progress().stage(name.as_str(), &stage);
-        let expires_at = job.record.lifecycle.expires_at.filter(|_| !job.is_recorded);
+        let expires_at = if job.is_recorded { None } else { job.record.lifecycle.expires_at };
         let spec = MachineSpec {
             request_id: job.request_id,
             cluster: self.cluster_id,
@@ -244,15 +256,17 @@ impl BatchContext {
             labels: job.record.labels.clone(),
             authorized_keys: self.authorized_keys(&job.record.compute_type).await?,
             ends_at: expires_at.map(|at| at.after(EXPIRY_GRACE).as_millis() / 1000),
-            needs: self.executor.grant_to(compute.as_ref(), &job.record, self.cluster_id).await?,
+            needs: self.executor.grant_to(driver.as_ref(), &job.record, self.cluster_id).await?,
         };
-        self.note_guest(job).context("record that the machine runs on this host")?;
-        compute.create(&spec).await.context("create the machine")
+        self.record_guest(job).context("record that the machine runs on this host")?;
+        driver.create(&spec).await.context("create the machine")
     }
 
-    /// Destroying the machine on which this program runs would also destroy a machine that is created inside it.
-    /// The note keeps the other side of a network partition from doing that (decision 45).
-    fn note_guest(&self, job: &MachineToAdd) -> Result<()> {
+    /// Writes a data note if the new machine will run inside this member's machine.
+    ///
+    /// Destroying this member's machine would also destroy the guest. The note keeps the other side of a
+    /// network partition from doing that (decision 45).
+    fn record_guest(&self, job: &MachineToAdd) -> Result<()> {
         let home = self.executor.home();
         let is_installed_member =
             *home == Home::new(InstallPaths::default().home()) && home.machine_file().exists();
@@ -265,46 +279,54 @@ impl BatchContext {
         Ok(())
     }
 
-    async fn place_local(
+    /// Initialises the `home` of a local machine, starts its agent and waits until it has joined. Does nothing
+    /// if the job is not meant to join.
+    async fn set_up_local(
         &self,
         job: &MachineToAdd,
         home: Home,
-        reached: &mut RollbackState,
+        state: &mut RollbackState,
     ) -> Result<()> {
         if !job.join {
             return Ok(());
         }
+
         let name = job.record.name.as_str();
         let progress = self.executor.progress();
         progress.stage(name, "generating its key");
-        let request = self.init_request(job, self.claim_founding(job, reached)?);
-        let reply = initialise(home.clone(), request, reached.at_work().await);
-        let reply = reply.await?;
-        reached.node = Some(reply.node_id);
-        // A running agent does not read its file again, so it gets the endpoints through its API.
+        let request = self.init_request(job, self.claim_founder_role(job, state)?);
+        let response = initialise(home.clone(), request, state.home_lock().await);
+        let response = response.await?;
+        state.node = Some(response.node_id);
+
+        // An agent that is already running does not reread its file, so it gets the endpoints through its API.
         let mut undelivered = None;
-        if !reached.founds {
+        if !state.is_founder {
             progress.stage(name, "joining the cluster");
             match self.gate.enter().await? {
-                JoinMode::Found => {
-                    self.begin_founding_by(job, reached)?;
+                JoinMode::Bootstrap => {
+                    self.record_founder(job, state)?;
                     let request = self.init_request(job, true);
-                    let at_work = reached.at_work().await;
-                    initialise(home.clone(), request, at_work).await?;
+                    let home_lock = state.home_lock().await;
+                    initialise(home.clone(), request, home_lock).await?;
                 }
                 JoinMode::Existing(client) => {
-                    let request = admission(job, &job.record.name, reply.node_id, Vec::new());
+                    let request =
+                        admit_request(job, &job.record.name, response.node_id, Vec::new());
                     let bootstrap = admit(&client, request).await?;
-                    undelivered = reply.genesis.is_some().then(|| bootstrap.clone());
-                    let at_work = reached.at_work().await;
-                    adopt(home.clone(), bootstrap, at_work).await?;
+                    if response.genesis.is_some() {
+                        undelivered = Some(bootstrap.clone());
+                    }
+                    let home_lock = state.home_lock().await;
+                    adopt(home.clone(), bootstrap, home_lock).await?;
                 }
             }
         }
+
         progress.stage(name, "starting its agent");
         let infrastructure = Arc::clone(self.executor.infrastructure());
         let processes = LocalProcessWatch::start(&*infrastructure, &home)?;
-        let entered = async {
+        let join_result = async {
             let location = AgentLocation::Local {
                 infrastructure,
                 home: home.clone(),
@@ -316,65 +338,72 @@ impl BatchContext {
                 let introduced = client.call(&bootstrap).await;
                 introduced.context("send it the members' endpoints")?;
             }
-            self.joined(job, reply.node_id, reached.founds.then_some(client), reached).await
+            let founder_client = if state.is_founder { Some(client) } else { None };
+            self.finish_join(job, response.node_id, founder_client, state).await
         };
         tokio::select! {
-            entered = entered => entered,
-            failure = processes.ended() => Err(failure),
+            join_result = join_result => join_result,
+            failure = processes.wait_for_exit() => Err(failure),
         }
     }
 
-    /// The agent answers: update the document and wait until the members see the machine.
-    pub(super) async fn joined(
+    /// Records a machine whose agent has started in the document, and waits until the members see it.
+    ///
+    /// `founder_client` is a client for the machine's own agent if this machine bootstraps the cluster.
+    pub(super) async fn finish_join(
         &self,
         job: &MachineToAdd,
         node: NodeId,
         founder_client: Option<ApiClient>,
-        reached: &mut RollbackState,
+        state: &mut RollbackState,
     ) -> Result<()> {
         let mut record = job.record.clone();
         record.node = Some(node);
-        record.machine = reached.machine.as_ref().map(|machine| machine.id.clone());
-        record.access.clone_from(&reached.access);
-        if let Some(name) = &reached.name {
+        record.machine = state.machine.as_ref().map(|machine| machine.id.clone());
+        record.access.clone_from(&state.access);
+        if let Some(name) = &state.name {
             record.name = name.clone();
         }
-        let news = format!("machine {} joined", record.name);
+
+        let history_note = format!("machine {} joined", record.name);
         if let Some(founder) = founder_client {
-            if let Some(founding) = &self.founding {
-                let requests = founding.machines.iter();
+            if let Some(pending_cluster) = &self.pending_cluster {
+                let requests = pending_cluster.machines.iter();
                 let mut changes: Vec<_> = requests
-                    .map(|(request_id, record)| request_changes(*request_id, record))
+                    .map(|(request_id, record)| record_change(*request_id, record))
                     .collect();
-                let mut all = founding.machines.values().chain([&job.record]);
-                if all.all(|it| it.lifecycle.expires_at.is_some()) {
+                let mut all = pending_cluster.machines.values().chain([&job.record]);
+                if all.all(|record| record.lifecycle.expires_at.is_some()) {
                     changes.push(fields::throwaway().set(&true));
                 }
                 if !changes.is_empty() {
                     write(&founder, "request the first machines", changes).await?;
                 }
             }
-            // Before the others may join: from then on an interruption leaves this machine as it is.
-            write_joined(&batching(founder.clone()), &news, job, &record).await?;
+            // Write the record before the gate opens, because from then on an interruption leaves this machine
+            // as it is.
+            write_joined(&with_batching(founder.clone()), &history_note, job, &record).await?;
             self.gate.open(founder);
-            reached.has_founded.store(true, Ordering::Relaxed);
+            state.has_founded.store(true, Ordering::Relaxed);
         }
+
         let Some(cluster) = self.gate.client() else {
             return Err(anyhow!("there is no cluster").context("join the cluster"));
         };
         self.executor.progress().stage(&job.title(), "waiting for the members to see it");
-        reached.slot = None;
+        state.guard = None;
+
         let written = async {
-            if reached.has_founded.load(Ordering::Relaxed) {
+            if state.has_founded.load(Ordering::Relaxed) {
                 Ok(())
             } else {
-                write_joined(&cluster, &news, job, &record).await
+                write_joined(&cluster, &history_note, job, &record).await
             }
         };
         let seen = async {
-            let are_coming = || self.in_flight.is_working();
-            match wait_while_others_come(&cluster, node, are_coming).await {
-                Err(failure) => Err(self.explained(job, failure).await),
+            let are_others_joining = || self.in_flight.is_working();
+            match wait_until_alive_in_batch(&cluster, node, are_others_joining).await {
+                Err(failure) => Err(self.add_driver_hint(job, failure).await),
                 seen => seen,
             }
         };
@@ -393,123 +422,143 @@ impl BatchContext {
                 ssh_user: None,
             },
             force: false,
-            // The key was generated here, so it needs no proof.
+            // The key is generated on this host, so the machine need not prove that it has it.
             challenge: None,
-            found: self.found_request(is_founder),
+            found: self.cluster_to_create(is_founder),
         }
     }
 
-    /// Returns true if the machine of `job`, which is ready, must bootstrap the cluster.
-    pub(super) fn claim_founding(
+    /// Makes the machine of `job` the founder if the cluster still needs one. Returns whether this machine must
+    /// bootstrap the cluster.
+    pub(super) fn claim_founder_role(
         &self,
         job: &MachineToAdd,
-        reached: &mut RollbackState,
+        state: &mut RollbackState,
     ) -> Result<bool> {
-        if !reached.founds && self.founding.is_some() && self.gate.try_lead() {
-            self.begin_founding_by(job, reached)?;
+        if !state.is_founder && self.pending_cluster.is_some() && self.gate.try_become_founder() {
+            self.record_founder(job, state)?;
         }
-        Ok(reached.founds)
+        Ok(state.is_founder)
     }
 
     /// Records which machine bootstraps the cluster. A resumed attempt must use the same one.
-    pub(super) fn begin_founding_by(
+    pub(super) fn record_founder(
         &self,
         job: &MachineToAdd,
-        reached: &mut RollbackState,
+        state: &mut RollbackState,
     ) -> Result<()> {
         // Set first, so that another machine takes over if this fails.
-        reached.founds = true;
-        let Some(founding) = &self.founding else { return Ok(()) };
-        let founding = PendingCluster { founder: Some(job.request_id), ..founding.clone() };
-        let kept = founding.save(self.executor.home());
-        kept.context("record which machine bootstraps the cluster")
+        state.is_founder = true;
+        let Some(pending_cluster) = &self.pending_cluster else { return Ok(()) };
+        let pending_cluster =
+            PendingCluster { founder: Some(job.request_id), ..pending_cluster.clone() };
+        let saved = pending_cluster.save(self.executor.home());
+        saved.context("record which machine bootstraps the cluster")
     }
 
-    pub(super) fn found_request(&self, is_founder: bool) -> Option<NewCluster> {
-        let founding = self.founding.as_ref().filter(|_| is_founder)?;
+    /// Returns the cluster that the founder must create. Returns `None` for other machines, and if the cluster
+    /// already exists.
+    pub(super) fn cluster_to_create(&self, is_founder: bool) -> Option<NewCluster> {
+        if !is_founder {
+            return None;
+        }
+
+        let pending_cluster = self.pending_cluster.as_ref()?;
         Some(NewCluster {
-            cluster: founding.cluster.clone(),
-            nonce: founding.nonce,
-            recovery: founding.recovery.clone(),
+            cluster: pending_cluster.cluster.clone(),
+            nonce: pending_cluster.nonce,
+            recovery: pending_cluster.recovery.clone(),
         })
     }
 
-    async fn undo(&self, job: &MachineToAdd, error: &anyhow::Error, reached: &mut RollbackState) {
+    /// Evicts and destroys a created machine whose setup has failed, after saving the end of its log. Leaves
+    /// existing machines alone.
+    async fn roll_back_created(
+        &self,
+        job: &MachineToAdd,
+        error: &anyhow::Error,
+        state: &mut RollbackState,
+    ) {
         // A resumed request may have a machine from the last attempt.
-        let is_fresh = self.founding.is_none() && !job.is_recorded;
-        let step = executor::find::<ComputeError>(error).map(|error| error.step);
+        let is_fresh = self.pending_cluster.is_none() && !job.is_recorded;
+        let step = executor::find_cause::<ComputeError>(error).map(|error| error.step);
         if job.origin != MachineSource::Created || (is_fresh && step == Some(LOOK_FIRST)) {
             return;
         }
-        let _at_work = reached.at_work().await;
+
+        let _home_lock = state.home_lock().await;
         self.executor.progress().stage(&job.title(), "rolling back");
-        let is_explained = is_interrupted(error) || !executor::error_output(error).1.is_empty();
+        let (_, failed_output) = executor::error_output(error);
+        let is_explained = is_interrupted(error) || !failed_output.is_empty();
         if is_explained {
-            reached.rollback.log_end.clear();
-        } else if let (Some(machine), true) =
-            (&reached.machine, reached.rollback.log_end.is_empty())
+            state.rollback.log_end.clear();
+        } else if let Some(machine) = &state.machine
+            && state.rollback.log_end.is_empty()
         {
-            reached.rollback.log_end = self.log_end(job, machine).await;
+            state.rollback.log_end = self.log_end(job, machine).await;
         }
-        // The machine may be older than this job, and have data. The rule removes it after checking its disk.
+
+        // A recorded machine may be older than this job, and hold data. Its rule removes it after checking its
+        // disk.
         if job.is_recorded {
             return;
         }
 
-        if let (Some(client), Some(node)) = (self.gate.client(), reached.node)
+        if let (Some(client), Some(node)) = (self.gate.client(), state.node)
             && client.force_evict(&node.to_string()).await.is_ok()
         {
-            reached.rollback.undone.push("its key was removed from the cluster".to_owned());
+            state.rollback.undone.push("its key was removed from the cluster".to_owned());
         }
-        match self.destroy_created(job, reached).await {
-            Ok(true) => reached.rollback.undone.push("the machine was destroyed".to_owned()),
+        match self.destroy_created(job, state).await {
+            Ok(true) => state.rollback.undone.push("the machine was destroyed".to_owned()),
             Ok(false) => {}
-            Err(error) => reached.rollback.left.push(Leftover::Machine {
+            Err(error) => state.rollback.left.push(Leftover::Machine {
                 name: job.record.name.clone(),
                 cause: executor::error_cause(&anyhow::Error::from(error)),
             }),
         }
     }
 
-    /// The end of the log of a local machine's agent, or of another machine's console.
+    /// Returns the last lines of a local machine's agent log, or of another machine's console.
     async fn log_end(&self, job: &MachineToAdd, machine: &Machine) -> Vec<String> {
         let log = if let Some(MachineAccess::Local { home }) = &machine.access {
             std::fs::read_to_string(Home::new(home).log_file()).ok()
         } else {
-            let console = self.computes[&job.record.compute_type].console(machine);
+            let console = self.drivers[&job.record.compute_type].console(machine);
             tokio::time::timeout(LOG_TIMEOUT, console).await.ok()
         };
         last_lines(&log.unwrap_or_default())
     }
 
-    /// After an interruption, names what is left on an existing machine.
-    async fn cancel(&self, reached: &mut RollbackState) {
-        if let Some(entry) = &reached.entry
-            && self.withdraw(entry, reached.founds).await
+    /// Evicts an existing machine whose setup was interrupted, unless it was a member before, and reports that
+    /// partial changes remain on it.
+    async fn withdraw_interrupted(&self, state: &mut RollbackState) {
+        if let Some(membership) = &state.membership
+            && self.withdraw(membership, state.is_founder).await
         {
-            reached.rollback.undone.push("its key was removed from the cluster".to_owned());
+            state.rollback.undone.push("its key was removed from the cluster".to_owned());
         }
-        reached.rollback.left.push(Leftover::PartialChanges);
+        state.rollback.left.push(Leftover::PartialChanges);
     }
 
-    /// Destroys the instance that the driver created. Returns false if there was none.
+    /// Destroys the machine that the driver has created for `job`. Returns `false` if there was none.
     async fn destroy_created(
         &self,
         job: &MachineToAdd,
-        reached: &RollbackState,
+        state: &RollbackState,
     ) -> Result<bool, ComputeError> {
-        let compute = &self.computes[&job.record.compute_type];
-        if let Some(machine) = &reached.machine {
-            return compute.destroy(machine).await.map(|()| true);
+        let driver = &self.drivers[&job.record.compute_type];
+        if let Some(machine) = &state.machine {
+            return driver.destroy(machine).await.map(|()| true);
         }
-        // The driver may have created the machine although its answer was lost.
-        let destroyed = destroy_instance(compute.as_ref(), job.request_id, None).await?;
+        // The driver may have created the machine even though its response was lost.
+        let destroyed = destroy_instance(driver.as_ref(), job.request_id, None).await?;
         Ok(destroyed == DestroyResult::Destroyed)
     }
 }
 
-/// The request that adds a machine's key to the cluster.
-pub(super) fn admission(
+/// Returns the request that adds a machine's key to the cluster.
+pub(super) fn admit_request(
     job: &MachineToAdd,
     name: &Name,
     node: NodeId,
@@ -524,78 +573,101 @@ pub(super) fn admission(
     }
 }
 
+/// Sends a join request, and returns what the new member needs to connect to the cluster.
 pub(super) async fn admit(client: &ApiClient, request: AdmitRequest) -> Result<BootstrapInfo> {
     let admitted = client.call(&request).await;
     admitted.context("join the cluster")
 }
 
-/// Limit for reading an agent's log, in bytes.
-const FAULT_LENGTH_MAX: u64 = 64 * 1024;
+/// The maximum number of bytes of an agent's log that are searched for a startup error.
+const LOG_SEARCH_BYTES_MAX: u64 = 64 * 1024;
 
-/// Locked while a thread writes into a machine's home. The thread continues when its task is cancelled, so a
-/// rollback must wait for this lock.
+/// A guard that is held while a thread writes to a machine's home directory. The thread continues even if its
+/// task is cancelled, so a rollback must wait for the lock.
 pub type HomeLockGuard = OwnedMutexGuard<()>;
 
-/// Writes the machine's key and name on a blocking thread.
+/// Runs [`initialise::initialise`] on a blocking thread, and holds `home_lock` until that thread has finished.
+///
+/// # Errors
+///
+/// Fails if the home directory cannot be locked or written, or if it belongs to another cluster.
 pub async fn initialise(
     home: Home,
     request: InitRequest,
-    at_work: HomeLockGuard,
+    home_lock: HomeLockGuard,
 ) -> Result<InitResponse> {
     let work = move || {
-        let _at_work = at_work;
+        let _home_lock = home_lock;
         initialise::initialise(&home, &request)
     };
     let step = "generate its key";
     spawn_blocking(work).await.context(step)?.context(step)
 }
 
-/// Writes the cluster's data into the machine's home on a blocking thread.
-pub async fn adopt(home: Home, bootstrap: BootstrapInfo, at_work: HomeLockGuard) -> Result<()> {
+/// Runs [`initialise::adopt`] on a blocking thread, and holds `home_lock` until that thread has finished.
+///
+/// # Errors
+///
+/// Fails if the home directory is not initialised, cannot be locked or written, or belongs to another cluster.
+pub async fn adopt(home: Home, bootstrap: BootstrapInfo, home_lock: HomeLockGuard) -> Result<()> {
     let step = "write its cluster data";
     let work = move || {
-        let _at_work = at_work;
+        let _home_lock = home_lock;
         initialise::adopt(&home, &bootstrap, false)
     };
     spawn_blocking(work).await.context(step)?.map(drop).context(step)
 }
 
-/// Starts the supervisor of the agent in `home` in its own session. The supervisor writes
-/// `agent/supervisor.json` before it starts the agent. Returns the offset in the log, in bytes, at which this
-/// start begins.
+/// Starts the supervisor of the agent in `home` as a detached process. Returns the offset in the agent's log,
+/// in bytes, at which the output of this start begins.
+///
+/// The supervisor runs in its own session, and writes `agent/supervisor.json` before it starts the agent.
+///
+/// # Errors
+///
+/// Fails if the log cannot be opened, or if the process cannot be started.
 pub fn start_local(home: &Home) -> Result<u64> {
     let step = "start its agent";
-    let mut command = own_program(home, home, step)?;
+    let mut command = raptor_command(home, home, step)?;
     let log_start = std::fs::metadata(home.log_file()).map_or(0, |metadata| metadata.len());
     command.args(["agent", "supervise"]);
-    run_apart(command, step)?;
+    spawn_detached(command, step)?;
     Ok(log_start)
 }
 
-/// The error in an agent's log after offset `start`, if the agent could not start.
+/// Returns the first error in an agent's log after the byte offset `start`, as a message for the user. Returns
+/// `None` if there is none, or if the log is unreadable.
 pub fn startup_error_in(log: &Path, start: u64) -> Option<String> {
     let mut file = File::open(log).ok()?;
     file.seek(SeekFrom::Start(start)).ok()?;
     let mut text = String::new();
-    file.take(FAULT_LENGTH_MAX).read_to_string(&mut text).ok()?;
-    let fault = text.lines().find_map(|line| line.strip_prefix("error: "))?;
-    Some(format!("its agent does not start: {fault}"))
+    file.take(LOG_SEARCH_BYTES_MAX).read_to_string(&mut text).ok()?;
+    let message = text.lines().find_map(|line| line.strip_prefix("error: "))?;
+    Some(format!("its agent does not start: {message}"))
 }
 
-/// Starts a separate process that destroys the machine `name`. Destroying it also ends the calling agent,
-/// which runs in `own`. `operator` is the home that created the machine.
+/// Starts a detached `raptor destroy` for the local machine `name`, whose agent is the caller and will be
+/// terminated by it.
+///
+/// `own` is the home directory of that agent, and `operator` is the home directory from which the machine was
+/// created.
+///
+/// # Errors
+///
+/// Fails if the log cannot be opened, or if the process cannot be started.
 pub fn destroy_from_outside(operator: &Home, own: &Home, name: &Name) -> Result<()> {
     let step = "start its removal";
-    let mut command = own_program(operator, own, step)?;
+    let mut command = raptor_command(operator, own, step)?;
     let socket = format!("unix:{}", own.socket_file().display());
     command.args(["--connect", &socket, "destroy", name.as_str(), "--yes"]);
-    // Its own process group, so that it survives the end of the agent's group.
+    // A separate process group survives when the agent's group is terminated.
     command.process_group(0);
-    run_apart(command, step)
+    spawn_detached(command, step)
 }
 
-/// This program with `--home home`, logging to the log of the agent in `own`.
-fn own_program(home: &Home, own: &Home, step: &'static str) -> Result<Command> {
+/// Returns a command that runs the current binary with `--home home`, and appends its output to the log of the
+/// agent in `own`.
+fn raptor_command(home: &Home, own: &Home, step: &'static str) -> Result<Command> {
     let log_path = own.log_file();
     rotate_log(&log_path).context(step)?;
     let log =
@@ -615,8 +687,10 @@ fn own_program(home: &Home, own: &Home, step: &'static str) -> Result<Command> {
     Ok(command)
 }
 
-/// The home for creating more machines. A local machine's home is inside the folder of all machines of its
-/// computer, and the new homes must be there, too.
+/// Returns the home directory from which the agent in `home` creates further machines.
+///
+/// For a local machine this is the home directory that contains it, because all local machines of a host must
+/// be in one directory. For other machines it is `home` itself.
 pub fn sibling_home(home: &Home) -> Home {
     let above = home.root().parent().and_then(Path::parent);
     let root = above.and_then(Path::parent);
@@ -626,8 +700,8 @@ pub fn sibling_home(home: &Home) -> Home {
     }
 }
 
-fn run_apart(command: Command, step: &'static str) -> Result<()> {
-    // tokio reaps the child if it ends before this program.
+fn spawn_detached(command: Command, step: &'static str) -> Result<()> {
+    // tokio reaps the child if it exits before this process.
     let started = tokio::process::Command::from(command).spawn();
     started.map(drop).context(step)
 }

@@ -1,5 +1,7 @@
-//! Destroys machines and evicts members. Machines that were added stay: raptor is uninstalled from them
-//! through SSH, and those on which it stays installed are reported.
+//! Destroys machines and evicts members.
+//!
+//! A machine that a user added is never destroyed. raptor is uninstalled from it instead, through SSH or
+//! through its agent. If raptor stays installed, the outcome says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -41,51 +43,70 @@ use crate::ssh::{
     Command, Host, InstallPaths, LocalHost, OpenSshHost, Script, SshCause, SshTarget,
 };
 
-const DESTROYED: &str = "destroyed by a user";
+/// The reason in the tombstone of a machine that a user has destroyed.
+const DESTROYED_REASON: &str = "destroyed by a user";
 
-/// An agent that uninstalls itself cannot report what it has kept.
-const KEPT_UNSEEN: &str = "any volumes, recovery keys and last copies of snapshots stay there; look in \
+/// The note for the user when an agent uninstalls itself, and so cannot report which data it has kept.
+const KEPT_DATA_NOTE: &str = "any volumes, recovery keys and last copies of snapshots stay there; look in \
                            /var/lib/raptor and at `docker volume ls`";
 
+/// All steps of a plan that concern the removal of one machine.
 #[derive(Debug, Clone)]
 struct DestroyJob {
     name: Name,
+    /// The member to evict, if the machine is one.
     evict: Option<NodeId>,
+    /// The request id and the compute type of the machine, if a driver must destroy it.
     destroy: Option<(RequestId, String)>,
     record: Option<Box<MachineRecord>>,
-    /// For a machine that was added, not created: only its records are removed.
+    /// The records to remove from the document for a machine that a user added.
     forget: Vec<RequestId>,
 }
 
+/// The input of [`MachineExecutor::destroy_all`].
 #[expect(clippy::struct_excessive_bools, reason = "each is one independent condition")]
 pub struct DestroyContext<'a> {
+    /// The plan whose `Evict`, `Destroy` and `Forget` steps are performed.
     pub plan: &'a Plan,
+    /// The cluster's machine records, from which SSH addresses and the data for tombstones are taken.
     pub known: &'a MachineRecords,
+    /// The id of the cluster. Machines that turn out to belong to another cluster are left alone.
     pub cluster: ClusterId,
-    /// The member that the requests go through. It is removed last.
+    /// The member through which the API requests go. It is removed last.
     pub executor: Option<NodeId>,
+    /// Whether the plan removes the whole cluster.
     pub ends_cluster: bool,
-    /// True if members may follow rules. One that does not learn of the end would create machines again.
+    /// Whether members may be following scaling rules. A member that does not learn of the cluster's removal
+    /// would then create machines again.
     pub has_rules: bool,
-    /// True if raptor is uninstalled from machines that were added.
+    /// Whether to uninstall raptor from machines that a user added.
     pub uninstalls: bool,
     /// Whether to keep a member that has become the owner of some data since the plan was made.
     pub spares_owners: bool,
-    /// The member on this computer, if the command runs as root. It needs no SSH.
+    /// The member that runs on this host, if the command runs as root. It is uninstalled without SSH.
     pub own: Option<NodeId>,
-    /// For each member, the stores that are deleted when raptor is uninstalled. All other stores stay.
+    /// The snapshot repositories to delete when raptor is uninstalled, keyed by member. All other repositories
+    /// stay.
     pub redundant_stores: BTreeMap<NodeId, BTreeSet<StoreId>>,
 }
 
+/// The result of asking a driver to destroy a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DestroyResult {
+    /// The machine existed and was destroyed.
     Destroyed,
+    /// The driver knows no machine for the request.
     NotFound,
-    /// It belongs to this other cluster, so it was left alone.
+    /// The machine belongs to the cluster with this id, so it was left alone.
     OfOtherCluster(ClusterId),
 }
 
-/// Destroys the machine of a request. With `cluster`, only if it belongs to that.
+/// Destroys the machine that `driver` created for a request. If `cluster` is given, a machine of another
+/// cluster is left alone.
+///
+/// # Errors
+///
+/// Fails if the driver cannot look up or destroy the machine.
 pub async fn destroy_instance(
     driver: &dyn Driver,
     request_id: RequestId,
@@ -99,11 +120,12 @@ pub async fn destroy_instance(
     Ok(DestroyResult::Destroyed)
 }
 
-/// Whether the machine of a request still exists, and may have data of apps on its disk. Checks that run at the
-/// same time can share `originals`, which the first of them fills.
+/// Returns whether the machine of a request still exists and may have data of apps on its disk. Concurrent
+/// checks can share the cache `originals`, which the first of them fills.
 ///
 /// # Errors
-/// Fails if the driver or the member behind `client` cannot be asked.
+///
+/// Fails if a request to the driver or to the member behind `client` fails.
 pub async fn may_have_data(
     driver: &dyn Driver,
     request_id: RequestId,
@@ -124,6 +146,8 @@ pub async fn may_have_data(
     Ok(check.finds_data(notes.as_deref(), originals))
 }
 
+/// Fetches the apps, and the volumes that each member has. They tell whether a machine's copies of volumes are
+/// the last ones.
 async fn find_originals(client: &ApiClient) -> Result<Originals, ClientError> {
     let reports = client.call(&ListVolumes).await?;
     let mut volumes = BTreeMap::new();
@@ -134,31 +158,33 @@ async fn find_originals(client: &ApiClient) -> Result<Originals, ClientError> {
     Ok(Originals { apps: records_with_removed(&client.app_sections().await?), volumes })
 }
 
-/// Evicts a member. It may be gone already.
-pub async fn evict_member(client: &ApiClient, node: NodeId) -> Result<(), ClientError> {
+/// Evicts a member by force. Succeeds if the member is already gone.
+pub(crate) async fn evict_member(client: &ApiClient, node: NodeId) -> Result<(), ClientError> {
     match client.force_evict(&node.to_string()).await {
         Err(ClientError::Refused(AgentError::NotFound(_))) => Ok(()),
         evicted => evicted,
     }
 }
 
+/// The parts of a [`DestroyContext`] that apply to one machine.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "each is one independent condition")]
 struct DestroyOptions {
     cluster: ClusterId,
     uninstalls: bool,
     spares_owners: bool,
-    /// True if the member must learn that the cluster ends, because it follows rules.
-    must_know: bool,
+    /// Whether the member must learn that the cluster is being removed, because it follows scaling rules.
+    must_learn_of_removal: bool,
     ends_cluster: bool,
-    /// True if the cluster ends with this machine.
+    /// Whether this machine is the last member of a cluster that is being removed.
     is_last: bool,
-    /// True if this command runs on this machine.
-    is_own: bool,
+    /// Whether the current command runs on this machine.
+    is_this_host: bool,
     redundant_stores: BTreeSet<StoreId>,
 }
 
 impl DestroyJob {
+    /// Returns the result for the user if the job succeeds.
     fn summary(&self) -> &'static str {
         match &self.destroy {
             Some((_, compute_type)) if compute_type == POOL => "returned to the pool",
@@ -189,11 +215,11 @@ impl DestroyJob {
         }
     }
 
-    /// The tombstone for a machine of `compute_type` that was destroyed at `now`. It keeps the rule and the
-    /// creation time, because the limits count them.
+    /// Returns the tombstone for a machine of `compute_type` that was destroyed at `now`. The tombstone keeps
+    /// the rule and the creation time, because the limits on creating machines count them.
     fn tombstone(&self, compute_type: &str, now: Timestamp) -> Tombstone {
         if let Some(record) = &self.record {
-            return record.tombstone(now, DESTROYED, false);
+            return record.tombstone(now, DESTROYED_REASON, false);
         }
         Tombstone {
             name: self.name.clone(),
@@ -201,13 +227,14 @@ impl DestroyJob {
             rule: None,
             created_at: now,
             at: now,
-            reason: DESTROYED.to_owned(),
+            reason: DESTROYED_REASON.to_owned(),
             failed: false,
             rest: serde_json::Map::new(),
         }
     }
 
-    /// What remains of a machine that is forgotten because of `error`.
+    /// Returns the warning for a machine that `--force` forgets after `error`. It tells the user what may
+    /// remain, and how to remove it.
     fn remains(&self, error: &anyhow::Error) -> String {
         let cause = executor::error_text(error);
         match &self.destroy {
@@ -224,17 +251,18 @@ impl DestroyJob {
         }
     }
 
-    /// The connected member stays if others failed, because it has their records.
-    fn spared(&self) -> MachineOutcome {
-        let why = "other machines could not be removed, and only this member still knows them";
-        let failure = anyhow!(why).context("left running").with_hint(
+    /// Returns the failure for the connected member when it is kept because other machines could not be
+    /// removed. It still has their records.
+    fn kept_as_last_outcome(&self) -> MachineOutcome {
+        let reason = "other machines could not be removed, and only this member still knows them";
+        let failure = anyhow!(reason).context("left running").with_hint(
             "fix the errors above and run the command again, or add --force to forget those machines",
         );
         self.outcome(Err(failure))
     }
 
-    /// True if both are parts of the work on one machine.
-    fn is_completed_by(&self, other: &Self) -> bool {
+    /// Returns whether `other` holds further steps for the same machine, so that the two jobs can be merged.
+    fn can_merge_with(&self, other: &Self) -> bool {
         self.name == other.name
             && !(self.evict.is_some() && other.evict.is_some())
             && !(self.destroy.is_some() && other.destroy.is_some())
@@ -248,70 +276,73 @@ impl DestroyJob {
 }
 
 impl MachineExecutor {
-    /// Executes the `Evict`, `Destroy` and `Forget` steps of a plan in parallel. The member behind `client`
-    /// is last.
+    /// Performs the `Evict`, `Destroy` and `Forget` steps of a plan in parallel, and returns one outcome for
+    /// each machine. The member behind `client` is removed last.
     pub async fn destroy_all(
         &self,
-        retirement: &DestroyContext<'_>,
+        context: &DestroyContext<'_>,
         client: Option<ApiClient>,
     ) -> Vec<MachineOutcome> {
-        let executor = retirement.executor;
+        let executor = context.executor;
         let is_executor = |job: &DestroyJob| executor.is_some() && job.evict == executor;
-        let jobs = destroy_jobs(retirement.plan, retirement.known);
+        let jobs = destroy_jobs(context.plan, context.known);
         let (last, first): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_executor);
 
-        // Only its host can destroy a guest, so the hosts must still be members then.
+        // Only its host can destroy a guest, so guests go first, while their hosts are still members.
         let (guests, others) = first.into_iter().partition(|job| self.is_guest_of_member(job));
         let mut outcomes = Vec::new();
         for jobs in [guests, others] {
-            outcomes.extend(self.destroy_together(jobs, retirement, false, client.as_ref()).await);
+            outcomes.extend(self.destroy_in_parallel(jobs, context, false, client.as_ref()).await);
         }
 
         // If the connected member is destroyed, its document goes with it and needs no update. If it stays,
         // it must learn that it was evicted.
         let some_failed = outcomes.iter().any(|outcome| outcome.failure.is_some());
         for job in last {
-            if some_failed && (job.destroy.is_some() || retirement.ends_cluster) {
-                outcomes.push(job.spared());
+            if some_failed && (job.destroy.is_some() || context.ends_cluster) {
+                outcomes.push(job.kept_as_last_outcome());
                 continue;
             }
 
-            // The job may get no client, and then cannot ask.
-            if retirement.spares_owners
-                && let Some(why) = objection(&job, client.as_ref()).await
+            // Check here, because the job may get no client below, and could then not check for itself.
+            if context.spares_owners
+                && let Some(reason) = reason_to_keep(&job, client.as_ref()).await
             {
-                outcomes.push(self.keep_member(&job, why));
+                outcomes.push(self.keep_member(&job, reason));
                 continue;
             }
 
-            let client = client.as_ref().filter(|_| job.destroy.is_none());
-            let is_last = retirement.ends_cluster;
-            outcomes.extend(self.destroy_together(vec![job], retirement, is_last, client).await);
+            let client = if job.destroy.is_none() { client.as_ref() } else { None };
+            let is_last = context.ends_cluster;
+            outcomes.extend(self.destroy_in_parallel(vec![job], context, is_last, client).await);
         }
         outcomes
     }
 
-    async fn destroy_together(
+    /// Runs `jobs` in parallel, and returns their outcomes in the same order. `is_last` tells whether they
+    /// remove the last member of the cluster.
+    async fn destroy_in_parallel(
         &self,
         jobs: Vec<DestroyJob>,
-        retirement: &DestroyContext<'_>,
+        context: &DestroyContext<'_>,
         is_last: bool,
         client: Option<&ApiClient>,
     ) -> Vec<MachineOutcome> {
         let permits = Arc::new(Semaphore::new(self.settings().concurrent.max(1)));
         let mut tasks = JoinSet::new();
         for (index, job) in jobs.into_iter().enumerate() {
-            let (executor, client) = (self.clone(), client.cloned());
+            let executor = self.clone();
+            let client = client.cloned();
             let permits = Arc::clone(&permits);
-            let redundant = job.evict.and_then(|node| retirement.redundant_stores.get(&node));
+            let redundant = job.evict.and_then(|node| context.redundant_stores.get(&node));
             let options = DestroyOptions {
-                cluster: retirement.cluster,
-                uninstalls: retirement.uninstalls,
-                spares_owners: retirement.spares_owners,
-                must_know: retirement.ends_cluster && retirement.has_rules && !is_last,
-                ends_cluster: retirement.ends_cluster,
+                cluster: context.cluster,
+                uninstalls: context.uninstalls,
+                spares_owners: context.spares_owners,
+                must_learn_of_removal: context.ends_cluster && context.has_rules && !is_last,
+                ends_cluster: context.ends_cluster,
                 is_last,
-                is_own: job.evict.is_some() && job.evict == retirement.own,
+                is_this_host: job.evict.is_some() && job.evict == context.own,
                 redundant_stores: redundant.cloned().unwrap_or_default(),
             };
             tasks.spawn(async move {
@@ -319,6 +350,7 @@ impl MachineExecutor {
                 (index, executor.destroy_one(job, options, client).await)
             });
         }
+
         let mut outcomes = Vec::new();
         while let Some(joined) = tasks.join_next().await {
             match joined {
@@ -330,13 +362,15 @@ impl MachineExecutor {
         outcomes.into_iter().map(|(_, outcome)| outcome).collect()
     }
 
-    /// Reports a member that stays because of an [`objection`].
-    fn keep_member(&self, job: &DestroyJob, why: String) -> MachineOutcome {
+    /// Returns the failure for a member that is kept because of the `reason` that [`reason_to_keep`] has given.
+    fn keep_member(&self, job: &DestroyJob, reason: String) -> MachineOutcome {
         self.progress().failed(job.name.as_str(), "not removed");
-        let error = anyhow!(why).context("check its data");
+        let error = anyhow!(reason).context("check its data");
         job.outcome(Err(error.with_hint("run the command again for a new plan".to_owned())))
     }
 
+    /// Removes one machine and reports its progress. With `--force`, a machine that cannot be removed is
+    /// forgotten.
     async fn destroy_one(
         &self,
         job: DestroyJob,
@@ -345,23 +379,25 @@ impl MachineExecutor {
     ) -> MachineOutcome {
         let name = job.name.to_string();
         let mut notes = Vec::new();
-        let result = if *self.is_interrupted().borrow() {
+        let result = if self.is_interrupted() {
             Err(anyhow!(Interrupted).context(INTERRUPTED))
         } else if options.spares_owners
-            && let Some(why) = objection(&job, client.as_ref()).await
+            && let Some(reason) = reason_to_keep(&job, client.as_ref()).await
         {
-            return self.keep_member(&job, why);
+            return self.keep_member(&job, reason);
         } else if job.destroy.is_none() && options.uninstalls {
             self.remove_member(&job, &options, client.as_ref(), &mut notes).await
         } else {
             self.destroy_machine(&job, options.cluster, client.as_ref()).await
         };
+
         let result = match result {
             Err(error) if executor::is_interrupted(&error) => Err(error),
             Err(error) if self.settings().force => {
                 notes.push(job.remains(&error));
                 // The document disappears with the last member.
-                self.abandon(&job, client.as_ref().filter(|_| !options.is_last)).await
+                let client = if options.is_last { None } else { client.as_ref() };
+                self.abandon(&job, client).await
             }
             Err(error) if job.destroy.is_some() => {
                 let first = executor::error_hint(&error).unwrap_or_else(|| "try again".to_owned());
@@ -371,6 +407,7 @@ impl MachineExecutor {
             }
             other => other,
         };
+
         match &result {
             Ok(summary) => self.progress().done(&name, summary),
             Err(_) => self.progress().failed(&name, "not removed"),
@@ -378,21 +415,23 @@ impl MachineExecutor {
         MachineOutcome { notes, ..job.outcome(result) }
     }
 
-    /// Removes a machine from the document, although it could not be destroyed. With its tombstone, the
-    /// members still destroy it if they come across it.
+    /// Removes a machine that could not be destroyed from the document. It leaves a tombstone, so that the
+    /// members still destroy the machine if they find it.
     async fn abandon(&self, job: &DestroyJob, client: Option<&ApiClient>) -> Result<String> {
         self.evict(job, client, false).await?;
         self.forget(job, client).await?;
         if let (Some((request_id, compute_type)), Some(client)) = (&job.destroy, client) {
             let changes =
                 tombstone_changes(*request_id, &job.tombstone(compute_type, wall_clock()));
-            forget_machine(client, job.name.as_str(), changes).await?;
+            write_removal(client, job.name.as_str(), changes).await?;
         }
         Ok("forgotten".to_owned())
     }
 
-    /// Uninstalls raptor from a machine that was added. Its record is removed afterwards, so that `destroy`
-    /// can be repeated after an interruption. What stays on the machine is added to `notes`.
+    /// Uninstalls raptor from a machine that a user added, evicts it, and returns a summary. Appends to `notes`
+    /// what stays on the machine.
+    ///
+    /// The record is removed last, so that `raptor destroy` can be repeated after an interruption.
     async fn remove_member(
         &self,
         job: &DestroyJob,
@@ -400,7 +439,7 @@ impl MachineExecutor {
         client: Option<&ApiClient>,
         notes: &mut Vec<String>,
     ) -> Result<String> {
-        // A login would give the thief a sudo password.
+        // Logging in to a stolen machine could give the thief a sudo password.
         if let (Some(node), Some(client)) =
             (job.record.as_ref().and_then(|record| record.node), client)
             && matches!(client.field(&fields::member(node).stolen()).await, Ok(Some(true)))
@@ -408,56 +447,65 @@ impl MachineExecutor {
             self.forget(job, Some(client)).await?;
             return Ok("forgotten; raptor does not log in to a stolen machine".to_owned());
         }
+
         self.progress().stage(job.name.as_str(), "uninstalling raptor");
         let record = job.forget.first().copied().zip(job.record.as_deref());
         let redundant = &options.redundant_stores;
-        let uninstalled = if options.is_own {
-            uninstall_here(redundant).await
+        let uninstalled = if options.is_this_host {
+            uninstall_from_this_host(redundant).await
         } else {
             self.uninstall(options.cluster, record, &addresses(client, job.evict).await, redundant)
                 .await
         };
+
         let uninstalled = match (uninstalled, job.evict, client) {
             (Ok(report), _, _) => {
                 notes.extend(report.notes());
                 Ok("evicted, raptor uninstalled".to_owned())
             }
             // The operator may have pressed Ctrl-C at the prompt for the sudo password.
-            (Err(_), _, _) if *self.is_interrupted().borrow() => {
+            (Err(_), _, _) if self.is_interrupted() => {
                 return Err(anyhow!(Interrupted).context(INTERRUPTED));
             }
             (Err(_), Some(node), Some(client))
                 if uninstall_through_agent(client, node, redundant).await =>
             {
-                notes.push(KEPT_UNSEEN.to_owned());
+                notes.push(KEPT_DATA_NOTE.to_owned());
                 Ok("evicted, raptor is uninstalling itself".to_owned())
             }
             (Err(remains), Some(node), Some(client))
-                if options.must_know && !has_latest_document(client, node).await =>
+                if options.must_learn_of_removal && !has_latest_document(client, node).await =>
             {
-                return Err(not_informed(&remains));
+                return Err(not_informed_error(&remains));
             }
             (Err(remains), _, _) => Err(remains),
         };
+
         let failure = match &uninstalled {
-            Err(UninstallError::Raptor(why)) if !has_left(client, job.evict).await => Some(why),
+            Err(UninstallError::Raptor(reason)) if !has_left(client, job.evict).await => {
+                Some(reason)
+            }
             _ => None,
         };
-        if let Some(why) = failure.filter(|_| options.ends_cluster) {
-            return Err(still_member(why));
+        if options.ends_cluster
+            && let Some(reason) = failure
+        {
+            return Err(still_member_error(reason));
         }
+
         // The document disappears with the last member.
         if !(options.is_last && uninstalled.is_ok()) {
             self.evict(job, client, options.is_last).await?;
             self.forget(job, client).await?;
         }
         match failure {
-            Some(why) => Err(still_installed(why)),
+            Some(reason) => Err(still_installed_error(reason)),
             None => Ok(uninstalled.unwrap_or_else(|remains| remains.summary())),
         }
     }
 
-    /// Evicts the member. `may_be_gone` allows the cluster to be unreachable or to end with this member.
+    /// Evicts the member of `job`, if it has one. With `may_be_gone`, an unreachable cluster is not an error,
+    /// because it may have disappeared with this member.
     async fn evict(
         &self,
         job: &DestroyJob,
@@ -477,14 +525,19 @@ impl MachineExecutor {
         }
     }
 
+    /// Removes the records in `job.forget` from the document. Does nothing without a `client`.
     async fn forget(&self, job: &DestroyJob, client: Option<&ApiClient>) -> Result<()> {
-        let Some(client) = client.filter(|_| !job.forget.is_empty()) else { return Ok(()) };
+        let Some(client) = client else { return Ok(()) };
+        if job.forget.is_empty() {
+            return Ok(());
+        }
+
         let unset = |id: &RequestId| fields::machine(*id).unset();
         let changes = job.forget.iter().map(unset).collect();
-        forget_machine(client, job.name.as_str(), changes).await
+        write_removal(client, job.name.as_str(), changes).await
     }
 
-    /// Whether a member has created the machine with its own Docker or Vagrant.
+    /// Returns whether a member has created the machine with its own Docker or Vagrant.
     fn is_guest_of_member(&self, job: &DestroyJob) -> bool {
         let Some(record) = &job.record else { return false };
         let compute_type = self.config().compute_types.get(&record.compute_type);
@@ -492,7 +545,10 @@ impl MachineExecutor {
             && compute_type.is_some_and(|entry| GuestKind::of_driver(&entry.driver).is_some())
     }
 
-    /// This computer may reach neither the guests of members nor the spare hosts, so a member tries first.
+    /// Destroys a machine through a member or through the local driver.
+    ///
+    /// Guests of members and pool hosts may be unreachable from this host, so a member is asked first for
+    /// those.
     async fn destroy_where_reachable(
         &self,
         job: &DestroyJob,
@@ -527,35 +583,40 @@ impl MachineExecutor {
         Ok(result)
     }
 
+    /// Evicts the member of `job`, destroys its machine if a driver created it, and writes the tombstone.
+    /// Returns a summary for the user.
     async fn destroy_machine(
         &self,
         job: &DestroyJob,
         cluster: ClusterId,
         client: Option<&ApiClient>,
     ) -> Result<String> {
-        let (name, mut summary) = (job.name.as_str(), job.summary().to_owned());
+        let name = job.name.as_str();
+        let mut summary = job.summary().to_owned();
+
         // This command may be a process of that machine, and would be killed halfway.
         if let Some(MachineAccess::Local { home }) =
             job.record.as_ref().and_then(|record| record.access.as_ref())
             && job.destroy.is_some()
             && home == self.home().root()
         {
-            return Err(of_another_home(home));
+            return Err(wrong_home_error(home));
         }
 
         self.evict(job, client, job.destroy.is_some()).await?;
         self.forget(job, client).await?;
         let Some((request_id, compute_type)) = &job.destroy else { return Ok(summary) };
+
         self.progress().stage(name, &format!("destroying machine ({compute_type})"));
         match self.destroy_where_reachable(job, *request_id, compute_type, cluster, client).await? {
             DestroyResult::Destroyed => close_ports(job).await,
             DestroyResult::NotFound => {
                 if let Some(MachineAccess::Local { home }) =
-                    job.record.as_ref().and_then(|it| it.access.as_ref())
+                    job.record.as_ref().and_then(|record| record.access.as_ref())
                 {
                     // Without a client, the member has not been evicted either.
                     if client.is_none() && job.evict.is_some() && home.exists() {
-                        return Err(of_another_home(home));
+                        return Err(wrong_home_error(home));
                     }
 
                     summary = format!(
@@ -565,19 +626,21 @@ impl MachineExecutor {
                 }
             }
             DestroyResult::OfOtherCluster(other) => {
-                let why = format!("it belongs to cluster {other}, not to this one");
-                return Err(anyhow!(why).context("destroy it"));
+                let reason = format!("it belongs to cluster {other}, not to this one");
+                return Err(anyhow!(reason).context("destroy it"));
             }
         }
+
         if let Some(client) = client {
             let tombstone = job.tombstone(compute_type, wall_clock());
-            forget_machine(client, name, tombstone_changes(*request_id, &tombstone)).await?;
+            write_removal(client, name, tombstone_changes(*request_id, &tombstone)).await?;
         }
         Ok(summary)
     }
 }
 
-fn of_another_home(machine_home: &Path) -> anyhow::Error {
+/// Returns the error for a local machine that can only be destroyed from the home directory that created it.
+fn wrong_home_error(machine_home: &Path) -> anyhow::Error {
     let error =
         anyhow!("the machine's directory {} belongs to another home", machine_home.display());
     error
@@ -585,25 +648,29 @@ fn of_another_home(machine_home: &Path) -> anyhow::Error {
         .with_hint("run the command with the home that has created the machine")
 }
 
-/// Renews the member's refusal of data, because a job may start long after its plan was made. Returns why the
-/// member must stay, if data has arrived on it or the check has failed.
-async fn objection(job: &DestroyJob, client: Option<&ApiClient>) -> Option<String> {
+/// Asks the member of `job` again to reject new data, because a job may start long after its plan was made.
+///
+/// Returns why the member must stay if data has arrived on it or the request has failed. Returns `None` if the
+/// member can be removed, or if there is no member or no client.
+async fn reason_to_keep(job: &DestroyJob, client: Option<&ApiClient>) -> Option<String> {
     let request = RefuseData { node: job.evict? };
     client?.call(&request).await.err().map(|error| error.to_string())
 }
 
-/// Closes the ports that the services of a local machine have published. The gateway of this computer
-/// outlives its members.
+/// Closes the ports that the services of a local machine have published. The gateway of this host outlives its
+/// members.
 async fn close_ports(job: &DestroyJob) {
     let Some(record) = &job.record else { return };
     if let (Some(MachineAccess::Local { home }), Some(node)) = (&record.access, record.node) {
         let gateway = GatewayClient::new(&Home::new(home).gateway_folder());
-        // There is none if no service ever published a port.
+        // Ignore errors, because no gateway runs if no service ever published a port.
         let _ = gateway.put(&node.to_string(), &GatewayPart::default()).await;
         let _ = gateway.put_tls(&node.to_string(), &GatewayTls::default()).await;
     }
 }
 
+/// Returns the current IP addresses of the member `node`, except loopback addresses. The list is empty if they
+/// are unknown.
 async fn addresses(client: Option<&ApiClient>, node: Option<NodeId>) -> Vec<IpAddr> {
     let Some(client) = client else { return Vec::new() };
     let members = client.members().await.unwrap_or_default();
@@ -618,8 +685,9 @@ async fn addresses(client: Option<&ApiClient>, node: Option<NodeId>) -> Vec<IpAd
     addresses
 }
 
-/// Removes a machine's record from the document. If the cluster is gone, there is no record.
-async fn forget_machine(client: &ApiClient, name: &str, changes: Vec<FieldChange>) -> Result<()> {
+/// Writes the `changes` that remove a machine's record. Succeeds if the cluster is gone, because the record is
+/// then gone too.
+async fn write_removal(client: &ApiClient, name: &str, changes: Vec<FieldChange>) -> Result<()> {
     let note = format!("machine {name} removed");
     match client.write(&WriteRequest { note, changes }).await {
         Ok(()) => Ok(()),
@@ -628,6 +696,7 @@ async fn forget_machine(client: &ApiClient, name: &str, changes: Vec<FieldChange
     }
 }
 
+/// Groups the `Evict`, `Destroy` and `Forget` steps of a plan into one job for each machine.
 fn destroy_jobs(plan: &Plan, known: &MachineRecords) -> Vec<DestroyJob> {
     let mut jobs: Vec<DestroyJob> = Vec::new();
     for step in &plan.steps {
@@ -639,93 +708,101 @@ fn destroy_jobs(plan: &Plan, known: &MachineRecords) -> Vec<DestroyJob> {
             PlanAction::Forget { request_id, name, .. } => (name, None, None, vec![*request_id]),
             _ => continue,
         };
+
         let request_id = destroy.as_ref().map(|(request_id, _)| *request_id);
         let request_id = request_id.or_else(|| forget.first().copied());
         let record = request_id.and_then(|request_id| known.get(&request_id));
         let record = record.cloned().map(Box::new);
-        let share = DestroyJob { name: name.clone(), evict, destroy, record, forget };
-        match jobs.iter_mut().find(|job| job.is_completed_by(&share)) {
+
+        let part = DestroyJob { name: name.clone(), evict, destroy, record, forget };
+        match jobs.iter_mut().find(|job| job.can_merge_with(&part)) {
             Some(job) => {
-                job.evict = job.evict.or(share.evict);
-                job.destroy = job.destroy.take().or(share.destroy);
-                job.record = job.record.take().or(share.record);
-                job.forget.extend(share.forget);
+                job.evict = job.evict.or(part.evict);
+                job.destroy = job.destroy.take().or(part.destroy);
+                job.record = job.record.take().or(part.record);
+                job.forget.extend(part.forget);
             }
-            None => jobs.push(share),
+            None => jobs.push(part),
         }
     }
     jobs
 }
 
-/// True if the member `node` has the latest document, in which the rules have ended.
+/// Returns whether the member `node` can be assumed to have the latest document, in which the rules are
+/// stopped. That is the case if it is alive, or is no longer listed.
 async fn has_latest_document(client: &ApiClient, node: NodeId) -> bool {
     let Ok(members) = client.members().await else { return false };
     let member = members.iter().find(|member| member.id == node);
     member.is_none_or(|member| member.status == Status::Alive)
 }
 
-/// True if the member `node` has left the cluster by itself, as `raptor clean` on its machine does.
+/// Returns whether the member `node` has left the cluster by itself, as it does after `raptor clean`.
 async fn has_left(client: Option<&ApiClient>, node: Option<NodeId>) -> bool {
     let Some(client) = client else { return false };
     let members = client.members().await.unwrap_or_default();
     members.iter().any(|member| Some(member.id) == node && member.status == Status::Left)
 }
 
-/// The cluster stays until raptor is off all its machines, so that `destroy --all` can be repeated.
-fn still_member(why: &str) -> anyhow::Error {
+/// Returns the error for a machine that stays a member because raptor could not be uninstalled. The cluster is
+/// kept until raptor is gone from all its machines, so that `destroy --all` can be repeated.
+fn still_member_error(reason: &str) -> anyhow::Error {
     let hint = "run `raptor destroy --all` again when it answers, or after `sudo raptor clean` there; if it \
                 is gone for good, add --force";
-    anyhow!(why.to_owned()).context("uninstall raptor").with_hint(hint)
+    anyhow!(reason.to_owned()).context("uninstall raptor").with_hint(hint)
 }
 
-/// The cluster goes on without the member.
-fn still_installed(why: &str) -> anyhow::Error {
+/// Returns the error for a machine that was evicted, but still has raptor installed.
+fn still_installed_error(reason: &str) -> anyhow::Error {
     let hint = "it is evicted, but raptor is still installed: run `sudo raptor clean` there";
-    anyhow!(why.to_owned()).context("uninstall raptor").with_hint(hint)
+    anyhow!(reason.to_owned()).context("uninstall raptor").with_hint(hint)
 }
 
-/// The member stays in the document, so that it learns of the end when it answers again.
-fn not_informed(remains: &UninstallError) -> anyhow::Error {
-    let why = match remains {
-        UninstallError::Raptor(why) => why.as_str(),
+/// Returns the error for an unreachable member that may still follow the rules. The member stays in the
+/// document, so that it learns of the cluster's removal when it is reachable again.
+fn not_informed_error(remains: &UninstallError) -> anyhow::Error {
+    let reason = match remains {
+        UninstallError::Raptor(reason) => reason.as_str(),
         UninstallError::OtherMachine => "another machine answers at its address",
     };
-    let why =
-        format!("it does not answer ({why}); it may still follow the rules and create machines");
-    anyhow!(why).context("tell it that the cluster ends").with_hint(
+    let reason =
+        format!("it does not answer ({reason}); it may still follow the rules and create machines");
+    anyhow!(reason).context("tell it that the cluster ends").with_hint(
         "run `raptor destroy --all` again when it answers, or `sudo raptor clean` there; if it is gone for \
          good, add --force",
     )
 }
 
-/// Runs the program `$1` detached after a second, so that it outlives the agent that starts it.
-const DETACHED: &str = r#"set -- sh -c "$1"
+/// A shell script that runs the script in `$1` detached and after a second, so that it outlives the agent that
+/// starts it.
+const RUN_DETACHED: &str = r#"set -- sh -c "$1"
 if command -v setsid >/dev/null 2>&1; then set -- setsid "$@"; fi
 (sleep 1; exec "$@") </dev/null >/dev/null 2>&1 &"#;
 
-/// Time between two checks whether the agent that uninstalls itself has ended.
+/// The time between two checks whether an agent that uninstalls itself has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// How long deleting the files takes after the agent has ended.
+/// The time allowed for deleting the files after the agent has exited.
 const REMOVAL_TIME: Duration = Duration::from_secs(1);
-/// Limit for both.
-const END_TIMEOUT: Duration = Duration::from_secs(15);
+/// The longest wait for an agent to uninstall itself, including the deletion of its files.
+const SELF_UNINSTALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How many current addresses of a machine are tried besides the one it was added with.
+/// How many of a machine's current addresses are tried, besides the address with which it was added.
 const ADDRESSES_MAX: usize = 3;
 
+/// The reason why raptor was not uninstalled from a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UninstallError {
-    /// It could not be uninstalled, for this cause.
+    /// The login or the uninstall script failed, for the given reason.
     Raptor(String),
-    /// Another machine, or a new installation, answers at the address. Nothing was done there.
+    /// A different machine, or a new installation, is now at the address. Nothing was changed there.
     OtherMachine,
 }
 
 impl UninstallError {
+    /// Returns the result for the user if the member is evicted despite this error, including how to clean up.
     pub fn summary(&self) -> String {
         match self {
-            Self::Raptor(why) => {
-                format!("evicted, but raptor is still installed ({why}); run `sudo raptor clean` there")
+            Self::Raptor(reason) => {
+                format!("evicted, but raptor is still installed ({reason}); run `sudo raptor clean` there")
             }
             Self::OtherMachine => {
                 "evicted; another machine answers at its address, so raptor was not uninstalled. If it \
@@ -737,8 +814,8 @@ impl UninstallError {
 }
 
 impl MachineExecutor {
-    /// Stops the agent on a machine that was added, and deletes everything that raptor installed there.
-    /// `addresses` are the current ones of the machine.
+    /// Logs in to a machine that a user added, stops its agent, and deletes everything that raptor installed.
+    /// `addresses` are the machine's current IP addresses, which are tried besides the recorded one.
     pub(super) async fn uninstall(
         &self,
         cluster: ClusterId,
@@ -746,7 +823,7 @@ impl MachineExecutor {
         addresses: &[IpAddr],
         redundant: &BTreeSet<StoreId>,
     ) -> Result<UninstallReport, UninstallError> {
-        let raptor = |why: &str| UninstallError::Raptor(why.to_owned());
+        let raptor = |reason: &str| UninstallError::Raptor(reason.to_owned());
         let Some((request_id, record)) = record else {
             return Err(raptor("it joined by itself and has no known SSH address"));
         };
@@ -755,39 +832,48 @@ impl MachineExecutor {
         else {
             return Err(raptor("it has no known SSH address"));
         };
+
         let needs_sudo = !destination.is_root();
         // Without known host keys, another machine at a new address could not be recognised.
         let addresses: &[IpAddr] = if host_keys.is_empty() { &[] } else { addresses };
+
         let mut remains = None;
-        for place in places(destination, addresses) {
+        for candidate in candidate_destinations(destination, addresses) {
             let title = record.name.to_string();
-            let mut target = self.adopted_login(title, request_id, &place, via.as_ref(), host_keys);
+            let mut target =
+                self.adopted_login(title, request_id, &candidate, via.as_ref(), host_keys);
             target.identity_file = identity_file.clone().or(target.identity_file);
-            match log_in_to(target, cluster, record.node, needs_sudo).await {
+            match log_in_to_member(target, cluster, record.node, needs_sudo).await {
                 Ok(host) => return uninstall_on(&host, needs_sudo, redundant).await,
-                Err(why) => remains = remains.or(Some(why)),
+                Err(reason) => remains = remains.or(Some(reason)),
             }
         }
         Err(remains.unwrap_or(UninstallError::OtherMachine))
     }
 }
 
-/// Where to look for a machine that was added as `destination`: there first, unless the machine reports
-/// only other addresses.
-fn places(destination: &SshDestination, addresses: &[IpAddr]) -> Vec<SshDestination> {
-    let before: Option<IpAddr> = destination.host.parse().ok();
-    let others = addresses.iter().filter(|address| Some(**address) != before);
+/// Returns the SSH destinations to try, in order, for a machine that was added as `destination`. The original
+/// destination comes first, unless it is an IP address that the machine no longer reports.
+fn candidate_destinations(
+    destination: &SshDestination,
+    addresses: &[IpAddr],
+) -> Vec<SshDestination> {
+    let original_address: Option<IpAddr> = destination.host.parse().ok();
+    let others = addresses.iter().filter(|address| Some(**address) != original_address);
     let others = others.take(ADDRESSES_MAX);
-    let mut places: Vec<SshDestination> = others
+    let mut candidate_destinations: Vec<SshDestination> = others
         .map(|address| SshDestination { host: address.to_string(), ..destination.clone() })
         .collect();
-    let has_moved = before.is_some_and(|before| !addresses.contains(&before));
-    places.insert(if has_moved { places.len() } else { 0 }, destination.clone());
-    places
+    let has_moved =
+        original_address.is_some_and(|original_address| !addresses.contains(&original_address));
+    candidate_destinations
+        .insert(if has_moved { candidate_destinations.len() } else { 0 }, destination.clone());
+    candidate_destinations
 }
 
-/// Logs in, and checks that the machine is the one of the member `node`.
-async fn log_in_to(
+/// Logs in to `target`, and checks that the machine belongs to neither another cluster nor another member than
+/// `node`.
+async fn log_in_to_member(
     target: SshTarget,
     cluster: ClusterId,
     node: Option<NodeId>,
@@ -801,15 +887,17 @@ async fn log_in_to(
     })?;
     match node {
         _ if is_of_another(&host, cluster, needs_sudo).await => Err(UninstallError::OtherMachine),
-        Some(node) if runs_another(&host, node, needs_sudo).await => {
+        Some(node) if runs_another_member(&host, node, needs_sudo).await => {
             Err(UninstallError::OtherMachine)
         }
         _ => Ok(host),
     }
 }
 
-/// Whether `host` belongs to another cluster. Any member can write its address into a record, and the user's
-/// keys may open it.
+/// Returns whether `host` is known to belong to a cluster other than `cluster`.
+///
+/// The check is needed because any member can write a foreign address into a record, and the user's keys may be
+/// able to log in there.
 pub(crate) async fn is_of_another(host: &dyn Host, cluster: ClusterId, needs_sudo: bool) -> bool {
     let path = Home::new(InstallPaths::default().home()).machine_file().display().to_string();
     let mut command = Command::new(["cat", path.as_str()]);
@@ -819,9 +907,9 @@ pub(crate) async fn is_of_another(host: &dyn Host, cluster: ClusterId, needs_sud
     file.and_then(|file| file.genesis).is_some_and(|genesis| genesis.cluster_id() != cluster)
 }
 
-/// Returns true if `host` runs the agent of another member than `node`. Addresses change, and machines
-/// created from one image may share SSH host keys.
-async fn runs_another(host: &dyn Host, node: NodeId, needs_sudo: bool) -> bool {
+/// Returns whether `host` runs the agent of a member other than `node`. This can happen because addresses
+/// change, and machines from one image may share their SSH host keys.
+async fn runs_another_member(host: &dyn Host, node: NodeId, needs_sudo: bool) -> bool {
     let mut command = InstallPaths::default().agent_command("status", needs_sudo);
     command.argv.extend(["--output".to_owned(), "json".to_owned()]);
     let Ok(output) = host.run(command).await else { return false };
@@ -829,39 +917,48 @@ async fn runs_another(host: &dyn Host, node: NodeId, needs_sudo: bool) -> bool {
     status.is_some_and(|status| status.node != node)
 }
 
-/// Asks the agent of `node` to uninstall raptor from its machine, for machines without SSH access. Returns
-/// true if it started.
+/// Asks the agent of `node` to uninstall raptor, for machines without SSH access. Returns whether the script
+/// was started.
 pub(super) async fn uninstall_through_agent(
     client: &ApiClient,
     node: NodeId,
     redundant: &BTreeSet<StoreId>,
 ) -> bool {
     let script = install::uninstall_script(&InstallPaths::default(), redundant);
-    let argv = ["sh", "-c", DETACHED, "sh", script.as_str()].map(str::to_owned).to_vec();
+    let argv = ["sh", "-c", RUN_DETACHED, "sh", script.as_str()].map(str::to_owned).to_vec();
     if !matches!(client.run(node, argv).await, Ok(Some(0))) {
         return false;
     }
-    // Wait for the end: otherwise a machine that is added again at once could lose new files.
+    // Wait until the script is done. Otherwise it could delete the new files of a machine that is added again
+    // at once.
     let ended = async {
         while matches!(client.run(node, vec!["true".to_owned()]).await, Ok(Some(0))) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         tokio::time::sleep(REMOVAL_TIME).await;
     };
-    let _ = tokio::time::timeout(END_TIMEOUT, ended).await;
+    let _ = tokio::time::timeout(SELF_UNINSTALL_TIMEOUT, ended).await;
     true
 }
 
-pub(super) async fn uninstall_here(
+/// Uninstalls raptor from the local host. Only the `redundant` snapshot repositories are deleted.
+pub(super) async fn uninstall_from_this_host(
     redundant: &BTreeSet<StoreId>,
 ) -> Result<UninstallReport, UninstallError> {
     uninstall_on(&LocalHost::new("this machine", "/"), false, redundant).await
 }
 
-/// The script alone waits up to a minute for containers to stop. Then it deletes stores, which may be large.
+/// The timeout for the uninstall script. The script waits up to a minute for containers to stop, and then
+/// deletes snapshot repositories, which may be large.
 pub(crate) const UNINSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Uninstalls raptor from `host`, whatever cluster it belongs to. Only the `redundant` stores are deleted.
+/// Uninstalls raptor from `host`, whatever cluster it belongs to. Only the `redundant` snapshot repositories
+/// are deleted.
+///
+/// # Errors
+///
+/// Returns [`UninstallError::Raptor`] if the script cannot be run, does not finish, or cannot remove some
+/// files.
 pub async fn uninstall_on(
     host: &dyn Host,
     needs_sudo: bool,
@@ -871,6 +968,7 @@ pub async fn uninstall_on(
     let mut script = Script::new("uninstalling raptor", script);
     script.sudo = needs_sudo;
     script.timeout = UNINSTALL_TIMEOUT;
+
     let output = host.script(script).await;
     let output = output.map_err(|error| UninstallError::Raptor(chain(&error.cause)))?;
     match UninstallReport::parse(&output.stdout) {

@@ -1,7 +1,7 @@
 //! Adds a machine through SSH: provisions it, and lets it join the cluster.
 //!
-//! The host may be a former member with a new key, or a copy of a member's disk. If UDP is blocked, it is
-//! linked to the cluster through the SSH connections of this computer.
+//! The machine may be a former member with a new key, or a copy of a member's disk. If UDP is blocked, it is
+//! linked to the cluster through the SSH connections of this host.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use tokio::time::Instant;
 
 use crate::compute::pool::has_pool_key;
 use crate::executor::batch::{BatchContext, JoinMode, MachineSource, MachineToAdd, write};
-use crate::executor::create::{RollbackState, admission, admit};
+use crate::executor::create::{RollbackState, admit, admit_request};
 use crate::executor::failed_requests::log_end_on;
-use crate::executor::machine_records::{check_member, check_proof, copied};
-use crate::executor::ssh_ready::{log_in, settled};
-use crate::executor::wait_until_alive::{open_agent, out_of_reach, wait_until_alive};
+use crate::executor::machine_records::{check_member, check_proof, copied_member_error};
+use crate::executor::ssh_ready::{log_in, wait_until_booted};
+use crate::executor::wait_until_alive::{open_agent, wait_until_alive, wait_until_unreachable};
 use crate::executor::{self, AgentLocation, WithHint as _, evict_member};
 use crate::program::own_architecture;
 use crate::provision::{
@@ -38,32 +38,37 @@ use crate::ssh::{Command, Host, InstallPaths, SshTarget, configured_login};
 
 const SSH_PORT: u16 = 22;
 
-/// How often a machine that waits to be seen gets the endpoints of newer members.
+/// How often a machine that the members do not see yet is sent the endpoints of newer members.
 const INTRODUCE_INTERVAL: Duration = Duration::from_secs(2);
 
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl BatchContext {
-    pub(super) async fn place_remote(
+    /// Logs in to a machine, provisions it and lets it join the cluster. If that fails, an existing machine is
+    /// rolled back.
+    pub(super) async fn set_up_remote(
         &self,
         job: &MachineToAdd,
         target: SshTarget,
-        reached: &mut RollbackState,
+        state: &mut RollbackState,
     ) -> Result<()> {
         let title = job.title();
         let progress = self.executor.progress();
         progress.stage(&title, "logging in");
+
         let challenge =
             Challenge::new(self.cluster_id, &clock::random().context("create a challenge")?);
         let spec = self.spec(job, &target, &challenge).await?;
+
         let needs_sudo = !target.destination.is_root();
         let retry = self.login_retry(job);
         let host = log_in(target.clone(), retry, progress.as_ref(), Some(job)).await?;
-        if let Some(MachineAccess::Ssh { host_keys, .. }) = &mut reached.access
+        if let Some(MachineAccess::Ssh { host_keys, .. }) = &mut state.access
             && host_keys.is_empty()
         {
             *host_keys = host.host_keys().await;
         }
+
         let host: Arc<dyn Host> = Arc::new(host);
         if job.record.role.is_worker()
             && job.origin != MachineSource::Created
@@ -72,21 +77,23 @@ impl BatchContext {
             return Err(anyhow!(NO_WORKERS).context("checking").with_hint(LEAVE_POOL));
         }
 
-        reached.has_begun = true;
+        state.has_started_provisioning = true;
         if retry.waits_for_boot() {
             progress.stage(&title, "waiting for cloud-init");
-            settled(host.as_ref(), needs_sudo).await?;
+            wait_until_booted(host.as_ref(), needs_sudo).await?;
         }
+
         let other;
         let mut run = match ProvisionRun::begin(host.as_ref(), &spec, progress).await {
             Ok(run) => run,
             Err(error) => {
-                other = self.with_other_program(&spec, error).await?;
+                other = self.with_binary_for_machine(&spec, error).await?;
                 ProvisionRun::begin(host.as_ref(), &other, progress).await?
             }
         };
+
         let is_relayed = AtomicBool::new(false);
-        let newcomer = Newcomer {
+        let newcomer = JoiningMachine {
             batch: self,
             job,
             host: &host,
@@ -95,21 +102,23 @@ impl BatchContext {
             needs_sudo,
             is_relayed: &is_relayed,
         };
-        if let Err(error) = newcomer.enter(&mut run, reached).await {
-            return Err(newcomer.give_up(run, error, reached).await);
+        if let Err(error) = newcomer.enter(&mut run, state).await {
+            return Err(newcomer.roll_back_after(run, error, state).await);
         }
+
         let provisioned = run.finish();
-        let was_member = reached.entry.as_ref().is_some_and(|entry| entry.was_member);
-        reached.repair = was_member.then_some(provisioned.changes);
-        reached.name.get_or_insert(provisioned.name);
+        let was_member = state.membership.as_ref().is_some_and(|membership| membership.was_member);
+        state.repair_summary = if was_member { Some(provisioned.changes) } else { None };
+        state.name.get_or_insert(provisioned.name);
         // Drivers already wait for the boot of machines that they create.
         if job.origin != MachineSource::Created {
-            let renamed = reached.entry.as_ref().and_then(|entry| entry.note.clone());
+            let renamed = state.membership.as_ref().and_then(|membership| membership.note.clone());
             let advice = newcomer.relay().advice();
-            reached.notes = provisioned.notes.into_iter().chain(renamed).chain(advice).collect();
+            state.notes = provisioned.notes.into_iter().chain(renamed).chain(advice).collect();
         }
+
         if job.join && self.executor.is_rented(&job.record.compute_type) {
-            let renewed = self.renew_host_key(job, host.as_ref(), &target, reached).await;
+            let renewed = self.renew_host_key(job, host.as_ref(), &target, state).await;
             if let Err(error) = renewed {
                 tracing::warn!(
                     machine = title,
@@ -121,19 +130,23 @@ impl BatchContext {
         Ok(())
     }
 
-    /// The same work with raptor's program for the machine's architecture, if that is why it failed.
-    async fn with_other_program(
+    /// Returns a copy of `spec` with the raptor binary for the machine's architecture, if `error` is an
+    /// architecture mismatch. Fails with `error` otherwise.
+    async fn with_binary_for_machine(
         &self,
         spec: &ProvisionSpec,
         error: ProvisionError,
     ) -> Result<ProvisionSpec> {
-        let Some(processor) = error.other_architecture() else { return Err(error.into()) };
+        let Some(architecture) = error.other_architecture() else { return Err(error.into()) };
         let client = self.gate.client();
-        let program =
-            self.programs.find(&self.executor, client.as_ref(), &error.machine, processor).await?;
-        Ok(spec.clone().with_program(program))
+        let program = self
+            .binaries
+            .find(&self.executor, client.as_ref(), &error.machine, architecture)
+            .await?;
+        Ok(spec.clone().with_binary(program))
     }
 
+    /// Returns what to check and install on the machine of `job`.
     async fn spec(
         &self,
         job: &MachineToAdd,
@@ -141,11 +154,13 @@ impl BatchContext {
         challenge: &Challenge,
     ) -> Result<ProvisionSpec> {
         let provision = &self.executor.config().provision;
-        // A program that is not for Linux fits no machine, so the check fails and names the one that does.
-        let (architecture, program) = match own_architecture().filter(|_| job.join) {
-            Some(own) => (own, self.executor.program()?),
-            None => (std::env::consts::OS.to_owned(), RaptorBinary::default()),
+        // A binary that is not for Linux fits no machine. The probe then fails, and reports the architecture
+        // that is needed.
+        let (architecture, program) = match own_architecture() {
+            Some(own) if job.join => (own, self.executor.program()?),
+            _ => (std::env::consts::OS.to_owned(), RaptorBinary::default()),
         };
+
         let requirements = Requirements {
             architecture: job.join.then_some(architecture),
             free_bytes: provision.free_disk_mb.saturating_mul(1024 * 1024),
@@ -155,11 +170,13 @@ impl BatchContext {
             has_sudo_password: target.sudo.has_password(&target.destination.to_string()),
             force: self.executor.settings().force,
         };
+
         let modules = if job.provision {
             self.executor.module_inputs(&job.record.server_type)?
         } else {
             Vec::new()
         };
+
         let join = if job.join {
             let mut init = self.init(job, target).await;
             init.insert("challenge".to_owned(), json!(challenge));
@@ -167,6 +184,7 @@ impl BatchContext {
         } else {
             None
         };
+
         let is_root = target.destination.is_root();
         let is_new = job.origin == MachineSource::Created && is_root;
         Ok(ProvisionSpec {
@@ -179,12 +197,13 @@ impl BatchContext {
         })
     }
 
-    /// The input of `agent init` on the machine. The name and the bootstrap data are added there.
+    /// Returns the JSON input of `raptor agent init` for the machine. Provisioning later adds the final name
+    /// and the cluster to create.
     async fn init(&self, job: &MachineToAdd, target: &SshTarget) -> Map<String, Value> {
         let destination = &target.destination;
         let (user, port) = match job.origin {
             MachineSource::Created => (destination.user.clone(), destination.port),
-            // The destination may be a name in this user's `ssh_config`, which others do not have.
+            // The destination may be an alias in this user's `ssh_config`, which other users do not have.
             MachineSource::ExistingHost { .. } => configured_login(target).await,
         };
         let mut init = Map::new();
@@ -202,146 +221,179 @@ impl BatchContext {
 }
 
 /// A machine that joins the cluster while it is being provisioned.
-struct Newcomer<'a> {
+struct JoiningMachine<'a> {
     batch: &'a BatchContext,
     job: &'a MachineToAdd,
     host: &'a Arc<dyn Host>,
     spec: &'a ProvisionSpec,
-    /// The machine signs it to prove that it has the key it claims.
+    /// The random value that the machine signs to prove that it has the key it claims.
     challenge: Challenge,
     needs_sudo: bool,
-    /// True if the machine is linked through SSH.
+    /// Whether the machine's mesh traffic is relayed through SSH.
     is_relayed: &'a AtomicBool,
 }
 
-/// A machine's membership.
+/// A machine's place in the cluster, as far as a rollback needs to know it.
 #[derive(Debug, Clone)]
 pub(super) struct Membership {
     pub(super) node: NodeId,
-    /// True if it was a member before. A failed repair must not evict it.
+    /// Whether the machine was already a member. A failed repair must not evict it.
     pub(super) was_member: bool,
-    /// Why it has another name than it should have.
+    /// Why the cluster gave the machine a different name than requested, or `None` if there is nothing to
+    /// report.
     pub(super) note: Option<String>,
 }
 
-impl Newcomer<'_> {
+/// How a machine's key gets into the cluster.
+enum Admission {
+    /// The machine has bootstrapped the cluster with this genesis, so it is already a member.
+    AsFounder(Genesis),
+    /// The cluster behind this client must admit the machine.
+    ByCluster(ApiClient),
+}
+
+impl JoiningMachine<'_> {
     fn relay(&self) -> RelayCandidate<'_> {
         let Self { batch, job, host, needs_sudo, is_relayed: is_open, .. } = *self;
         RelayCandidate { batch, job, host, needs_sudo, is_open }
     }
 
-    /// Restores an existing machine. One that a driver created is destroyed next, with its logs.
-    async fn give_up(
+    /// Rolls back an existing machine after `error`, and returns the error.
+    ///
+    /// A machine that a driver created is destroyed next, together with its logs. For such a machine, only the
+    /// end of the log is saved.
+    async fn roll_back_after(
         &self,
         run: ProvisionRun<'_>,
         mut error: anyhow::Error,
-        reached: &mut RollbackState,
+        state: &mut RollbackState,
     ) -> anyhow::Error {
         if self.job.origin == MachineSource::Created {
             if let Some(failed) = error.downcast_mut::<ProvisionError>() {
                 failed.log_path = None;
             }
-            reached.rollback.log_end = log_end_on(self.host.as_ref(), self.needs_sudo).await;
+            state.rollback.log_end = log_end_on(self.host.as_ref(), self.needs_sudo).await;
             return error;
         }
+
         let mut left = None;
-        if let Some(entry) = reached.entry.as_ref().filter(|entry| !entry.was_member)
-            && !reached.founds
-            && !self.batch.withdraw(entry, false).await
+        if let Some(membership) =
+            state.membership.as_ref().filter(|membership| !membership.was_member)
+            && !state.is_founder
+            && !self.batch.withdraw(membership, false).await
         {
-            left = Some(Leftover::MemberKey { node: entry.node });
+            left = Some(Leftover::MemberKey { node: membership.node });
         }
-        reached.rollback = run.roll_back().await;
-        reached.rollback.left.extend(left);
+
+        state.rollback = run.roll_back().await;
+        state.rollback.left.extend(left);
         error
     }
 
-    /// Installs and starts the agent. In between, the cluster admits the machine.
-    async fn enter(&self, run: &mut ProvisionRun<'_>, reached: &mut RollbackState) -> Result<()> {
+    /// Installs the agent, has the cluster admit its key, starts it, and waits until the members see it.
+    async fn enter(&self, run: &mut ProvisionRun<'_>, state: &mut RollbackState) -> Result<()> {
         run.upload().await?;
-        let founds = self.job.join && self.batch.claim_founding(self.job, reached)?;
-        let found = self.batch.found_request(founds).map(|request| json!(request));
-        let Some(reply) = run.install(found).await? else { return Ok(()) };
-        let bootstrap = self.admit(run.name(), &reply, reached).await?;
+        let is_founder = self.job.join && self.batch.claim_founder_role(self.job, state)?;
+        let bootstrap_cluster =
+            self.batch.cluster_to_create(is_founder).map(|request| json!(request));
+        let Some(response) = run.install(bootstrap_cluster).await? else { return Ok(()) };
+        let bootstrap = self.admit(run.name(), &response, state).await?;
         run.start(&json!(bootstrap)).await?;
-        self.wait_until_seen(&reply, &bootstrap, reached).await
+        self.wait_until_seen(&response, &bootstrap, state).await
     }
 
+    /// Verifies the machine's key and adds it to the cluster, or lets the machine bootstrap the cluster.
+    /// Returns the data with which its agent starts.
     async fn admit(
         &self,
         name: &Name,
-        reply: &InitResponse,
-        reached: &mut RollbackState,
+        response: &InitResponse,
+        state: &mut RollbackState,
     ) -> Result<BootstrapInfo> {
-        let node = reply.node_id;
-        check_proof(&self.challenge, reply)?;
-        let founded = reply.genesis.as_ref().filter(|_| reached.founds);
-        let join_mode = match founded {
-            Some(genesis) => Err(genesis.clone()),
-            None => match self.batch.gate.enter().await? {
-                JoinMode::Existing(client) => Ok(client),
-                JoinMode::Found => Err(self.found(name, reached).await?),
+        let node = response.node_id;
+        check_proof(&self.challenge, response)?;
+
+        let admission = match &response.genesis {
+            Some(genesis) if state.is_founder => Admission::AsFounder(genesis.clone()),
+            _ => match self.batch.gate.enter().await? {
+                JoinMode::Existing(client) => Admission::ByCluster(client),
+                JoinMode::Bootstrap => {
+                    Admission::AsFounder(self.bootstrap_cluster(name, state).await?)
+                }
             },
         };
-        let (bootstrap, wanted, was_member) = match join_mode {
-            Err(genesis) => {
-                // The connection to its agent, which the others wait for.
+
+        let (bootstrap, wanted, was_member) = match admission {
+            Admission::AsFounder(genesis) => {
+                // Prepare the session to its agent early, because the other machines wait for it.
                 self.host.prewarm(1);
                 let name = name.clone();
                 (BootstrapInfo { genesis, name: name.clone(), peers: Vec::new() }, name, false)
             }
-            Ok(client) => {
+            Admission::ByCluster(client) => {
                 let was_member = self.was_member(&client, name, node).await?;
                 let name = if was_member {
                     name.clone()
                 } else {
-                    self.name_for(&client, name, node, reached).await?
+                    self.choose_name(&client, name, node, state).await?
                 };
-                // Recorded before the request: after an interruption nobody knows whether it succeeded.
-                reached.joins_as(&name, Membership { node, was_member, note: None });
-                let request = admission(self.job, &name, node, reply.endpoints.clone());
+                // Record this before sending the request, because after an interruption it is unknown whether
+                // the request succeeded.
+                state.joins_as(&name, Membership { node, was_member, note: None });
+                let request = admit_request(self.job, &name, node, response.endpoints.clone());
                 (admit(&client, request).await?, name, was_member)
             }
         };
-        let renamed = member_overview::why_renamed(&wanted, &bootstrap.name);
-        let reason = renamed.filter(|_| self.job.is_named || !was_member);
-        reached.joins_as(&bootstrap.name, Membership { node, was_member, note: reason });
+
+        let mut reason = None;
+        if self.job.is_named || !was_member {
+            reason = member_overview::why_renamed(&wanted, &bootstrap.name);
+        }
+        state.joins_as(&bootstrap.name, Membership { node, was_member, note: reason });
         Ok(bootstrap)
     }
 
-    async fn name_for(
+    /// Returns the name under which a machine that is not a member joins. A former member that it replaces is
+    /// evicted.
+    async fn choose_name(
         &self,
         client: &ApiClient,
         name: &Name,
         node: NodeId,
-        reached: &RollbackState,
+        state: &RollbackState,
     ) -> Result<Name> {
-        let host_keys = match &reached.access {
+        let host_keys = match &state.access {
             Some(MachineAccess::Ssh { host_keys, .. }) => host_keys.as_slice(),
             _ => &[],
         };
-        let machine = NewKey { node, name, request_id: self.job.request_id, host_keys };
+        let machine = RekeyedMachine { node, name, request_id: self.job.request_id, host_keys };
         machine.former_name(client, self.job).await
     }
 
-    /// Returns true if the machine is already a member under this name. A copy of another member is an error.
+    /// Returns whether the machine's key already belongs to a member, and renames that member if the user gave
+    /// a new name. Fails if the machine is a copy of another member.
     async fn was_member(&self, client: &ApiClient, name: &Name, node: NodeId) -> Result<bool> {
         let members = client.members().await.context("join the cluster")?;
         let Some(member) = members.iter().find(|member| member.id == node) else {
             return Ok(false);
         };
+
         let recorded = client.field(&fields::machine(self.job.request_id).node()).await;
         let recorded = recorded.context("join the cluster")?.flatten();
         let is_alive = matches!(member.status, Status::Alive | Status::Suspect);
-        match if is_alive {
-            is_here(self.host.as_ref(), self.needs_sudo, client, node).await
+        let runs_here = if is_alive {
+            runs_on_host(self.host.as_ref(), self.needs_sudo, client, node).await
         } else {
             None
-        } {
+        };
+        match runs_here {
             Some(true) => {}
-            Some(false) => return Err(copied(member, &self.job.title(), self.needs_sudo)),
+            Some(false) => {
+                return Err(copied_member_error(member, &self.job.title(), self.needs_sudo));
+            }
             None => check_member(member, name, recorded, self.batch.executor.settings().force)?,
         }
+
         if self.job.is_named && member.name != *name {
             let changes = vec![fields::member(node).name().set(name)];
             write(client, &format!("rename {} to {name}", member.name), changes).await?;
@@ -349,20 +401,21 @@ impl Newcomer<'_> {
         Ok(true)
     }
 
-    /// Keeps sending the machine the endpoints of newer members while it waits to be seen: it may only be
-    /// able to reach those. Never returns.
-    async fn introduce(&self, reply: &InitResponse, bootstrap: &BootstrapInfo) {
+    /// Keeps sending the endpoints of newer members to the machine, because it may be able to reach only those.
+    /// Never returns.
+    async fn send_newer_peers(&self, response: &InitResponse, bootstrap: &BootstrapInfo) {
         let mut known = peers_of(bootstrap);
         loop {
             tokio::time::sleep(INTRODUCE_INTERVAL).await;
             let Some(client) = self.batch.gate.client() else { continue };
-            let (name, endpoints) = (&bootstrap.name, reply.endpoints.clone());
-            let request = admission(self.job, name, reply.node_id, endpoints);
+            let endpoints = response.endpoints.clone();
+            let request = admit_request(self.job, &bootstrap.name, response.node_id, endpoints);
             let Ok(bootstrap) = client.call(&request).await else { continue };
             let peers = peers_of(&bootstrap);
             if peers.is_subset(&known) {
                 continue;
             }
+
             let mut command = self.spec.layout.agent_command("adopt", self.needs_sudo);
             command.stdin = json!(bootstrap).to_string().into_bytes();
             if self.host.run(command).await.is_ok_and(|output| output.status == 0) {
@@ -371,29 +424,31 @@ impl Newcomer<'_> {
         }
     }
 
-    /// Bootstraps the cluster in place of a machine that failed. This machine already has a key.
-    async fn found(&self, name: &Name, reached: &mut RollbackState) -> Result<Genesis> {
+    /// Bootstraps the cluster on this machine, which already has a key, after the original founder has failed.
+    async fn bootstrap_cluster(&self, name: &Name, state: &mut RollbackState) -> Result<Genesis> {
         const STEP: &str = "bootstrap the cluster";
-        self.batch.begin_founding_by(self.job, reached)?;
+        self.batch.record_founder(self.job, state)?;
+
         let mut init = self.spec.join.as_ref().map(|join| join.init.clone()).unwrap_or_default();
         init.insert("name".to_owned(), json!(name));
-        init.insert("found".to_owned(), json!(self.batch.found_request(true)));
+        init.insert("found".to_owned(), json!(self.batch.cluster_to_create(true)));
         let mut command = self.spec.layout.agent_command("init", self.needs_sudo);
         command.stdin = Value::Object(init).to_string().into_bytes();
+
         let output = self.host.run(command).await.context(STEP)?;
-        let reply: Option<InitResponse> = serde_json::from_slice(&output.stdout).ok();
-        let genesis = reply.and_then(|reply| reply.genesis);
+        let response: Option<InitResponse> = serde_json::from_slice(&output.stdout).ok();
+        let genesis = response.and_then(|response| response.genesis);
         genesis.ok_or_else(|| anyhow!(output.stderr_summary()).context(STEP))
     }
 
     /// Waits until the members see the machine, and helps it to reach them.
     async fn wait_until_seen(
         &self,
-        reply: &InitResponse,
+        response: &InitResponse,
         bootstrap: &BootstrapInfo,
-        reached: &mut RollbackState,
+        state: &mut RollbackState,
     ) -> Result<()> {
-        let client = if reached.founds {
+        let client = if state.is_founder {
             let location =
                 AgentLocation::Host { host: Arc::clone(self.host), sudo: self.needs_sudo };
             let opened = open_agent(location).await;
@@ -401,17 +456,18 @@ impl Newcomer<'_> {
         } else {
             None
         };
-        reached.slot = None;
-        let founds = client.is_some();
-        let joined = async {
-            self.batch.joined(self.job, reply.node_id, client, reached).await?;
-            self.relay().wait_for_document(reply.node_id).await
+
+        state.guard = None;
+        let is_founder = client.is_some();
+        let finish_join = async {
+            self.batch.finish_join(self.job, response.node_id, client, state).await?;
+            self.relay().wait_for_document(response.node_id).await
         };
         tokio::select! {
-            seen = joined => seen,
-            () = self.introduce(reply, bootstrap), if !founds => Ok(()),
-            () = self.relay().keep(reply.node_id), if !founds => Ok(()),
-            failure = out_of_reach(self.host.as_ref()) => Err(failure),
+            seen = finish_join => seen,
+            () = self.send_newer_peers(response, bootstrap), if !is_founder => Ok(()),
+            () = self.relay().relay_if_needed(response.node_id), if !is_founder => Ok(()),
+            failure = wait_until_unreachable(self.host.as_ref()) => Err(failure),
         }
     }
 }
@@ -421,92 +477,105 @@ fn peers_of(bootstrap: &BootstrapInfo) -> BTreeSet<NodeId> {
 }
 
 impl BatchContext {
-    /// Evicts a machine whose provisioning failed. Returns true if it was evicted.
-    pub(super) async fn withdraw(&self, entry: &Membership, founds: bool) -> bool {
-        if founds || entry.was_member {
+    /// Evicts a machine whose provisioning has failed, unless it is the founder or was a member before. Returns
+    /// whether it was evicted.
+    pub(super) async fn withdraw(&self, membership: &Membership, is_founder: bool) -> bool {
+        if is_founder || membership.was_member {
             return false;
         }
         match self.gate.client() {
-            Some(client) => evict_member(&client, entry.node).await.is_ok(),
+            Some(client) => evict_member(&client, membership.node).await.is_ok(),
             None => false,
         }
     }
 }
 
-/// A machine that joins with a new key.
-pub(super) struct NewKey<'a> {
+/// A machine that joins with a key that belongs to no current member.
+pub(super) struct RekeyedMachine<'a> {
     pub(super) node: NodeId,
     pub(super) name: &'a Name,
     pub(super) request_id: RequestId,
     pub(super) host_keys: &'a [String],
 }
 
-/// The member that the machine was before it lost its key, as after `raptor clean` or a new installation.
-/// Nobody has that key any more. Copies of a disk share their host keys, so these only count together with
-/// the name, and only for members that are off.
+/// Returns the member that the machine was before it lost its key, for example through `raptor clean` or a
+/// reinstallation.
+///
+/// Nobody has the old key any more, so only members that are down are considered. Copies of a disk share their
+/// SSH host keys, so a matching host key counts only together with a matching name.
 fn former_member<'m>(
     members: &'m [Member],
     known: &MachineRecords,
-    machine: &NewKey<'_>,
+    machine: &RekeyedMachine<'_>,
 ) -> Option<&'m Member> {
-    let is_off = |member: &&Member| {
+    let is_down = |member: &&Member| {
         member.id != machine.node && !matches!(member.status, Status::Alive | Status::Suspect)
     };
-    let is_it = |member: &&Member| {
+    let is_same_machine = |member: &&Member| {
         known.iter().filter(|(_, record)| record.node == Some(member.id)).any(|(id, record)| {
             let keys = match &record.access {
                 Some(MachineAccess::Ssh { host_keys, .. }) => host_keys.as_slice(),
                 _ => &[],
             };
-            let shows_its_key = keys.iter().any(|key| machine.host_keys.contains(key));
+            let has_recorded_host_key = keys.iter().any(|key| machine.host_keys.contains(key));
             // The login to a recorded machine only accepts its recorded keys.
-            *id == machine.request_id || (shows_its_key && member.name == *machine.name)
+            *id == machine.request_id || (has_recorded_host_key && member.name == *machine.name)
         })
     };
-    members.iter().filter(is_off).find(is_it)
+    members.iter().filter(is_down).find(is_same_machine)
 }
 
-impl NewKey<'_> {
-    /// The name for the machine: the one that it had before. If its old key is still a member, that member is
-    /// evicted.
+impl RekeyedMachine<'_> {
+    /// Returns the name that the machine had in the cluster before, unless the user chose a name or the machine
+    /// is new. If its old key is still a member, that member is evicted.
     pub(super) async fn former_name(&self, client: &ApiClient, job: &MachineToAdd) -> Result<Name> {
         if job.origin == MachineSource::Created {
             return Ok(self.name.clone());
         }
+
         let members = client.members().await.context("join the cluster")?;
         let known = client.machines().await.context("join the cluster")?;
         let former = former_member(&members, &known, self);
         if let Some(former) = former {
             client.force_evict(&former.id.to_string()).await.context("join the cluster")?;
         }
-        // An evicted machine may still have its key.
-        let evicted = || known.values().find(|record| record.node == Some(self.node));
-        let name = former.map(|former| &former.name).or_else(|| Some(&evicted()?.name));
-        Ok(name.filter(|_| !job.is_named).unwrap_or(self.name).clone())
+        if job.is_named {
+            return Ok(self.name.clone());
+        }
+        if let Some(former) = former {
+            return Ok(former.name.clone());
+        }
+
+        // An evicted machine may still have its key, and a record under that key.
+        let record = known.values().find(|record| record.node == Some(self.node));
+        Ok(record.map_or(self.name, |record| &record.name).clone())
     }
 }
 
-/// Returns true if the member `node` runs on `host`. It creates a folder on the host and asks the member
-/// whether it sees it. `None` if the member does not answer.
-pub(super) async fn is_here(
+/// Returns whether the member `node` runs on `host`, or `None` if that could not be tested.
+///
+/// The test creates a directory on the host, and asks the member whether it sees that directory.
+pub(super) async fn runs_on_host(
     host: &dyn Host,
     needs_sudo: bool,
     client: &ApiClient,
     node: NodeId,
 ) -> Option<bool> {
     let random = clock::random::<8>().ok()?;
-    let mark = format!("{}/here-{}", InstallPaths::default().home(), HEXLOWER.encode(&random));
+    let marker = format!("{}/here-{}", InstallPaths::default().home(), HEXLOWER.encode(&random));
     let run = async |program: &str| {
-        let mut command = Command::new([program, mark.as_str()]);
+        let mut command = Command::new([program, marker.as_str()]);
         command.sudo = needs_sudo;
         host.run(command).await.is_ok_and(|output| output.status == 0)
     };
+
     if !run("mkdir").await {
         return None;
     }
-    let test = ["test", "-d", mark.as_str()].map(str::to_owned).to_vec();
+    let test = ["test", "-d", marker.as_str()].map(str::to_owned).to_vec();
     let seen = client.run(node, test).await;
     run("rmdir").await;
+
     match seen {
         Ok(Some(0)) => Some(true),
         Ok(Some(1)) => Some(false),
@@ -514,27 +583,28 @@ pub(super) async fn is_here(
     }
 }
 
-/// Time that the members have to see the machine through UDP. Less than half of what they have in total.
+/// How long the members may take to see a machine through UDP before a relay is opened. This is less than half
+/// of the total timeout for joining.
 const UDP_TIMEOUT: Duration = Duration::from_secs(10);
 
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A machine that may need a relay.
+/// A joining machine whose mesh traffic may have to be relayed through SSH, because UDP is blocked.
 pub(super) struct RelayCandidate<'a> {
     pub(super) batch: &'a BatchContext,
     pub(super) job: &'a MachineToAdd,
     pub(super) host: &'a Arc<dyn Host>,
     pub(super) needs_sudo: bool,
-    /// Set when the relay is open.
+    /// Whether the relay has been opened.
     pub(super) is_open: &'a AtomicBool,
 }
 
 impl RelayCandidate<'_> {
     /// Opens a relay between the machine's agent `node` and a member if they do not connect through UDP in
-    /// time. Does not return: the caller drops it when the members see the machine.
+    /// time. Never returns: the caller drops the future when the members see the machine.
     ///
-    /// Machines that a driver creates get none: there the driver explains what blocks UDP.
-    pub(super) async fn keep(self, node: NodeId) {
+    /// Machines that a driver creates get no relay, because their driver explains what blocks UDP.
+    pub(super) async fn relay_if_needed(self, node: NodeId) {
         let mut idle_since = Instant::now();
         while idle_since.elapsed() < UDP_TIMEOUT {
             tokio::time::sleep(IDLE_INTERVAL).await;
@@ -542,30 +612,34 @@ impl RelayCandidate<'_> {
                 idle_since = Instant::now();
             }
         }
+
         if let MachineSource::ExistingHost { .. } = &self.job.origin
             && let Some(client) = self.batch.gate.client()
         {
-            let (progress, title) = (self.batch.executor.progress(), self.job.title());
+            let progress = self.batch.executor.progress();
+            let title = self.job.title();
             progress.stage(&title, "UDP seems to be blocked; linking it to a member through SSH");
-            if let Err(error) = self.carry(&client, node).await {
+            if let Err(error) = self.run_relay(&client, node).await {
                 progress.stage(&title, &format!("no link through SSH: {error}"));
             }
         }
         std::future::pending::<()>().await;
     }
 
-    async fn carry(&self, client: &ApiClient, node: NodeId) -> Result<()> {
+    /// Copies mesh traffic between the agent `node` and the member behind `client` until the relay closes.
+    async fn run_relay(&self, client: &ApiClient, node: NodeId) -> Result<()> {
         let location = AgentLocation::Host { host: Arc::clone(self.host), sudo: self.needs_sudo };
         let own = open_agent(location).await?;
-        let mut near = client.upgrade(&OpenRelay { node }).await?;
-        let mut far = own.upgrade(&OpenRelay { node: client.status().await?.node }).await?;
+        let mut member_stream = client.upgrade(&OpenRelay { node }).await?;
+        let mut machine_stream =
+            own.upgrade(&OpenRelay { node: client.status().await?.node }).await?;
         self.is_open.store(true, Ordering::Relaxed);
-        tokio::io::copy_bidirectional(&mut near, &mut far).await?;
+        tokio::io::copy_bidirectional(&mut member_stream, &mut machine_stream).await?;
         Ok(())
     }
 
-    /// If the relay is open, waits until the machine has the cluster's document through it. Afterwards
-    /// nothing reaches the machine, and it could answer no command.
+    /// Waits until the machine has received the cluster's document, if the relay is open. Once the relay
+    /// closes, the machine is cut off, and without the document it could not serve any command.
     pub(super) async fn wait_for_document(&self, node: NodeId) -> Result<()> {
         if !self.is_open.load(Ordering::Relaxed) {
             return Ok(());
@@ -578,7 +652,7 @@ impl RelayCandidate<'_> {
         wait_until_alive(&own, node).await
     }
 
-    /// What the user must do so that the machine stays connected.
+    /// Returns what the user must do to keep a relayed machine connected, or `None` if no relay was needed.
     pub(super) fn advice(&self) -> Option<String> {
         let MachineSource::ExistingHost { destination, via } = &self.job.origin else {
             return None;
@@ -590,7 +664,9 @@ impl RelayCandidate<'_> {
         if let Some(key) = &self.batch.executor.settings().identity_file {
             words.extend(["-i".to_owned(), key.display().to_string()]);
         }
-        words.extend(via.iter().flat_map(|via| ["--via".to_owned(), via.to_string()]));
+        if let Some(via) = via {
+            words.extend(["--via".to_owned(), via.to_string()]);
+        }
         words.push(destination.to_string());
         let port = self.batch.executor.config().mesh.listen.port();
         Some(format!(
@@ -641,7 +717,7 @@ mod tests {
         let name = "c".parse().unwrap();
         let host_keys = ["ssh-ed25519 c".to_owned()];
         let find = |status, number, name: &Name, host_keys: &[String]| {
-            let machine = NewKey { node: node(2), name, request_id: id(number), host_keys };
+            let machine = RekeyedMachine { node: node(2), name, request_id: id(number), host_keys };
             former_member(&[member(1, "c", status)], &known, &machine).map(|member| member.id)
         };
         assert_eq!(find(Status::Left, 1, &name, &[]), Some(node(1)));

@@ -1,6 +1,8 @@
-//! What becomes of the requests of machines that failed. A request whose machine certainly does not exist is
-//! withdrawn. Any other is marked for removal: it holds up no rule, and its machine can still be found.
-//! A command that is killed can do neither, so rules count its requests only while it renews them.
+//! Cleans up the machine requests of a batch whose machines could not be created.
+//!
+//! If the machine certainly does not exist, its request is withdrawn. Otherwise the request is marked for
+//! removal: it then blocks no rule, and its machine can still be found. A command that is killed can do
+//! neither, so rules count a command's requests only while the command renews them.
 
 use std::time::Duration;
 
@@ -17,24 +19,30 @@ use crate::executor::{MachineExecutor, PendingCluster};
 use crate::provision::{Leftover, Rollback};
 use crate::ssh::{Command, Host, InstallPaths};
 
-const REASON: &str = "it could not be created";
+const REMOVAL_REASON: &str = "it could not be created";
 
-/// Together well below the 30 s for which rules count a request.
+/// How often open machine requests are renewed. Together with [`RENEW_TIMEOUT`], this stays well below the 30 s
+/// for which rules count a request.
 const RENEW_INTERVAL: Duration = Duration::from_secs(15);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Lines of a log that are shown before its machine is destroyed.
+/// How many lines of a machine's log are saved for the user before the machine is destroyed.
 const LOG_LINES: usize = 12;
 
-/// The machine may be the reason of the failure, so its log is not awaited for long.
+/// The timeout for reading a failed machine's log. It is short, because the machine may be unresponsive.
 pub(super) const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl MachineExecutor {
-    /// Asks each driver of `jobs` whether it can create machines. Call it before anything is recorded.
+    /// Checks that each driver of `jobs` can create machines. Call this before any request is recorded.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a driver cannot be opened or its check fails, for example because Docker is not running.
     pub async fn check_drivers(&self, jobs: &[MachineToAdd]) -> Result<()> {
-        for (name, driver) in self.computes(jobs)? {
-            // It needs nothing but the home.
-            if self.config().compute_types.get(&name).is_some_and(|it| it.driver == LOCAL_DRIVER) {
+        for (name, driver) in self.drivers(jobs)? {
+            // The local driver needs nothing but the home directory.
+            let compute_type = self.config().compute_types.get(&name);
+            if compute_type.is_some_and(|compute_type| compute_type.driver == LOCAL_DRIVER) {
                 continue;
             }
             driver.check().await.with_context(|| format!("cannot create {name} machines"))?;
@@ -42,31 +50,33 @@ impl MachineExecutor {
         Ok(())
     }
 
-    /// Updates the requests in this home after a batch that founded no cluster. Returns true if none is left
-    /// that a later command needs.
-    pub(super) fn settle_pending(&self, outcomes: &mut [MachineOutcome]) -> bool {
-        let is_over = outcomes.iter().all(|outcome| {
+    /// Updates the pending cluster's machine requests after a batch that bootstrapped no cluster. Returns
+    /// whether nothing is left that a later command must find.
+    pub(super) fn record_pending_failures(&self, outcomes: &mut [MachineOutcome]) -> bool {
+        let are_all_rolled_back = outcomes.iter().all(|outcome| {
             outcome.failure.as_ref().is_some_and(|failure| failure.rollback.is_raptor_gone())
         });
         let Ok(Some(mut pending)) = PendingCluster::load(self.home(), self.cluster()) else {
-            return is_over;
+            return are_all_rolled_back;
         };
+
         for (request_id, rollback) in failed(outcomes) {
             if rollback.left.is_empty() {
                 pending.machines.remove(&request_id);
             } else if let Some(record) = pending.machines.get_mut(&request_id) {
-                record.lifecycle.removal = Some(mark());
+                record.lifecycle.removal = Some(removal_mark());
             }
         }
+
         if let Err(error) = pending.save(self.home()) {
             tracing::warn!(%error, "cannot update the machine requests");
         }
-        is_over && pending.machines.is_empty()
+        are_all_rolled_back && pending.machines.is_empty()
     }
 }
 
-/// Awaits `work`, and meanwhile renews those of the `requests` whose machines have not joined.
-pub(super) async fn renewing<T>(
+/// Awaits `work`, and meanwhile renews those `requests` whose machines have not joined yet.
+pub(super) async fn run_while_renewing<T>(
     gate: &BootstrapGate,
     requests: &MachineRecords,
     work: impl Future<Output = T>,
@@ -76,7 +86,9 @@ pub(super) async fn renewing<T>(
         if let Ok(done) = tokio::time::timeout(RENEW_INTERVAL, &mut work).await {
             return done;
         }
-        if let Some(client) = gate.client().filter(|_| !requests.is_empty()) {
+        if let Some(client) = gate.client()
+            && !requests.is_empty()
+        {
             let _ = tokio::time::timeout(RENEW_TIMEOUT, renew(&client, requests)).await;
         }
     }
@@ -88,21 +100,24 @@ async fn renew(client: &ApiClient, requests: &MachineRecords) -> Result<()> {
     if open.is_empty() {
         return Ok(());
     }
+
     let renewed = |id: &RequestId| fields::machine(*id).renewed_at().set(&wall_clock());
     let changes: Vec<_> = open.keys().map(renewed).collect();
     write(client, "machines are still being created", changes).await
 }
 
-/// Updates those of the `requests` in the document that failed.
-pub(super) async fn settle(
+/// Withdraws the request of each failed machine from the document, or marks it for removal if the machine may
+/// still exist. Adds the result to the machine's rollback report.
+pub(super) async fn record_failures(
     client: &ApiClient,
     requests: &MachineRecords,
     outcomes: &mut [MachineOutcome],
 ) {
     for (request_id, rollback) in failed(outcomes) {
         let Some(record) = requests.get(&request_id) else { continue };
-        let (name, is_gone) = (&record.name, rollback.left.is_empty());
-        let changes = changes(request_id, record, is_gone);
+        let name = &record.name;
+        let is_gone = rollback.left.is_empty();
+        let changes = failure_changes(request_id, record, is_gone);
         match write(client, &format!("machine {name} failed"), changes).await {
             Ok(()) if is_gone => rollback.undone.push("the machine request".to_owned()),
             Ok(()) => {}
@@ -111,20 +126,34 @@ pub(super) async fn settle(
     }
 }
 
+/// Returns the request id and the rollback report of each failed machine.
 fn failed(outcomes: &mut [MachineOutcome]) -> Vec<(RequestId, &mut Rollback)> {
-    let all = outcomes.iter_mut();
-    all.filter_map(|one| Some((one.request_id?, &mut one.failure.as_mut()?.rollback))).collect()
-}
-
-fn changes(request_id: RequestId, record: &MachineRecord, is_gone: bool) -> Vec<FieldChange> {
-    if is_gone {
-        return tombstone_changes(request_id, &record.tombstone(wall_clock(), REASON, true));
+    let mut failed = Vec::new();
+    for outcome in outcomes {
+        if let (Some(request_id), Some(failure)) = (outcome.request_id, &mut outcome.failure) {
+            failed.push((request_id, &mut failure.rollback));
+        }
     }
-    vec![fields::machine(request_id).removal().set(&mark())]
+    failed
 }
 
-fn mark() -> RemovalMark {
-    RemovalMark { reason: REASON.to_owned(), at: wall_clock(), failed: true }
+/// Returns the document changes for a failed request: a tombstone if its machine is gone, or else a removal mark.
+fn failure_changes(
+    request_id: RequestId,
+    record: &MachineRecord,
+    is_gone: bool,
+) -> Vec<FieldChange> {
+    if is_gone {
+        return tombstone_changes(
+            request_id,
+            &record.tombstone(wall_clock(), REMOVAL_REASON, true),
+        );
+    }
+    vec![fields::machine(request_id).removal().set(&removal_mark())]
+}
+
+fn removal_mark() -> RemovalMark {
+    RemovalMark { reason: REMOVAL_REASON.to_owned(), at: wall_clock(), failed: true }
 }
 
 pub(super) fn last_lines(log: &str) -> Vec<String> {
@@ -132,10 +161,12 @@ pub(super) fn last_lines(log: &str) -> Vec<String> {
     log.lines().skip(skipped).map(str::to_owned).collect()
 }
 
-/// The end of the agent's log, or of the provisioning log if no agent has run.
+/// Returns the last lines of the agent's log on `host`, or of the provisioning log if no agent has run. The
+/// list is empty if the log cannot be read in time.
 pub(super) async fn log_end_on(host: &dyn Host, needs_sudo: bool) -> Vec<String> {
-    let layout = InstallPaths::default();
-    let (agent, provisioning) = (format!("{}/agent/agent.log", layout.home()), layout.log());
+    let paths = InstallPaths::default();
+    let agent = format!("{}/agent/agent.log", paths.home());
+    let provisioning = paths.log();
     let script = r#"tail -c 8192 "$1" || tail -c 8192 "$2""#;
     let mut command =
         Command::new(["sh", "-c", script, "sh", agent.as_str(), provisioning.as_str()]);
@@ -159,9 +190,9 @@ mod tests {
             "created_at": "2026-11-21T07:30:00Z",
         }))
         .unwrap();
-        let withdrawn = changes(request_id, &record, true);
+        let withdrawn = failure_changes(request_id, &record, true);
         assert!(matches!(withdrawn.last(), Some(FieldChange::Unset { .. })), "{withdrawn:?}");
-        let marked = changes(request_id, &record, false);
+        let marked = failure_changes(request_id, &record, false);
         let [FieldChange::Set { path, .. }] = marked.as_slice() else { panic!("{marked:?}") };
         assert_eq!(path.to_string(), format!("machines.{request_id}.removal"));
     }

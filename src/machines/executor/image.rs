@@ -1,8 +1,9 @@
 //! Creates an image of a provisioned machine without its identity. Machines created from the image need no
 //! further provisioning.
 //!
-//! The machine is temporary. It has a record file in the home, written before it is requested. The command
-//! keeps the file locked, so an unlocked file belongs to a killed command.
+//! The image is taken from a temporary machine. Before that machine is requested, a cleanup record is written
+//! to the home directory. The command keeps the record locked, so an unlocked record belongs to a killed
+//! command.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::compute::Driver;
 use crate::config::Home;
 use crate::executor::destroy::{DestroyResult, destroy_instance};
-use crate::executor::programs::Programs;
+use crate::executor::programs::BinaryFinder;
 use crate::executor::ssh_ready::{LoginRetry, log_in};
 use crate::executor::{Interrupted, MachineExecutor, WithHint};
 use crate::needs::rights_for;
@@ -29,9 +30,9 @@ use crate::provision::install::release_name;
 use crate::provision::{ProvisionRun, ProvisionSpec, RaptorBinary, Requirements};
 use crate::ssh::{FileContent, Host, InstallPaths, Script, Upload};
 
-/// Removes everything that identifies the machine. Its keys and authorized keys are created again at the next
-/// boot.
-const BLANK: &str = "set -eu
+/// A shell script that removes everything that identifies a machine. The host keys and the authorized keys are
+/// created again at the next boot.
+const REMOVE_IDENTITY_SCRIPT: &str = "set -eu
 rm -rf /etc/ssh/ssh_host_* /root/.ssh/authorized_keys /var/lib/raptor-machine /var/lib/raptor/agent \\
     /var/lib/raptor/provision.lock /var/log/raptor /var/lib/apt/lists/* /var/cache/apt/archives/*.deb \\
     /etc/docker/key.json /run/raptor-*.pid
@@ -41,9 +42,15 @@ if [ -e /etc/machine-id ]; then : >/etc/machine-id; fi
 const STEP: &str = "create an image";
 
 impl MachineExecutor {
-    /// Creates a temporary machine of `compute_type`, provisions it as `server_type`, saves it as the image
-    /// `image` and destroys it, also after a failure. It first destroys temporary machines that a killed
-    /// command left.
+    /// Creates a temporary machine of `compute_type`, provisions it as `server_type`, and saves it as `image`.
+    ///
+    /// The temporary machine is destroyed even after a failure. Temporary machines of killed commands are
+    /// destroyed first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the compute type does not support images, if creating, provisioning or destroying a machine
+    /// fails, or if the user interrupts.
     pub async fn create_image(
         &self,
         compute_type: &str,
@@ -62,8 +69,9 @@ impl MachineExecutor {
             ends_at: None,
             needs: rights_for(compute.as_ref(), self.config(), self.modules(), server_type).await?,
         };
+
         self.destroy_leftovers().await?;
-        let temporary = TemporaryMachine::note(self.home(), compute_type, spec.request_id)?;
+        let temporary = TemporaryMachine::record(self.home(), compute_type, spec.request_id)?;
         let creation =
             self.create_image_machine(compute.as_ref(), &spec, server_type, image, client);
         let result = tokio::select! {
@@ -71,6 +79,7 @@ impl MachineExecutor {
             () = self.interrupted() => Err(anyhow!(Interrupted).context(STEP)),
             result = Box::pin(creation) => result,
         };
+
         let destroyed = self.destroy_temporary(compute_type, spec.request_id).await;
         if destroyed.is_ok() {
             temporary.forget();
@@ -86,11 +95,13 @@ impl MachineExecutor {
         image: &str,
         client: Option<&ApiClient>,
     ) -> Result<()> {
-        let (progress, name) = (self.progress(), spec.name.as_str());
+        let progress = self.progress();
+        let name = spec.name.as_str();
         let modules = self.module_inputs(server_type)?;
         progress.stage(name, &format!("creating machine ({})", compute.name()));
         let machine = compute.create(spec).await.context("create the machine")?;
-        let host = self.save_image(&machine).await?;
+        let host = self.log_in_to_temporary(&machine).await?;
+
         let provision_spec = ProvisionSpec {
             layout: InstallPaths::default(),
             requirements: Requirements {
@@ -107,41 +118,47 @@ impl MachineExecutor {
             modules,
             join: None,
         };
+
         // After a failure the machine is destroyed, so there is no need to roll back.
         let mut run = ProvisionRun::begin(host.as_ref(), &provision_spec, progress).await?;
-        let programs = Programs::default();
+        let programs = BinaryFinder::default();
         let program = programs.find(self, client, name, run.architecture()).await?;
         if let Err(mut error) = run.install(None).await {
             // The log is destroyed with the machine.
             error.log_path = None;
             return Err(error.into());
         }
+
         progress.stage(name, "copying raptor");
-        self.copy_program(host.as_ref(), program).await?;
+        self.upload_binary(host.as_ref(), program).await?;
+
         progress.stage(name, "removing its identity");
-        let output = host.script(Script::new("blank", BLANK)).await;
+        let output = host.script(Script::new("blank", REMOVE_IDENTITY_SCRIPT)).await;
         let output = output.context("remove its identity")?;
         if output.status != 0 {
             return Err(anyhow!(output.stderr_summary()).context("remove its identity"));
         }
+
         progress.stage(name, "creating the image");
         let created = compute.create_image(&machine, image).await.context("create the image")?;
         if created {
             progress.done(name, "image created");
             return Ok(());
         }
-        let what = format!("the compute type {} does not support images", compute.name());
-        Err(anyhow!(what)
+
+        let message = format!("the compute type {} does not support images", compute.name());
+        Err(anyhow!(message)
             .context(STEP)
             .with_hint("choose a Docker compute type with --compute-type"))
     }
 
-    async fn save_image(&self, machine: &Machine) -> Result<Arc<dyn Host>> {
+    /// Logs in to the temporary machine from which an image is taken.
+    async fn log_in_to_temporary(&self, machine: &Machine) -> Result<Arc<dyn Host>> {
         let Some(MachineAccess::Ssh { destination, identity_file, host_keys, .. }) =
             &machine.access
         else {
-            let what = "machines of this compute type have no SSH access";
-            return Err(anyhow!(what)
+            let message = "machines of this compute type have no SSH access";
+            return Err(anyhow!(message)
                 .context(STEP)
                 .with_hint("choose a Docker compute type with --compute-type"));
         };
@@ -152,12 +169,13 @@ impl MachineExecutor {
             identity_file.clone(),
             host_keys.clone(),
         );
-        let (retry, progress) = (LoginRetry::with_new(Duration::ZERO), self.progress().as_ref());
-        Ok(Arc::new(log_in(target, retry, progress, None).await?))
+        let retry = LoginRetry::with_new(Duration::ZERO);
+        Ok(Arc::new(log_in(target, retry, self.progress().as_ref(), None).await?))
     }
 
-    /// Copies raptor's program to the path where provisioning looks first.
-    async fn copy_program(&self, host: &dyn Host, program: RaptorBinary) -> Result<()> {
+    /// Uploads the raptor binary to its release directory, so that adding a machine from the image needs no
+    /// upload.
+    async fn upload_binary(&self, host: &dyn Host, program: RaptorBinary) -> Result<()> {
         let release = release_name(&program.version, &program.sha256);
         let upload = Upload {
             source: FileContent::File(program.path),
@@ -173,13 +191,14 @@ impl MachineExecutor {
     }
 }
 
-const SIZE_MAX: u64 = 64 * 1024;
+const RECORD_BYTES_MAX: u64 = 64 * 1024;
 
-/// Limit of record files that are read at once.
-const NOTES_MAX: usize = 256;
+/// The maximum number of cleanup records that are read at once.
+const RECORDS_MAX: usize = 256;
 
 const DESTROY_STEP: &str = "destroy what a killed command left";
 
+/// The content of the file that identifies a temporary machine, so that a later command can destroy it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct CleanupRecord {
     version: u32,
@@ -187,7 +206,8 @@ struct CleanupRecord {
     request_id: RequestId,
 }
 
-/// A locked record file. If it is dropped without [`TemporaryMachine::forget`], the next command cleans up.
+/// The locked cleanup record of a temporary machine. If it is dropped without [`TemporaryMachine::forget`], the
+/// next command destroys the machine.
 #[derive(Debug)]
 pub(super) struct TemporaryMachine {
     path: PathBuf,
@@ -196,33 +216,35 @@ pub(super) struct TemporaryMachine {
 
 impl TemporaryMachine {
     /// Records a machine before it is requested. The file is locked before it gets its final name.
-    pub(super) fn note(home: &Home, compute_type: &str, request_id: RequestId) -> Result<Self> {
+    pub(super) fn record(home: &Home, compute_type: &str, request_id: RequestId) -> Result<Self> {
         const STEP: &str = "record the machine request";
-        let note = CleanupRecord { version: 1, compute_type: compute_type.to_owned(), request_id };
+        let record =
+            CleanupRecord { version: 1, compute_type: compute_type.to_owned(), request_id };
         let path = home.temporary_machine_file(request_id);
-        let text = serde_json::to_vec_pretty(&note).context(STEP)?;
+        let text = serde_json::to_vec_pretty(&record).context(STEP)?;
         create_folder(&home.temporary_machines_folder()).context(STEP)?;
-        let begun = path.with_extension("new");
-        let kept = || -> io::Result<File> {
+
+        let temporary_path = path.with_extension("new");
+        let write_locked = || -> io::Result<File> {
             let mut file = OpenOptions::new()
                 .create(true)
                 .write(true)
                 .truncate(true)
                 .mode(0o600)
-                .open(&begun)?;
+                .open(&temporary_path)?;
             file.lock()?;
             file.write_all(&text)?;
             file.sync_all()?;
-            fs::rename(&begun, &path)?;
+            fs::rename(&temporary_path, &path)?;
             Ok(file)
         };
-        let lock = kept().context(STEP)?;
+        let lock = write_locked().context(STEP)?;
         Ok(Self { path, lock })
     }
 
-    /// The machine is destroyed, so its file is deleted.
+    /// Deletes the cleanup record. Call this after the machine has been destroyed.
     pub(super) fn forget(self) {
-        // A leftover file is harmless: it leads to no machine.
+        // A leftover record is harmless, because its machine no longer exists.
         let _left = fs::remove_file(&self.path);
     }
 }
@@ -234,46 +256,52 @@ impl Drop for TemporaryMachine {
     }
 }
 
-/// The records of killed commands.
-fn left(folder: &Path) -> Vec<(CleanupRecord, TemporaryMachine)> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+/// Locks and returns the cleanup records in `directory` that killed commands have left behind.
+fn abandoned_records(directory: &Path) -> Vec<(CleanupRecord, TemporaryMachine)> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let paths = entries
         .map(|entry| entry.path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "json"));
-    paths.take(NOTES_MAX).filter_map(held).collect()
+    paths.take(RECORDS_MAX).filter_map(try_lock_record).collect()
 }
 
-/// Locks and reads a record. `None` if another command has the lock or the file is not valid.
-fn held(path: PathBuf) -> Option<(CleanupRecord, TemporaryMachine)> {
+/// Locks and reads a cleanup record. Returns `None` if another command holds the lock, or if the file is
+/// invalid.
+fn try_lock_record(path: PathBuf) -> Option<(CleanupRecord, TemporaryMachine)> {
     let lock = File::open(&path).ok()?;
     lock.try_lock().ok()?;
-    let note = serde_json::from_slice(&read_bounded(&path, SIZE_MAX).ok()?).ok()?;
-    Some((note, TemporaryMachine { path, lock }))
+    let record = serde_json::from_slice(&read_bounded(&path, RECORD_BYTES_MAX).ok()?).ok()?;
+    Some((record, TemporaryMachine { path, lock }))
 }
 
 impl MachineExecutor {
     /// Counts the temporary machines of killed commands that may still exist.
     pub fn count_leftovers(&self) -> usize {
-        left(&self.home().temporary_machines_folder()).len()
+        abandoned_records(&self.home().temporary_machines_folder()).len()
     }
 
-    /// Destroys the temporary machines of killed commands and returns their number. All are tried; the
-    /// records of those that could not be destroyed stay.
+    /// Destroys the temporary machines of killed commands, and returns their number.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error of a driver, after trying all machines. The records of the remaining machines
+    /// are kept.
     pub async fn destroy_leftovers(&self) -> Result<usize> {
-        let (mut count, mut first) = (0, None);
-        for (note, temporary) in left(&self.home().temporary_machines_folder()) {
-            match self.destroy_temporary(&note.compute_type, note.request_id).await {
-                Ok(was_there) => {
-                    count += usize::from(was_there);
+        let mut count = 0;
+        let mut first_error = None;
+        for (record, temporary) in abandoned_records(&self.home().temporary_machines_folder()) {
+            match self.destroy_temporary(&record.compute_type, record.request_id).await {
+                Ok(existed) => {
+                    count += usize::from(existed);
                     temporary.forget();
                 }
-                Err(failure) => _ = first.get_or_insert(failure),
+                Err(failure) => _ = first_error.get_or_insert(failure),
             }
         }
-        first.map_or(Ok(count), Err)
+        first_error.map_or(Ok(count), Err)
     }
 
-    /// Destroys the machine of a request. Returns false if there was none.
+    /// Destroys the temporary machine of a request. Returns `false` if there was none.
     pub(super) async fn destroy_temporary(
         &self,
         compute_type: &str,
@@ -291,20 +319,21 @@ mod tests {
 
     #[test]
     fn cleanup_record_in_use_is_not_reported_as_left_over() {
-        let folder = tempfile::tempdir().unwrap();
-        let home = Home::new(folder.path());
-        assert!(left(&home.temporary_machines_folder()).is_empty());
-        let (one, two) = (RequestId::from_bytes([1; 10]), RequestId::from_bytes([2; 10]));
-        let held = TemporaryMachine::note(&home, "docker", one).unwrap();
-        drop(TemporaryMachine::note(&home, "docker", two).unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let home = Home::new(directory.path());
+        assert!(abandoned_records(&home.temporary_machines_folder()).is_empty());
+        let one = RequestId::from_bytes([1; 10]);
+        let two = RequestId::from_bytes([2; 10]);
+        let in_use = TemporaryMachine::record(&home, "docker", one).unwrap();
+        drop(TemporaryMachine::record(&home, "docker", two).unwrap());
         fs::write(home.temporary_machines_folder().join("torn.json"), "{").unwrap();
-        let found = left(&home.temporary_machines_folder());
-        assert_eq!(found.iter().map(|(note, _)| note.request_id).collect::<Vec<_>>(), [two]);
+        let found = abandoned_records(&home.temporary_machines_folder());
+        assert_eq!(found.iter().map(|(record, _)| record.request_id).collect::<Vec<_>>(), [two]);
         for (_, temporary) in found {
             temporary.forget();
         }
-        assert!(left(&home.temporary_machines_folder()).is_empty());
-        drop(held);
-        assert_eq!(left(&home.temporary_machines_folder()).len(), 1);
+        assert!(abandoned_records(&home.temporary_machines_folder()).is_empty());
+        drop(in_use);
+        assert_eq!(abandoned_records(&home.temporary_machines_folder()).len(), 1);
     }
 }

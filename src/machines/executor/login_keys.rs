@@ -1,12 +1,12 @@
-//! The SSH keys of new machines: those that may log in, and the host key.
+//! Manages the SSH keys of new machines: the keys that may log in, and the host key.
 //!
-//! The cluster has one login key of its own. Each member, and each computer that runs `raptor spawn`, also
-//! writes its public key into the document, so that any of them can finish the work on a machine. Secret keys
-//! never leave their computer.
+//! The cluster has one login key of its own. Each member, and each host that runs `raptor spawn`, also writes
+//! its public key to the document, so that any of them can finish the work on a machine. Their private keys
+//! never leave their hosts.
 //!
-//! The first host key of a rented machine comes through its user data, so that the first connection can be
-//! strict. The provider stores user data, and every process on the machine can read it. So the machine gets a
-//! new host key, which never leaves it, as soon as it is a member.
+//! The first host key of a cloud machine is passed in its user data, so that the first connection can be
+//! verified. But the provider stores user data, and every process on the machine can read it. So as soon as the
+//! machine is a member, it generates a new host key that never leaves it.
 
 use std::time::Duration;
 
@@ -25,15 +25,22 @@ use crate::executor::create::RollbackState;
 use crate::executor::ssh_ready::{LoginRetry, log_in};
 use crate::ssh::{Host, Script, SshTarget};
 
-/// The owner of a key is a member's id, or this with a digest of the key for a computer that is no member.
+/// The prefix of an SSH key's owner in the document if that owner is not a member. A digest of the key follows
+/// the prefix. A member's key is stored under its node id instead.
 pub const USER: &str = "user-";
 
 const KEYS_MAX: usize = 64;
 
 impl MachineExecutor {
-    /// Returns the public keys that may log in to a new machine of a compute type: this home's key, which is
-    /// created on first use, the cluster's key, and those in the document behind `client`. The list is empty
-    /// if the compute type does not use SSH.
+    /// Returns the public keys that may log in to a new machine of a compute type. The list is empty if the
+    /// compute type does not use raptor's SSH keys.
+    ///
+    /// It contains the key of this home directory, the cluster's key, and the keys in the document behind
+    /// `client`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key of this home directory cannot be created or read.
     pub async fn authorized_keys(
         &self,
         compute_type: &str,
@@ -44,60 +51,72 @@ impl MachineExecutor {
             Some(client) => client.document().await.unwrap_or_default(),
             None => Value::Null,
         };
-        let others = keys_of(&document).filter(|key| *key != own).take(KEYS_MAX);
+
+        let others = trusted_keys(&document).filter(|key| *key != own).take(KEYS_MAX);
         let others: Vec<String> = others.map(str::to_owned).collect();
-        let clusters = cluster_key::public_of(&document);
-        Ok(std::iter::once(own).chain(clusters).chain(others).collect())
+        let cluster_public_key = cluster_key::public_of(&document);
+        Ok(std::iter::once(own).chain(cluster_public_key).chain(others).collect())
     }
 
-    /// Writes this computer's public key for a compute type into the document, unless it is there. It also
-    /// creates the cluster's key if that is missing.
+    /// Writes this host's public SSH key to the document, unless it is there or the compute type does not use
+    /// it. Also creates the cluster's SSH key if a new one is due.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a key cannot be created, or if the document cannot be read or written.
     pub async fn publish_key(&self, compute_type: &str, client: &ApiClient) -> Result<()> {
         let Some(own) = self.own_key(compute_type).await? else { return Ok(()) };
         let document = client.document().await.context("publish raptor's SSH key")?;
         let cluster = cluster_key::renewal(&document, wall_clock());
         let mut changes: Vec<FieldChange> =
             cluster.context("create the cluster's SSH key")?.into_iter().collect();
-        if keys_of(&document).all(|key| key != own) {
-            let holder = self.settings().member.map_or_else(|| user(&own), |node| node.to_string());
-            changes.push(fields::ssh_key(&holder).set(&own));
-            // Who can write this is trusted again.
-            changes.push(fields::revoked_ssh_key(&user(&own)).unset());
+
+        if trusted_keys(&document).all(|key| key != own) {
+            let owner = self
+                .settings()
+                .member
+                .map_or_else(|| user_key_owner(&own), |node| node.to_string());
+            changes.push(fields::ssh_key(&owner).set(&own));
+            // Whoever can write to the document is trusted again, so lift an earlier revocation.
+            changes.push(fields::revoked_ssh_key(&user_key_owner(&own)).unset());
         }
         if changes.is_empty() {
             return Ok(());
         }
+
         let note = "SSH keys for new machines".to_owned();
         client.write(&WriteRequest { note, changes }).await.context("publish raptor's SSH key")
     }
 }
 
-/// The changes that keep the key `line` of `owner` from new machines, and remove it from the others.
+/// Returns the document changes that revoke the public key `line` of `owner`. New machines no longer get the
+/// key, and existing machines remove it.
 pub fn revocation(owner: &str, line: &str) -> [FieldChange; 2] {
-    [fields::ssh_key(owner).unset(), fields::revoked_ssh_key(&user(line)).set(line)]
+    [fields::ssh_key(owner).unset(), fields::revoked_ssh_key(&user_key_owner(line)).set(line)]
 }
 
-fn user(key: &str) -> String {
+/// Returns the owner name for a key that belongs to no member: [`USER`] and the start of the key's SHA-256.
+fn user_key_owner(key: &str) -> String {
     let digest = sha2::Sha256::digest(key);
     format!("{USER}{}", data_encoding::HEXLOWER.encode(&digest[..8]))
 }
 
-/// The keys of current members and of computers that are not members. Malformed keys are skipped, because
-/// each key becomes a line of `authorized_keys`.
-fn keys_of(document: &Value) -> impl Iterator<Item = &str> {
+/// Returns the public SSH keys of current members and of users. Malformed keys are skipped, because each key
+/// becomes a line of `authorized_keys`.
+fn trusted_keys(document: &Value) -> impl Iterator<Item = &str> {
     let members = document.get("members");
-    let is_trusted = move |holder: &str| {
-        let member = members.and_then(|members| members.get(holder));
-        holder.starts_with(USER)
+    let is_trusted = move |owner: &str| {
+        let member = members.and_then(|members| members.get(owner));
+        owner.starts_with(USER)
             || member.is_some_and(|member| member.get("evicted") != Some(&Value::Bool(true)))
     };
     let keys = document.get(SSH_KEYS).and_then(Value::as_object).into_iter().flatten();
-    let keys = keys.filter(move |(holder, _)| is_trusted(holder));
+    let keys = keys.filter(move |(owner, _)| is_trusted(owner));
     keys.filter_map(|(_, key)| key.as_str().filter(|key| is_key(key)))
 }
 
-/// Creates a key beside the machine's current one and prints its public half.
-const MAKE: &str = "set -eu
+/// A shell script that generates a second SSH host key, and prints its public half.
+const GENERATE_HOST_KEY: &str = "set -eu
 umask 077
 cd /etc/ssh
 rm -f .raptor_host_key .raptor_host_key.pub
@@ -105,8 +124,9 @@ ssh-keygen -q -t ed25519 -N '' -C raptor -f .raptor_host_key
 cut -d ' ' -f 1,2 .raptor_host_key.pub
 ";
 
-/// Replaces the current key with the new one and makes sshd load it. Open sessions continue.
-const TAKE: &str = "set -eu
+/// A shell script that replaces the SSH host key with the generated one, and reloads sshd. Open sessions
+/// continue.
+const ACTIVATE_HOST_KEY: &str = "set -eu
 cd /etc/ssh
 chmod 0644 .raptor_host_key.pub
 mv -f .raptor_host_key ssh_host_ed25519_key
@@ -127,39 +147,42 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 const ROTATE_STEP: &str = "replace its SSH host key";
 
 impl BatchContext {
-    /// Gives a rented machine a new host key. The document lists both keys until the machine answers with the
-    /// new one, so an interruption locks nobody out.
+    /// Gives a cloud machine a new SSH host key. The document lists both keys until a login with the new key
+    /// has succeeded, so that an interruption locks nobody out.
     pub(super) async fn renew_host_key(
         &self,
         job: &MachineToAdd,
         host: &dyn Host,
         target: &SshTarget,
-        reached: &mut RollbackState,
+        state: &mut RollbackState,
     ) -> Result<()> {
         let needs_sudo = !target.destination.is_root();
-        let output = run(host, MAKE, needs_sudo).await?;
+        let output = run_script(host, GENERATE_HOST_KEY, needs_sudo).await?;
         let key = output.trim().to_owned();
         if !key.starts_with("ssh-ed25519 ") || key.contains('\n') {
             return Err(anyhow!("{key:?} is not a host key").context(ROTATE_STEP));
         }
+
         let both = target.host_keys.iter().cloned().chain([key.clone()]).collect();
-        self.note_host_keys(job, reached, both).await?;
-        run(host, TAKE, needs_sudo).await?;
+        self.record_host_keys(job, state, both).await?;
+        run_script(host, ACTIVATE_HOST_KEY, needs_sudo).await?;
+
         let mut renewed = target.clone();
         renewed.host_keys = vec![key.clone()];
         let progress = self.executor.progress().as_ref();
         log_in(renewed, LoginRetry::with_new(LOGIN_TIMEOUT), progress, None).await?;
-        self.note_host_keys(job, reached, vec![key]).await
+        self.record_host_keys(job, state, vec![key]).await
     }
 
-    async fn note_host_keys(
+    /// Replaces the SSH host keys in the machine's record and in `state`. Does nothing if there is no cluster.
+    async fn record_host_keys(
         &self,
         job: &MachineToAdd,
-        reached: &mut RollbackState,
+        state: &mut RollbackState,
         keys: Vec<String>,
     ) -> Result<()> {
         let (Some(MachineAccess::Ssh { host_keys, .. }), Some(client)) =
-            (&mut reached.access, self.gate.client())
+            (&mut state.access, self.gate.client())
         else {
             return Ok(());
         };
@@ -171,16 +194,19 @@ impl BatchContext {
     }
 }
 
-async fn run(host: &dyn Host, text: &str, sudo: bool) -> Result<String> {
+/// Runs one script of the host key rotation, and returns its standard output. A non-zero exit status is an
+/// error.
+async fn run_script(host: &dyn Host, text: &str, sudo: bool) -> Result<String> {
     let mut script = Script::new(ROTATE_STEP, text);
     script.sudo = sudo;
     let output = host.script(script).await;
     let output = output.context(ROTATE_STEP)?;
+
     if output.status == 0 {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let why = output.stderr_summary();
-    Err(anyhow!("status {}: {why}", output.status).context(ROTATE_STEP))
+    let stderr = output.stderr_summary();
+    Err(anyhow!("status {}: {stderr}", output.status).context(ROTATE_STEP))
 }
 
 #[cfg(test)]
@@ -195,23 +221,25 @@ mod tests {
 
     #[test]
     fn ssh_keys_of_evicted_members_and_malformed_keys_are_ignored() {
-        let (stays, went, never) = (key(1).node_id(), key(2).node_id(), key(3).node_id());
+        let current = key(1).node_id();
+        let evicted = key(2).node_id();
+        let stranger = key(3).node_id();
         let document = json!({
-            "members": {stays.to_string(): {}, went.to_string(): {"evicted": true}},
+            "members": {current.to_string(): {}, evicted.to_string(): {"evicted": true}},
             "ssh_keys": {
-                stays.to_string(): format!("{GOOD} 1"),
-                went.to_string(): format!("{GOOD} 2"),
-                never.to_string(): format!("{GOOD} 3"),
-                user(GOOD): GOOD,
+                current.to_string(): format!("{GOOD} 1"),
+                evicted.to_string(): format!("{GOOD} 2"),
+                stranger.to_string(): format!("{GOOD} 3"),
+                user_key_owner(GOOD): GOOD,
                 "user-a": format!("command=\"true\" {GOOD}"),
                 "user-b": format!("{GOOD}\n{GOOD}"),
                 "user-c": "ssh-ed25519 short",
                 "user-d": 7,
             },
         });
-        let mut found: Vec<&str> = keys_of(&document).collect();
+        let mut found: Vec<&str> = trusted_keys(&document).collect();
         found.sort_unstable();
         assert_eq!(found, [GOOD.to_owned(), format!("{GOOD} 1")]);
-        assert_eq!(keys_of(&Value::Null).count(), 0);
+        assert_eq!(trusted_keys(&Value::Null).count(), 0);
     }
 }

@@ -1,5 +1,7 @@
-//! Identifies a machine that is added: checks the key that it claims, and finds its record. Under another
-//! address it is still one machine, with one record. No I/O.
+//! Identifies a machine that is added: verifies the key that it claims, and finds its record. This module does
+//! no I/O.
+//!
+//! A machine that is added again under another address keeps its single record.
 
 use anyhow::{Result, anyhow};
 use raptor_api::{fields, member_overview};
@@ -12,22 +14,24 @@ use raptor_planner::machines::ADOPTED;
 use serde_json::Value;
 
 use crate::executor::WithHint;
-use crate::executor::batch::{MachineSource, MachineToAdd, request_changes};
+use crate::executor::batch::{MachineSource, MachineToAdd, record_change};
 use crate::provision::InitResponse;
 
-/// The machines in the document. Leaves out records that cannot be read.
+/// Returns the machine records in `document`, keyed by request id. Skips records that cannot be parsed.
 pub fn machines(document: &Value) -> MachineRecords {
     fields::machines().entries(document)
 }
 
-/// The destroyed machines in the document. Leaves out records that cannot be read.
+/// Returns the tombstones of destroyed machines in `document`, keyed by request id. Skips those that cannot be
+/// parsed.
 pub fn tombstones(document: &Value) -> Tombstones {
     fields::tombstones().entries(document)
 }
 
-/// The changes that record a machine that has joined. If it was requested before, only the new fields are
-/// written, so that concurrent changes by others survive. `known` are the records of the cluster: others
-/// that name the same member are merged into one.
+/// Returns the document changes that record a machine that has joined.
+///
+/// For a created machine only the new fields are written, so that concurrent changes survive. For an existing
+/// machine, all records in `known` that name the same member are merged into one.
 pub(super) fn joined_changes(
     job: &MachineToAdd,
     record: &MachineRecord,
@@ -42,14 +46,17 @@ pub(super) fn joined_changes(
             machine.access().set(&record.access),
         ];
     }
+
     let is_same = |id: RequestId, other: &MachineRecord| {
         id == job.request_id || (other.node.is_some() && other.node == record.node)
     };
     let same = || known.iter().filter(|(id, other)| is_same(**id, other));
-    // A driver finds its machine by the id of the request, and must be able to destroy it.
+
+    // Prefer the record of a created machine, because its driver needs that request id to destroy it.
     let created = same().find(|(_, other)| other.compute_type != ADOPTED);
     let kept = created.or_else(|| same().min_by_key(|(id, other)| (other.created_at, **id)));
     let kept_id = kept.map_or(job.request_id, |(id, _)| *id);
+
     let machine = fields::machine(kept_id);
     let mut changes = match (created, kept) {
         (Some(_), _) => vec![
@@ -61,31 +68,35 @@ pub(super) fn joined_changes(
         ],
         (None, Some((_, earlier))) => {
             let created_at = earlier.created_at;
-            vec![request_changes(kept_id, &MachineRecord { created_at, ..record.clone() })]
+            vec![record_change(kept_id, &MachineRecord { created_at, ..record.clone() })]
         }
-        (None, None) => vec![request_changes(kept_id, record)],
+        (None, None) => vec![record_change(kept_id, record)],
     };
-    let surplus = same().filter(|(id, other)| **id != kept_id && other.compute_type == ADOPTED);
-    changes.extend(surplus.map(|(id, _)| fields::machine(*id).unset()));
+
+    let duplicates = same().filter(|(id, other)| **id != kept_id && other.compute_type == ADOPTED);
+    changes.extend(duplicates.map(|(id, _)| fields::machine(*id).unset()));
     changes
 }
 
 const STEP: &str = "join the cluster";
 
-/// Refuses a machine that cannot prove that it has the key it claims: it could claim a member's key.
-pub(super) fn check_proof(challenge: &Challenge, reply: &InitResponse) -> Result<()> {
-    let proof = reply.proof.as_deref().unwrap_or_default();
-    if challenge.is_met(reply.node_id, proof) {
+/// Checks that a machine has signed `challenge` with the key that it claims. Otherwise it could claim a
+/// member's key.
+pub(super) fn check_proof(challenge: &Challenge, response: &InitResponse) -> Result<()> {
+    let proof = response.proof.as_deref().unwrap_or_default();
+    if challenge.is_met(response.node_id, proof) {
         return Ok(());
     }
-    let why = format!("it cannot prove that it has the key {}", reply.node_id.short());
-    Err(anyhow!(why).context(STEP).with_hint(
+    let reason = format!("it cannot prove that it has the key {}", response.node_id.short());
+    Err(anyhow!(reason).context(STEP).with_hint(
         "another program answers instead of raptor; inspect the machine before you trust it",
     ))
 }
 
-/// Refuses the key of a `member` under another machine's `name`: one of the two is a copy. `recorded` is the
-/// key with which this machine joined before.
+/// Checks that a machine that has the key of `member` is that member, and not a copy of its disk.
+///
+/// The check passes if `name` matches the member's name, if the machine joined with this key before
+/// (`recorded`), or with `force`.
 pub(super) fn check_member(
     member: &Member,
     name: &Name,
@@ -96,19 +107,25 @@ pub(super) fn check_member(
     if is_same || force {
         return Ok(());
     }
-    let why = format!("{name} has the key of the member {}", member.name);
-    Err(anyhow!(why).context(STEP).with_hint(
+    let reason = format!("{name} has the key of the member {}", member.name);
+    Err(anyhow!(reason).context(STEP).with_hint(
         "if its disk was copied, run `raptor clean` on it and add it again; if it is that member \
          under a new name, pass --force",
     ))
 }
 
-/// Refuses a machine that has the key of a running `member`.
-pub(super) fn copied(member: &Member, machine: &str, needs_sudo: bool) -> anyhow::Error {
-    let (name, sudo) = (&member.name, if needs_sudo { "sudo " } else { "" });
-    let why = format!("it is a copy of the member {name}, which runs elsewhere with the same key");
+/// Returns the error for a machine that has the key of a `member` that is running elsewhere.
+pub(super) fn copied_member_error(
+    member: &Member,
+    machine: &str,
+    needs_sudo: bool,
+) -> anyhow::Error {
+    let name = &member.name;
+    let sudo = if needs_sudo { "sudo " } else { "" };
+    let reason =
+        format!("it is a copy of the member {name}, which runs elsewhere with the same key");
     let machine = hint_argument(machine);
-    anyhow!(why).context(STEP).with_hint(format!(
+    anyhow!(reason).context(STEP).with_hint(format!(
         "`ssh {machine} {sudo}raptor clean --yes` removes the copied key; then run `raptor slave \
          {machine}` to add it as a separate member"
     ))
@@ -132,7 +149,8 @@ mod tests {
         key(number.into()).node_id()
     }
 
-    /// A machine at `address`, which was added at that time.
+    /// Returns the record of an existing machine at `address`. `created_at` is in milliseconds since the Unix
+    /// epoch.
     fn record(name: &str, address: &str, member: u8, created_at: u64) -> MachineRecord {
         serde_json::from_value(json!({
             "name": name, "compute_type": ADOPTED, "server_type": "headless",
@@ -201,7 +219,7 @@ mod tests {
         }
     }
 
-    fn reply(number: u64, proof: Option<String>) -> InitResponse {
+    fn response(number: u64, proof: Option<String>) -> InitResponse {
         InitResponse {
             node_id: key(number).node_id(),
             cluster_id: None,
@@ -216,8 +234,8 @@ mod tests {
     fn machine_that_cannot_prove_its_key_is_refused() {
         let challenge = Challenge::new(ClusterId::derive(1, &"a".parse().unwrap()), &[7; 32]);
         let proof = Some(challenge.answer(&key(1)));
-        assert!(check_proof(&challenge, &reply(1, proof.clone())).is_ok());
-        for claimed in [reply(2, proof), reply(1, None)] {
+        assert!(check_proof(&challenge, &response(1, proof.clone())).is_ok());
+        for claimed in [response(2, proof), response(1, None)] {
             let failure = check_proof(&challenge, &claimed).unwrap_err();
             assert!(error_cause(&failure).starts_with("it cannot prove"), "{failure:?}");
         }

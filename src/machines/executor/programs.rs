@@ -1,5 +1,7 @@
-//! Finds raptor's program for a machine, always in this version: this program itself, an artefact of the
-//! cluster, or the one of the release.
+//! Finds the raptor binary of the current version for a machine's architecture.
+//!
+//! The candidates are, in order: the running binary, an artefact of the cluster, and a download from the
+//! release.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,64 +27,100 @@ use crate::program::{self, own_architecture};
 use crate::provision::RaptorBinary;
 use crate::release::Release;
 
-/// Asks the user a question. True means yes.
+/// A callback that asks the user a yes-or-no question. It resolves to `true` for yes.
 pub type Confirm = Arc<dyn Fn(String) -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// The released architectures, with their Rust target, the prefix of their C compiler, and Debian's name.
-const RELEASED: [[&str; 4]; 3] = [
-    ["x86_64", "x86_64-unknown-linux-gnu", "x86_64-linux-gnu", "amd64"],
-    ["aarch64", "aarch64-unknown-linux-gnu", "aarch64-linux-gnu", "arm64"],
-    ["armv7", "armv7-unknown-linux-gnueabihf", "arm-linux-gnueabihf", "armhf"],
+/// An architecture for which raptor is released, with the names needed to cross-compile for it.
+struct ReleasedArchitecture {
+    name: &'static str,
+    rust_target: &'static str,
+    /// The prefix of the C cross-compiler's commands.
+    compiler_prefix: &'static str,
+    debian_name: &'static str,
+}
+
+const RELEASED_ARCHITECTURES: [ReleasedArchitecture; 3] = [
+    ReleasedArchitecture {
+        name: "x86_64",
+        rust_target: "x86_64-unknown-linux-gnu",
+        compiler_prefix: "x86_64-linux-gnu",
+        debian_name: "amd64",
+    },
+    ReleasedArchitecture {
+        name: "aarch64",
+        rust_target: "aarch64-unknown-linux-gnu",
+        compiler_prefix: "aarch64-linux-gnu",
+        debian_name: "arm64",
+    },
+    ReleasedArchitecture {
+        name: "armv7",
+        rust_target: "armv7-unknown-linux-gnueabihf",
+        compiler_prefix: "arm-linux-gnueabihf",
+        debian_name: "armhf",
+    },
 ];
 
-/// The searches of one batch: its machines share one question, one download and one failure.
+/// Finds raptor binaries for other architectures, and caches the results. The machines of a batch thus share
+/// one prompt, and one download or failure for each architecture.
 #[derive(Default)]
-pub(super) struct Programs(Mutex<Searches>);
+pub(super) struct BinaryFinder(Mutex<Searches>);
 
 #[derive(Default)]
 struct Searches {
+    /// Whether the user has agreed to download binaries, or `None` if the user has not been asked yet.
     has_agreed: Option<bool>,
-    /// By architecture. The flag is true if the members have the program.
-    found: BTreeMap<String, Result<(RaptorBinary, bool), Arc<anyhow::Error>>>,
+    /// The result of each search, keyed by architecture.
+    found: BTreeMap<String, Result<FoundBinary, Arc<anyhow::Error>>>,
 }
 
-impl Programs {
-    /// The program for `machine`, whose `uname -m` printed `processor`.
+#[derive(Clone)]
+struct FoundBinary {
+    binary: RaptorBinary,
+    /// Whether the members already have the binary.
+    is_shared: bool,
+}
+
+impl BinaryFinder {
+    /// Returns the raptor binary for a machine whose `uname -m` printed `uname_machine`. `machine` names it in
+    /// messages.
     pub(super) async fn find(
         &self,
         executor: &MachineExecutor,
         client: Option<&ApiClient>,
         machine: &str,
-        processor: &str,
+        uname_machine: &str,
     ) -> Result<RaptorBinary> {
-        // The machine chooses this text, and it is printed.
-        let architecture = program::architecture(processor).escape_default().to_string();
+        // Escape the text, because it comes from the machine and is printed.
+        let architecture = program::architecture(uname_machine).escape_default().to_string();
         if own_architecture().as_ref() == Some(&architecture) {
             return executor.program();
         }
+
         let step = format!("get raptor {BUILD} for its processor, {architecture}");
         executor.progress().stage(machine, &format!("looking for raptor for {architecture}"));
         let mut searches = self.0.lock().await;
         let found = if let Some(found) = searches.found.get(&architecture) {
             found.clone()
-        } else if let Some(found) = executor.artefact_program(client, &architecture).await {
+        } else if let Some(found) = executor.binary_from_artefacts(client, &architecture).await {
             Ok(found)
         } else {
-            let released =
-                executor.released_program(machine, &architecture, &mut searches.has_agreed).await;
-            released.map(|program| (program, false)).map_err(Arc::new)
+            let released = executor
+                .binary_from_release(machine, &architecture, &mut searches.has_agreed)
+                .await;
+            released.map(|binary| FoundBinary { binary, is_shared: false }).map_err(Arc::new)
         };
         searches.found.insert(architecture.clone(), found.clone());
+
         let failed = |cause: Arc<anyhow::Error>| {
             anyhow!("{cause:#}").context(step).with_hint(build_hint(&architecture))
         };
-        found.map(|(program, _)| program).map_err(failed)
+        found.map(|found| found.binary).map_err(failed)
     }
 
-    /// Makes artefacts of the programs that only this computer has.
+    /// Uploads the binaries that only this host has to the cluster, as artefacts.
     pub(super) async fn share(&self, home: &Home, client: &ApiClient) -> Result<()> {
         for (architecture, found) in &self.0.lock().await.found {
-            let Ok((program, false)) = found else { continue };
+            let Ok(FoundBinary { binary: program, is_shared: false }) = found else { continue };
             let content = tokio::fs::read(&program.path).await.context("read the program")?;
             let artefact = Artefact {
                 sha256: program.sha256.clone(),
@@ -91,6 +129,7 @@ impl Programs {
                 version: Some(program.version.clone()),
                 sealed_with: None,
             };
+
             let request = PutBlob::new(BlobKind::Artefact, program.sha256.clone());
             client.upload(&request, content).await.context("upload the program")?;
             let name = program::artefact_name(architecture);
@@ -104,12 +143,15 @@ impl Programs {
 }
 
 impl MachineExecutor {
-    /// None also if its file is missing, as it is after a restore. The flag is true if a member has it.
-    async fn artefact_program(
+    /// Returns the binary for `architecture` from the artefacts or from the latest upgrade, and downloads it
+    /// from the cluster if necessary.
+    ///
+    /// Returns `None` if there is no such binary, or if its file is missing, as it is after a restore.
+    async fn binary_from_artefacts(
         &self,
         client: Option<&ApiClient>,
         architecture: &str,
-    ) -> Option<(RaptorBinary, bool)> {
+    ) -> Option<FoundBinary> {
         let fits = |artefact: &&Artefact| {
             artefact.target.as_deref() == Some(architecture)
                 && artefact.version.as_deref() == Some(BUILD)
@@ -118,53 +160,60 @@ impl MachineExecutor {
             Some(client) => client.sections(&[CONFIG, UPGRADES]).await.ok()?,
             None => Value::Null,
         };
+
         let (sha256, is_shared) = match self.config().artefacts.values().find(fits) {
             Some(Artefact { sha256, .. }) => {
                 (sha256.clone(), document["config"]["artefacts"].to_string().contains(sha256))
             }
-            None => (self.program_of_upgrade(&document, architecture)?, true),
+            None => (self.upgrade_binary_sha256(&document, architecture)?, true),
         };
+
         let store = ArtefactStore::new(self.home());
         if store.find(&sha256).is_none() {
             let bytes =
                 client?.download(&GetBlob::new(BlobKind::Artefact, sha256.clone())).await.ok()?;
-            let keeper = store.clone();
-            spawn_blocking(move || keeper.keep(&bytes)).await.ok()?.ok()?;
+            let store_for_thread = store.clone();
+            spawn_blocking(move || store_for_thread.keep(&bytes)).await.ok()?.ok()?;
         }
-        Some((
-            RaptorBinary { path: store.find(&sha256)?, sha256, version: BUILD.to_owned() },
-            is_shared,
-        ))
+
+        let binary = RaptorBinary { path: store.find(&sha256)?, sha256, version: BUILD.to_owned() };
+        Some(FoundBinary { binary, is_shared })
     }
 
-    /// The SHA-256 of the program that the members were upgraded to, if it has this version. A command uses
-    /// only one that was confirmed on this computer.
-    fn program_of_upgrade(&self, document: &Value, architecture: &str) -> Option<String> {
-        let mut upgrade = Upgrade::latest(&document[UPGRADES]).filter(|it| it.version == BUILD)?;
+    /// Returns the SHA-256 of the binary to which the members were last upgraded, if that upgrade has the
+    /// current version. A user's command accepts only a binary that was confirmed on this host.
+    fn upgrade_binary_sha256(&self, document: &Value, architecture: &str) -> Option<String> {
+        let mut upgrade =
+            Upgrade::latest(&document[UPGRADES]).filter(|upgrade| upgrade.version == BUILD)?;
         let sha256 = upgrade.programs.remove(architecture)?.sha256;
         let is_trusted = self.settings().member.is_some()
             || trust::trusted(self.home()).contains(&Setting::program(&sha256).digest());
-        is_trusted.then_some(sha256)
+        if is_trusted { Some(sha256) } else { None }
     }
 
-    async fn released_program(
+    /// Returns the released binary for `architecture`, and downloads it unless it is cached in the home
+    /// directory. Asks the user before the first download, and keeps the decision in `has_agreed`.
+    async fn binary_from_release(
         &self,
         machine: &str,
         architecture: &str,
         has_agreed: &mut Option<bool>,
     ) -> Result<RaptorBinary> {
         ensure!(
-            RELEASED.iter().any(|[name, ..]| *name == architecture),
+            RELEASED_ARCHITECTURES.iter().any(|released| released.name == architecture),
             "raptor is not released for it"
         );
         let release = Release::of(BUILD, &self.config().release).context(
             "it is not among the artefacts, and there is no release to download it from \
              (the settings release.url and release.public_key)",
         )?;
-        // What one key has signed does not count under another.
+
+        // The file name includes the signing key, because a download that one key verified is not trusted
+        // under another.
         let signer = digest_of(release.public_key.as_bytes());
-        let folder = self.home().programs_folder();
-        let path = folder.join(format!("raptor-{BUILD}-{architecture}-{signer:.12}"));
+        let directory = self.home().programs_folder();
+        let path = directory.join(format!("raptor-{BUILD}-{architecture}-{signer:.12}"));
+
         let mut fetched = None;
         if !path.exists() {
             if let (None, Some(confirm)) = (*has_agreed, &self.settings().confirm) {
@@ -179,9 +228,10 @@ impl MachineExecutor {
             ensure!(*has_agreed != Some(false), "you declined to download it");
             fetched = Some(release.fetch(architecture, self.progress().as_ref(), machine).await?);
         }
+
         spawn_blocking(move || {
             if let Some(program) = fetched {
-                create_folder(&folder)?;
+                create_folder(&directory)?;
                 write_atomic(&path, &program.bytes)?;
             }
             let sha256 = digest_of(&read_bounded(&path, ARTEFACT_BYTES_MAX)?);
@@ -191,9 +241,14 @@ impl MachineExecutor {
     }
 }
 
+/// Returns instructions for building raptor for `architecture`.
 fn build_hint(architecture: &str) -> String {
-    let Some([_, target, compiler, debian]) =
-        RELEASED.iter().find(|[name, ..]| *name == architecture)
+    let Some(ReleasedArchitecture {
+        rust_target: target,
+        compiler_prefix: compiler,
+        debian_name: debian,
+        ..
+    }) = RELEASED_ARCHITECTURES.iter().find(|released| released.name == architecture)
     else {
         return if architecture.starts_with("armv") {
             "raptor needs ARMv7 or later: a Raspberry Pi 2 or Zero 2 has that, a Pi 1 or Zero has not".to_owned()
@@ -203,7 +258,9 @@ fn build_hint(architecture: &str) -> String {
             )
         };
     };
-    let (package, variable) = (compiler.replace('_', "-"), target.replace('-', "_").to_uppercase());
+
+    let package = compiler.replace('_', "-");
+    let variable = target.replace('-', "_").to_uppercase();
     format!(
         "to build it yourself, run this on Debian or Ubuntu in the source of raptor {BUILD}, then try again:\n    \
          rustup target add {target}\n    \
@@ -227,7 +284,7 @@ mod tests {
     use crate::config::{Config, Home, Modules};
     use crate::executor::{ExecutorContext, ExecutorSettings, error_cause, error_hint};
 
-    /// An architecture that is released, and is not this computer's.
+    /// A released architecture that differs from that of this host.
     const OTHER: &str = if cfg!(target_arch = "arm") { "aarch64" } else { "armv7" };
 
     fn executor(home: &Home, config: Config, confirm: Option<Confirm>) -> MachineExecutor {
@@ -253,23 +310,24 @@ mod tests {
 
     #[tokio::test]
     async fn artefact_of_another_version_is_never_installed() {
-        let folder = tempfile::tempdir().unwrap();
-        let home = Home::new(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let home = Home::new(directory.path());
         let sha256 = ArtefactStore::new(&home).keep(b"program").unwrap();
         for (version, is_used) in [(Some(BUILD), true), (Some("0.0.1"), false), (None, false)] {
-            let (target, version) = (Some(OTHER.to_owned()), version.map(str::to_owned));
+            let target = Some(OTHER.to_owned());
+            let version = version.map(str::to_owned);
             let artefact =
                 Artefact { sha256: sha256.clone(), target, version, ..Artefact::default() };
             let config =
                 Config { artefacts: [("pi".to_owned(), artefact)].into(), ..Config::default() };
-            let found = executor(&home, config, None).artefact_program(None, OTHER).await;
+            let found = executor(&home, config, None).binary_from_artefacts(None, OTHER).await;
             assert_eq!(found.is_some(), is_used);
         }
     }
 
     #[tokio::test]
     async fn user_is_asked_once_and_gets_the_commands_after_declining() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let questions = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&questions);
         let confirm: Confirm = Arc::new(move |_| {
@@ -279,8 +337,8 @@ mod tests {
         let release =
             ReleaseConfig { url: "http://127.0.0.1:0".to_owned(), public_key: "k".to_owned() };
         let config = Config { release, ..Config::default() };
-        let (executor, programs) =
-            (executor(&Home::new(folder.path()), config, Some(confirm)), Programs::default());
+        let executor = executor(&Home::new(directory.path()), config, Some(confirm));
+        let programs = BinaryFinder::default();
         for machine in ["one", "two"] {
             let error = programs.find(&executor, None, machine, OTHER).await.unwrap_err();
             assert_eq!(error_cause(&error), "you declined to download it");

@@ -1,4 +1,4 @@
-//! What is copied to machines: the modules of a server type, and raptor's own program.
+//! Prepares what is copied to machines: the modules of a server type, and the running raptor binary.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,11 +18,17 @@ use crate::provision::{FileSpec, ModuleInput, RaptorBinary, StepSpec};
 
 const STEP: &str = "read the server type";
 
-/// Rendered templates go into this subfolder of a module's folder on the machine.
-const FILLED: &str = ".filled/";
+/// The subdirectory of a module's directory on the machine that holds its rendered templates.
+const RENDERED_DIRECTORY: &str = ".filled/";
 
 impl MachineExecutor {
-    /// Returns the modules of a server type and everything they require, in order.
+    /// Returns the modules of a server type and all modules that they require, in the order in which they are
+    /// applied. Their variables are resolved and their templates are rendered.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server type or a module is unknown, if a variable has no valid value, or if a script or
+    /// template is invalid.
     pub fn module_inputs(&self, server_type: &str) -> Result<Vec<ModuleInput>> {
         let types = &self.config().server_types;
         let entry = types.get(server_type).ok_or_else(|| {
@@ -32,38 +38,44 @@ impl MachineExecutor {
                 .with_hint(format!("choose one of {}", known.join(", ")))
         })?;
         let modules = ordered(self.modules(), &entry.modules).context(STEP)?;
+
         let mut inputs = Vec::new();
         for module in &modules {
             let mut values = self.values(module, server_type)?;
             apply_overrides(module, &modules, &mut values)?;
-            inputs.push(self.input(module, values)?);
+            inputs.push(self.module_input(module, values)?);
         }
         Ok(inputs)
     }
 
-    fn input(
+    /// Converts a module into the input for provisioning, and renders its templates with the variables in
+    /// `values`.
+    fn module_input(
         &self,
         module: &ProvisioningModule,
         values: BTreeMap<String, String>,
     ) -> Result<ModuleInput> {
         let manifest = &module.manifest;
-        let limit = Duration::from_millis(self.config().provision.step_timeout_ms);
-        let steps = manifest.steps.iter().map(|step| step_spec(module, step, limit));
+        let default_timeout = Duration::from_millis(self.config().provision.step_timeout_ms);
+        let steps = manifest.steps.iter().map(|step| step_spec(module, step, default_timeout));
         let steps: Vec<StepSpec> = steps.collect::<Result<_>>()?;
+
         let mut files: Vec<(String, Vec<u8>)> = module
             .file_names()
             .filter_map(|name| Some((name.to_owned(), module.file(name)?.to_vec())))
             .collect();
-        let placed = manifest.steps.iter().flat_map(|step| &step.files);
-        for file in placed.filter(|file| file.template) {
+
+        let placed_files = manifest.steps.iter().flat_map(|step| &step.files);
+        for file in placed_files.filter(|file| file.template) {
             let text = script_text(module, &Script::File(file.source.clone()))?;
-            let filled = fill(&text, &values).map_err(|error| {
+            let rendered = fill(&text, &values).map_err(|error| {
                 anyhow!("{}/{}: {error}", manifest.name, file.source).context(STEP)
             })?;
-            let name = format!("{FILLED}{}", file.source);
+            let name = format!("{RENDERED_DIRECTORY}{}", file.source);
             files.retain(|(known, _)| *known != name);
-            files.push((name, filled.into_bytes()));
+            files.push((name, rendered.into_bytes()));
         }
+
         Ok(ModuleInput {
             name: manifest.name.clone(),
             version: manifest.version.clone().unwrap_or_else(|| "0".to_owned()),
@@ -75,21 +87,25 @@ impl MachineExecutor {
         })
     }
 
+    /// Returns the values of a module's variables, keyed by name, including the built-in `RAPTOR_*` variables.
+    /// A value in the server type takes precedence over one in `provision.variables`.
     fn values(
         &self,
         module: &ProvisioningModule,
         server_type: &str,
     ) -> Result<BTreeMap<String, String>> {
-        let (config, name) = (self.config(), module.manifest.name.as_str());
-        let special = config.server_types.get(server_type);
-        let special = special.and_then(|entry| entry.variables.get(name));
-        let general = config.provision.variables.get(name);
+        let config = self.config();
+        let name = module.manifest.name.as_str();
+        let server_type_values = config.server_types.get(server_type);
+        let server_type_values = server_type_values.and_then(|entry| entry.variables.get(name));
+        let global_values = config.provision.variables.get(name);
+
         let mut values = BTreeMap::new();
         for (variable, declared) in &module.manifest.variables {
-            let given = [special, general].into_iter().flatten();
+            let given = [server_type_values, global_values].into_iter().flatten();
             let given = given.filter_map(|map| map.get(variable)).find(|value| !value.is_null());
-            let text = declared.text(given).map_err(|fault| {
-                anyhow!("the variable {variable} of module {name}: {fault}")
+            let text = declared.text(given).map_err(|error| {
+                anyhow!("the variable {variable} of module {name}: {error}")
                     .context(STEP)
                     .with_hint(format!(
                         "raptor config set provision.variables.{name}.{variable} VALUE"
@@ -97,6 +113,7 @@ impl MachineExecutor {
             })?;
             values.insert(variable.clone(), text);
         }
+
         // The names must match `config::module::manifest::FACTS`.
         let mut fact = |name: &str, value: String| values.insert(name.to_owned(), value);
         fact("RAPTOR_CLUSTER", self.cluster().to_string());
@@ -106,21 +123,25 @@ impl MachineExecutor {
         Ok(values)
     }
 
-    /// Returns raptor's program and its checksum, which is computed once.
+    /// Returns the running raptor binary. Its checksum is computed only once.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the binary cannot be read.
     pub fn program(&self) -> Result<RaptorBinary> {
         let path = PathBuf::from(OWN_PROGRAM);
-        let sha256 = if let Some(known) = self.program_sha256().get() {
+        let sha256 = if let Some(known) = self.binary_sha256().get() {
             known.clone()
         } else {
             let computed =
                 File::open(&path).and_then(sha256).context("read raptor's own program")?;
-            self.program_sha256().get_or_init(|| computed).clone()
+            self.binary_sha256().get_or_init(|| computed).clone()
         };
         Ok(RaptorBinary { path, sha256, version: BUILD.to_owned() })
     }
 }
 
-/// Sets the variables of `module` in which one of `all` needs a certain value.
+/// Sets those variables of `module` for which one of the modules in `all` requires a specific value.
 fn apply_overrides(
     module: &ProvisioningModule,
     all: &[&ProvisioningModule],
@@ -131,8 +152,8 @@ fn apply_overrides(
         for (variable, value) in other.overrides.get(name).into_iter().flatten() {
             let declared = module.manifest.variables.get(variable).ok_or(VariableError::Undeclared);
             let text =
-                declared.and_then(|declared| declared.text(Some(value))).map_err(|fault| {
-                    anyhow!("{} sets the variable {variable} of module {name}: {fault}", other.name)
+                declared.and_then(|declared| declared.text(Some(value))).map_err(|error| {
+                    anyhow!("{} sets the variable {variable} of module {name}: {error}", other.name)
                         .context(STEP)
                 })?;
             values.insert(variable.clone(), text);
@@ -141,7 +162,13 @@ fn apply_overrides(
     Ok(())
 }
 
-fn step_spec(module: &ProvisioningModule, step: &ModuleStep, limit: Duration) -> Result<StepSpec> {
+/// Converts a step of a manifest into the input for provisioning. `default_timeout` applies if the step sets no
+/// timeout.
+fn step_spec(
+    module: &ProvisioningModule,
+    step: &ModuleStep,
+    default_timeout: Duration,
+) -> Result<StepSpec> {
     let text = |script: &Option<Script>| {
         script.as_ref().map(|script| script_text(module, script)).transpose()
     };
@@ -149,20 +176,20 @@ fn step_spec(module: &ProvisioningModule, step: &ModuleStep, limit: Duration) ->
         name: step.name.clone(),
         check: text(&step.check)?,
         packages: step.packages.clone(),
-        files: step.files.iter().map(placed).collect(),
+        files: step.files.iter().map(file_spec).collect(),
         apply: text(&step.apply)?,
         undo: text(&step.undo)?,
-        timeout: step.timeout_s.map_or(limit, Duration::from_secs),
+        timeout: step.timeout_s.map_or(default_timeout, Duration::from_secs),
         when: step.when.clone(),
     })
 }
 
-fn placed(file: &PlacedFile) -> FileSpec {
-    let folder = if file.template { FILLED } else { "" };
+fn file_spec(file: &PlacedFile) -> FileSpec {
+    let directory = if file.template { RENDERED_DIRECTORY } else { "" };
     FileSpec {
-        source: format!("{folder}{}", file.source),
+        source: format!("{directory}{}", file.source),
         path: file.path.clone(),
-        // An invalid mode is refused when the manifest is read.
+        // The fallback is never used, because an invalid mode is rejected when the manifest is read.
         mode: file.mode_bits().unwrap_or(0o600),
         owner: file.owner.clone(),
     }

@@ -1,5 +1,5 @@
-//! The first login to a machine. A new machine may refuse logins for a while, and it is not ready right after
-//! the first login.
+//! Retries the first SSH login to a machine. A new machine may reject logins for a while, and may still be
+//! running cloud-init after the first login.
 
 use std::time::{Duration, Instant};
 
@@ -13,68 +13,72 @@ use crate::provision::runner::wait_for_cloud_init;
 use crate::ssh::shell::quote_all;
 use crate::ssh::{Host, OpenSshHost, SshCause, SshTarget};
 
-/// Limit for cloud-init, which may update packages.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(900);
+/// The timeout for cloud-init, which may update packages.
+const CLOUD_INIT_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Time between two login attempts while a machine boots.
+/// The time between two login attempts while a machine boots.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time between two attempts after a refused key. sshd blocks a client that fails three times within 15
-/// seconds.
+/// The time between two login attempts after the key was rejected. sshd blocks a client that fails three times
+/// within 15 seconds.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(6);
 
-/// The least time for which a new machine may refuse our key: cloud-init may install it after sshd starts.
+/// The minimum time for which a new machine may reject raptor's key. cloud-init may install the key after sshd
+/// has started.
 const REFUSED_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
-/// After this time the cause of a wait is shown.
+/// How long login attempts may fail before their error is shown in the progress.
 const QUIET_TIME: Duration = Duration::from_secs(2);
 
 /// How long to keep trying if sshd temporarily blocks our address.
 const TURNED_AWAY_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Time between two attempts while blocked. Each attempt opens several connections.
+/// The time between two login attempts while sshd blocks our address. Each attempt opens several connections.
 const TURNED_AWAY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How long a running machine may be unreachable. Its address may have belonged to another machine a moment
 /// ago, and the network needs time to notice.
-const REACH_TIMEOUT: Duration = Duration::from_secs(10);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time between two attempts while unreachable.
-const REACH_INTERVAL: Duration = Duration::from_millis(200);
+/// The time between two login attempts while the machine is unreachable.
+const UNREACHABLE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long to keep trying before a failed login counts as a failure.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LoginRetry {
-    /// While the machine boots, for any cause.
+    /// How long a login is retried after any error, because the machine may still be booting.
     boot: Duration,
+    /// How long a login is retried while the machine is unreachable or refuses connections.
     reach: Duration,
 }
 
 impl LoginRetry {
-    /// For existing machines: report errors at once.
+    /// The policy for existing machines, which retries only while sshd temporarily drops connections.
     const NONE: Self = Self { boot: Duration::ZERO, reach: Duration::ZERO };
 
-    /// For a machine that was just created.
+    /// Returns the policy for a machine that was just created, and may take the time `boot` to start.
     pub(super) fn with_new(boot: Duration) -> Self {
-        Self { boot, reach: REACH_TIMEOUT }
+        Self { boot, reach: UNREACHABLE_TIMEOUT }
     }
 
     pub(super) fn waits_for_boot(self) -> bool {
         !self.boot.is_zero()
     }
 
-    /// This, once sshd has refused our key after `elapsed`: the machine has booted, and little can change.
+    /// Returns a policy with a shorter boot timeout, for use once sshd has rejected the key at the time
+    /// `elapsed`. The machine has booted by then, so waiting much longer is unlikely to help.
     fn after_refusal(self, elapsed: Duration) -> Self {
         let limit = elapsed + (self.boot / 3).max(REFUSED_TIMEOUT_MIN);
         Self { boot: self.boot.min(limit), ..self }
     }
 
-    /// The pause before the next attempt. `elapsed` is the time since the first one. `None` means give up.
+    /// Returns the pause before the next login attempt, or `None` to give up. `elapsed` is the time since the
+    /// first attempt.
     fn pause(self, cause: &SshCause, elapsed: Duration) -> Option<Duration> {
-        let is_out_of_reach =
+        let is_unreachable =
             matches!(cause, SshCause::Unreachable { .. } | SshCause::Refused { .. });
-        if is_out_of_reach && elapsed + REACH_INTERVAL < self.reach {
-            return Some(REACH_INTERVAL);
+        if is_unreachable && elapsed + UNREACHABLE_INTERVAL < self.reach {
+            return Some(UNREACHABLE_INTERVAL);
         }
         if cause.is_temporary() && elapsed < TURNED_AWAY_TIMEOUT {
             return Some(TURNED_AWAY_INTERVAL);
@@ -98,8 +102,10 @@ impl BatchContext {
     }
 }
 
-/// Logs in. A new machine has an address before its sshd runs, and its sshd runs before it has the right
-/// keys.
+/// Logs in to `target`, and retries as long as `retry` allows. `job` is used only for the hints in errors.
+///
+/// Retries are needed because a new machine has an address before its sshd runs, and its sshd runs before it
+/// has the right keys.
 pub(super) async fn log_in(
     target: SshTarget,
     retry: LoginRetry,
@@ -107,17 +113,25 @@ pub(super) async fn log_in(
     job: Option<&MachineToAdd>,
 ) -> Result<OpenSshHost> {
     let start = Instant::now();
-    let (mut shown, mut refusing) = (String::new(), None::<LoginRetry>);
+    let mut shown_cause = String::new();
+    // The shortened policy that applies while sshd keeps rejecting the key.
+    let mut retry_after_refusal: Option<LoginRetry> = None;
     loop {
         let error = match OpenSshHost::connect(target.clone()).await {
             Ok(host) => return Ok(host),
             Err(error) => error,
         };
-        let after_refusal = || refusing.unwrap_or_else(|| retry.after_refusal(start.elapsed()));
-        refusing = error.cause.is_refusal().then(after_refusal);
-        let Some(pause) = refusing.unwrap_or(retry).pause(&error.cause, start.elapsed()) else {
+
+        if !error.cause.is_refusal() {
+            retry_after_refusal = None;
+        } else if retry_after_refusal.is_none() {
+            retry_after_refusal = Some(retry.after_refusal(start.elapsed()));
+        }
+
+        let Some(pause) = retry_after_refusal.unwrap_or(retry).pause(&error.cause, start.elapsed())
+        else {
             let hint = match (&error.cause, job) {
-                (SshCause::HostKeyNotRecorded, Some(job)) => installed_anew(job, &target),
+                (SshCause::HostKeyNotRecorded, Some(job)) => reinstalled_hint(job, &target),
                 (SshCause::LoginRefused { .. }, _) if !retry.reach.is_zero() => format!(
                     "the new machine does not accept raptor's key: check the image or box in \
                      compute_types.{}; it must let the user {} log in with a key",
@@ -128,11 +142,12 @@ pub(super) async fn log_in(
             };
             return Err(anyhow!(error).context("log in").with_hint(hint));
         };
+
         if error.cause.is_temporary() {
             progress.stage(&target.name, "waiting: sshd temporarily refuses connections");
-        } else if start.elapsed() >= QUIET_TIME && shown != error.cause.to_string() {
-            shown = error.cause.to_string();
-            progress.stage(&target.name, &format!("waiting to log in: {shown}"));
+        } else if start.elapsed() >= QUIET_TIME && shown_cause != error.cause.to_string() {
+            shown_cause = error.cause.to_string();
+            progress.stage(&target.name, &format!("waiting to log in: {shown_cause}"));
         }
         tracing::debug!(
             machine = target.name,
@@ -143,34 +158,40 @@ pub(super) async fn log_in(
     }
 }
 
-/// Returns the command that adds a reinstalled machine again under its old name.
-fn installed_anew(job: &MachineToAdd, target: &SshTarget) -> String {
+/// Returns the hint for a machine whose host key has changed. It includes the command that adds a reinstalled
+/// machine again under its old name.
+fn reinstalled_hint(job: &MachineToAdd, target: &SshTarget) -> String {
     let record = &job.record;
-    let mut again = vec!["raptor".to_owned(), "slave".to_owned()];
-    let key = target.identity_file.iter();
-    again.extend(key.flat_map(|path| ["-i".to_owned(), path.display().to_string()]));
+    let mut command = vec!["raptor".to_owned(), "slave".to_owned()];
+    if let Some(path) = &target.identity_file {
+        command.extend(["-i".to_owned(), path.display().to_string()]);
+    }
     if let MachineSource::ExistingHost { destination, via } = &job.origin {
-        again.extend(via.iter().flat_map(|via| ["--via".to_owned(), via.to_string()]));
-        again.push(destination.to_string());
+        if let Some(via) = via {
+            command.extend(["--via".to_owned(), via.to_string()]);
+        }
+        command.push(destination.to_string());
     }
-    again.extend(["--name".to_owned(), record.name.to_string()]);
-    again.extend(["--server-type".to_owned(), record.server_type.clone()]);
+    command.extend(["--name".to_owned(), record.name.to_string()]);
+    command.extend(["--server-type".to_owned(), record.server_type.clone()]);
     if record.role.is_worker() {
-        again.extend(["--role", "worker"].map(str::to_owned));
+        command.extend(["--role", "worker"].map(str::to_owned));
     }
-    let labels = record.labels.iter();
-    again.extend(labels.flat_map(|(key, value)| ["--label".to_owned(), format!("{key}={value}")]));
+    for (key, value) in &record.labels {
+        command.extend(["--label".to_owned(), format!("{key}={value}")]);
+    }
+
     format!(
         "if {name} was reinstalled, run `raptor destroy {name}`, then `{}` to add it again; otherwise \
          another machine may be impersonating it",
-        quote_all(&again),
+        quote_all(&command),
         name = record.name,
     )
 }
 
 /// Waits until cloud-init has finished.
-pub(super) async fn settled(host: &dyn Host, needs_sudo: bool) -> Result<()> {
-    wait_for_cloud_init(host, needs_sudo, SETTLE_TIMEOUT).await.context("wait for cloud-init")
+pub(super) async fn wait_until_booted(host: &dyn Host, needs_sudo: bool) -> Result<()> {
+    wait_for_cloud_init(host, needs_sudo, CLOUD_INIT_TIMEOUT).await.context("wait for cloud-init")
 }
 
 #[cfg(test)]
@@ -184,8 +205,8 @@ mod tests {
         let refused = SshCause::LoginRefused { methods: "publickey".to_owned() };
         let second = Duration::from_secs(1);
         let runs = LoginRetry::with_new(Duration::ZERO);
-        assert_eq!(runs.pause(&unreachable, second), Some(REACH_INTERVAL));
-        assert_eq!(runs.pause(&unreachable, REACH_TIMEOUT), None);
+        assert_eq!(runs.pause(&unreachable, second), Some(UNREACHABLE_INTERVAL));
+        assert_eq!(runs.pause(&unreachable, UNREACHABLE_TIMEOUT), None);
         assert_eq!(runs.pause(&refused, Duration::ZERO), None);
         let boots = LoginRetry::with_new(second * 60);
         assert_eq!(boots.pause(&refused, second * 58), None);
@@ -201,9 +222,9 @@ mod tests {
     fn refused_key_ends_the_wait_long_before_the_boot_timeout() {
         let refused = SshCause::LoginRefused { methods: "publickey".to_owned() };
         let second = Duration::from_secs(1);
-        let refusing = LoginRetry::with_new(second * 300).after_refusal(second * 20);
-        assert_eq!(refusing.pause(&refused, second * 100), Some(REFUSED_INTERVAL));
-        assert_eq!(refusing.pause(&refused, second * 120), None);
+        let retry_after_refusal = LoginRetry::with_new(second * 300).after_refusal(second * 20);
+        assert_eq!(retry_after_refusal.pause(&refused, second * 100), Some(REFUSED_INTERVAL));
+        assert_eq!(retry_after_refusal.pause(&refused, second * 120), None);
         assert_eq!(LoginRetry::NONE.after_refusal(second).pause(&refused, second), None);
     }
 }

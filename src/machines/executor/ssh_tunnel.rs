@@ -1,7 +1,7 @@
-//! A unix socket on this computer that leads to an agent on another machine, over SSH.
+//! Forwards a Unix socket on this host to the agent of another machine, over SSH.
 //!
-//! The socket is temporary and lies in a private folder. Each connection to it goes to a session of
-//! `raptor agent connect` on the other machine, so the API's client pools sessions as it pools connections.
+//! The socket is temporary, and is in a private directory. Each connection to it becomes a session of `raptor
+//! agent connect` on the other machine. The API client's connection pool is therefore a pool of SSH sessions.
 
 use std::fs::Permissions;
 use std::io;
@@ -23,19 +23,23 @@ use tokio::sync::Semaphore;
 use crate::ssh::host::BoxedStream;
 use crate::ssh::{Host, SshCause};
 
-/// Parallel sessions on one SSH connection: `sshd` refuses the 11th (`MaxSessions`).
+/// The maximum number of parallel sessions on one SSH connection. By default, sshd rejects the 11th
+/// (`MaxSessions`).
 const SESSIONS_MAX: usize = 8;
 
-/// The temporary socket. It closes when this value and its clients are dropped.
+/// A temporary Unix socket that leads to a remote agent over SSH. The socket closes when this value and all its
+/// clients are dropped.
 pub struct SshTunnel {
-    _folder: TempDir,
+    _directory: TempDir,
     socket: PathBuf,
+    /// The error of the last session that failed.
     failure: Arc<Mutex<Option<SessionError>>>,
     task: tokio::task::JoinHandle<()>,
     /// How long the first session took to start.
     session_delay: Duration,
 }
 
+/// The error when the local socket of an [`SshTunnel`] cannot be created.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot open a temporary socket in {}: {cause}", parent.display())]
 pub struct TunnelError {
@@ -44,27 +48,30 @@ pub struct TunnelError {
 }
 
 impl TunnelError {
+    /// The advice to show to the user together with this error.
     pub const HINT: &str = "check that you can write to this folder and that its disk is not full";
 }
 
-/// Why a session did not reach the agent.
+/// The reason why an SSH session did not reach the agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionError {
-    /// The cause and what helps. The caller names the machine.
+    /// The cause, followed by advice for the user. The caller adds the machine's name.
     pub why: String,
-    /// The machine's shell did not find raptor.
+    /// Whether the machine's shell could not find the raptor binary.
     pub is_program_missing: bool,
+    /// Whether sudo needs a password, or has rejected the given one.
     pub needs_sudo_password: bool,
-    /// Another session would fail, too.
+    /// Whether every other session would fail too.
     is_permanent: bool,
 }
 
 impl SessionError {
     fn new(cause: &SshCause, machine: &str) -> Self {
-        let (why, hint) = (chain(cause), cause.hint(machine));
+        let why = chain(cause);
+        let hint = cause.hint(machine);
         Self {
             why: if hint.is_empty() { why } else { format!("{why}; {hint}") },
-            // POSIX shells end with this status for a program that does not exist.
+            // POSIX shells exit with status 127 for a command that does not exist.
             is_program_missing: matches!(cause, SshCause::Ended { status: 127, .. }),
             needs_sudo_password: cause.needs_sudo_password(),
             is_permanent: cause.is_permanent(),
@@ -73,47 +80,56 @@ impl SessionError {
 }
 
 impl SshTunnel {
-    /// Opens the socket for an existing login. `sudo`: the agent runs as root, and the login is not root's.
+    /// Opens a tunnel to the agent of a connected `host`. Set `sudo` if the agent runs as root and the login
+    /// user is not root.
     ///
     /// # Errors
+    ///
     /// Fails if the socket cannot be created. A failed session is reported by [`Self::failure`] instead.
     pub async fn open(host: Arc<dyn Host>, sudo: bool) -> Result<Arc<Self>, TunnelError> {
         // The first session starts here, where no request's timeout limits a slow shell or a password prompt.
         let started_at = Instant::now();
         let first = Mutex::new(Some(host.connect_to_agent(sudo).await));
 
-        let parent = runtime_folder();
-        let tunnel = Self::listen(&parent, Box::new(Login { host, sudo, first }));
+        let parent = runtime_directory();
+        let tunnel = Self::listen(&parent, Box::new(HostSessionOpener { host, sudo, first }));
         let mut tunnel = tunnel.map_err(|cause| TunnelError { parent, cause })?;
         tunnel.session_delay = started_at.elapsed();
         Ok(Arc::new(tunnel))
     }
 
     fn listen(parent: &Path, opener: Box<dyn SessionOpener>) -> io::Result<Self> {
-        let folder = tempfile::Builder::new()
+        let directory = tempfile::Builder::new()
             .prefix("raptor-")
             .permissions(Permissions::from_mode(0o700))
             .tempdir_in(parent)?;
-        let socket = folder.path().join("agent.sock");
+        let socket = directory.path().join("agent.sock");
         let listener =
             SocketPath::new(&socket).and_then(|path| UnixListener::bind(path.as_path()))?;
         let failure = Arc::new(Mutex::new(None));
         let task = spawn(serve(listener, Arc::from(opener), failure.clone()));
-        Ok(Self { _folder: folder, socket, failure, task, session_delay: Duration::ZERO })
+        Ok(Self { _directory: directory, socket, failure, task, session_delay: Duration::ZERO })
     }
 
+    /// Returns an API client for the remote agent. The client keeps the tunnel open.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no HTTP client can be built for the socket's path.
     pub fn client(self: &Arc<Self>) -> Result<ApiClient, ClientError> {
         // Any request may need a new session, and the time for that varies.
         ApiClient::through(&self.socket, Arc::clone(self), self.session_delay * 2)
     }
 
-    /// Why the last session failed; the socket's own error does not say it. It is known before the client's
-    /// connection closes.
+    /// Returns the error of the last failed SSH session, or `None` if none has failed.
+    ///
+    /// A client sees only a closed connection, so it should call this for the cause. The error is stored before
+    /// the connection closes.
     pub fn failure(&self) -> Option<SessionError> {
         lock(&self.failure).clone()
     }
 
-    /// The same, but only if another session would fail, too.
+    /// Returns the message of the last failed session, but only if every other session would fail too.
     pub(super) fn permanent_failure(&self) -> Option<String> {
         self.failure().filter(|failure| failure.is_permanent).map(|failure| failure.why)
     }
@@ -128,7 +144,7 @@ impl Drop for SshTunnel {
 /// Opens sessions to the socket of a remote agent.
 #[async_trait]
 trait SessionOpener: Send + Sync {
-    /// The name by which the user knows the machine.
+    /// Returns the name by which the user knows the machine.
     #[allow(clippy::unnecessary_literal_bound, reason = "other implementations borrow the name")]
     fn machine(&self) -> &str {
         "the machine"
@@ -137,7 +153,8 @@ trait SessionOpener: Send + Sync {
     async fn open(&self) -> Result<Box<dyn Duplex>, SshCause>;
 }
 
-struct Login {
+/// A [`SessionOpener`] that uses an existing SSH connection.
+struct HostSessionOpener {
     host: Arc<dyn Host>,
     sudo: bool,
     /// The session that was opened during the login. The first connection takes it instead of opening another.
@@ -145,7 +162,7 @@ struct Login {
 }
 
 #[async_trait]
-impl SessionOpener for Login {
+impl SessionOpener for HostSessionOpener {
     fn machine(&self) -> &str {
         self.host.name()
     }
@@ -160,14 +177,16 @@ impl SessionOpener for Login {
     }
 }
 
-/// The user's runtime folder, if there is one; the system removes it at logout.
-fn runtime_folder() -> PathBuf {
+/// Returns the user's runtime directory, which the system removes at logout, or else the temporary directory.
+fn runtime_directory() -> PathBuf {
     std::env::var_os("XDG_RUNTIME_DIR")
         .map(PathBuf::from)
         .filter(|path| path.is_dir())
         .unwrap_or_else(std::env::temp_dir)
 }
 
+/// Accepts connections on `listener`, and forwards each through its own session. Stores the last error in
+/// `failure`.
 async fn serve(
     listener: UnixListener,
     opener: Arc<dyn SessionOpener>,
@@ -178,23 +197,32 @@ async fn serve(
         let Ok(permit) = sessions.clone().acquire_owned().await else {
             return;
         };
-        let (opener, failure) = (opener.clone(), failure.clone());
+        let opener = opener.clone();
+        let failure = failure.clone();
         spawn(async move {
-            if let Err(cause) = join(&mut stream, opener.as_ref()).await {
+            if let Err(cause) = forward_connection(&mut stream, opener.as_ref()).await {
                 *lock(&failure) = Some(SessionError::new(&cause, opener.machine()));
             }
-            // Only now: the client asks for the failure as soon as its connection closes.
+            // Close the connection only now, because the client reads the failure as soon as it is closed.
             drop((stream, permit));
         });
     }
 }
 
-async fn join(near: &mut UnixStream, opener: &dyn SessionOpener) -> Result<(), SshCause> {
-    let mut far = opener.open().await?;
+/// Opens a session, and copies data between it and `local` until both sides have closed.
+async fn forward_connection(
+    local: &mut UnixStream,
+    opener: &dyn SessionOpener,
+) -> Result<(), SshCause> {
+    let mut remote = opener.open().await?;
     // Either side may close first. If no agent was reached, the remote side reports it. Other errors are
     // reported by the request in progress.
-    let ended = tokio::io::copy_bidirectional(near, &mut far).await;
-    ended.err().and_then(|error| error.downcast::<SshCause>().ok()).map_or(Ok(()), Err)
+    if let Err(error) = tokio::io::copy_bidirectional(local, &mut remote).await
+        && let Ok(cause) = error.downcast::<SshCause>()
+    {
+        return Err(cause);
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -208,13 +236,13 @@ mod tests {
     #[async_trait]
     impl SessionOpener for Echo {
         async fn open(&self) -> Result<Box<dyn Duplex>, SshCause> {
-            let (near, far) = tokio::io::duplex(64);
+            let (local, remote) = tokio::io::duplex(64);
             tokio::spawn(async move {
-                let (mut reader, mut writer) = tokio::io::split(far);
+                let (mut reader, mut writer) = tokio::io::split(remote);
                 tokio::io::copy(&mut reader, &mut writer).await.unwrap();
                 writer.shutdown().await.unwrap();
             });
-            Ok(Box::new(near))
+            Ok(Box::new(local))
         }
     }
 
@@ -231,18 +259,18 @@ mod tests {
     async fn each_connection_gets_a_session_and_the_socket_folder_is_deleted() {
         let parent = tempfile::tempdir().unwrap();
         let listener = SshTunnel::listen(parent.path(), Box::new(Echo)).unwrap();
-        let folder = listener.socket.parent().unwrap().to_owned();
-        assert_eq!(std::fs::metadata(&folder).unwrap().permissions().mode() & 0o777, 0o700);
+        let directory = listener.socket.parent().unwrap().to_owned();
+        assert_eq!(std::fs::metadata(&directory).unwrap().permissions().mode() & 0o777, 0o700);
         for _ in 0..20 {
             let mut stream = UnixStream::connect(&listener.socket).await.unwrap();
             stream.write_all(b"hello").await.unwrap();
             stream.shutdown().await.unwrap();
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await.unwrap();
-            assert_eq!(answer, "hello");
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            assert_eq!(response, "hello");
         }
         drop(listener);
-        assert!(!folder.exists());
+        assert!(!directory.exists());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -263,26 +291,27 @@ mod tests {
         assert!(failure.is_program_missing && failure.is_permanent, "{failure:?}");
     }
 
-    /// Answers HTTP requests with an empty list. The first answers wait until all sessions are in use.
+    /// A fake agent that responds to HTTP requests with an empty list. The first responses wait until all
+    /// sessions are in use.
     struct Busy(Arc<tokio::sync::Barrier>);
 
     #[async_trait]
     impl SessionOpener for Busy {
         async fn open(&self) -> Result<Box<dyn Duplex>, SshCause> {
-            let (near, mut far) = tokio::io::duplex(4096);
+            let (local, mut remote) = tokio::io::duplex(4096);
             let taken = Arc::clone(&self.0);
             tokio::spawn(async move {
                 let mut request = vec![0; 4096];
-                while far.read(&mut request).await.is_ok_and(|length| length > 0) {
+                while remote.read(&mut request).await.is_ok_and(|length| length > 0) {
                     // After this time, no waiting session is left to count.
                     let _ = tokio::time::timeout(Duration::from_millis(100), taken.wait()).await;
-                    let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n[]";
-                    if far.write_all(answer).await.is_err() {
+                    let response = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n[]";
+                    if remote.write_all(response).await.is_err() {
                         break;
                     }
                 }
             });
-            Ok(Box::new(near))
+            Ok(Box::new(local))
         }
     }
 
@@ -293,8 +322,8 @@ mod tests {
         let listener = SshTunnel::listen(parent.path(), Box::new(Busy(taken))).unwrap();
         let client = ApiClient::new(&listener.socket).unwrap();
         let requests = (0..2 * SESSIONS_MAX).map(|_| client.members());
-        for answer in futures_util::future::join_all(requests).await {
-            assert_eq!(answer.unwrap(), []);
+        for response in futures_util::future::join_all(requests).await {
+            assert_eq!(response.unwrap(), []);
         }
     }
 }

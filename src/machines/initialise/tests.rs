@@ -1,8 +1,11 @@
+//! Tests how a home directory is initialised, and how a machine joins and changes clusters.
+
 use raptor_api::BootstrapPeer;
 
 use super::*;
 use crate::machine_file::MachineDescription;
 
+/// Returns an init request. With a nonce, the request also bootstraps a cluster.
 fn request(found: Option<u64>) -> InitRequest {
     let cluster: Name = "default".parse().unwrap();
     InitRequest {
@@ -22,9 +25,9 @@ fn request(found: Option<u64>) -> InitRequest {
 }
 
 fn home() -> (tempfile::TempDir, Home) {
-    let folder = tempfile::tempdir().unwrap();
-    let home = Home::new(folder.path());
-    (folder, home)
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
+    (directory, home)
 }
 
 fn bootstrap(genesis: Genesis) -> BootstrapInfo {
@@ -34,7 +37,7 @@ fn bootstrap(genesis: Genesis) -> BootstrapInfo {
 
 #[test]
 fn initialising_twice_gives_the_same_result_even_while_the_agent_runs() {
-    let (_folder, home) = home();
+    let (_directory, home) = home();
     let first = initialise(&home, &request(Some(1))).unwrap();
     assert_eq!(initialise(&home, &request(Some(1))).unwrap(), first);
     let lock = FileLock::acquire(&home.lock_file()).unwrap();
@@ -50,7 +53,7 @@ fn initialising_twice_gives_the_same_result_even_while_the_agent_runs() {
 
 #[test]
 fn new_machine_description_takes_effect_when_the_agent_restarts() {
-    let (_folder, home) = home();
+    let (_directory, home) = home();
     let first = initialise(&home, &request(Some(1))).unwrap();
     let lock = FileLock::acquire(&home.lock_file()).unwrap();
     let mut changed = request(None);
@@ -76,7 +79,7 @@ fn new_machine_description_takes_effect_when_the_agent_restarts() {
 
 #[test]
 fn initialising_fails_while_another_process_sets_up_the_home() {
-    let (_folder, home) = home();
+    let (_directory, home) = home();
     initialise(&home, &request(None)).unwrap();
     let _lock = FileLock::acquire(&home.lock_file()).unwrap();
     assert!(matches!(initialise(&home, &request(None)), Err(HomeError::Lock(_))));
@@ -84,12 +87,12 @@ fn initialising_fails_while_another_process_sets_up_the_home() {
 
 #[test]
 fn evicted_machine_that_rejoins_is_no_longer_marked_as_evicted() {
-    let (_folder, home) = home();
-    let reply = initialise(&home, &request(Some(1))).unwrap();
+    let (_directory, home) = home();
+    let response = initialise(&home, &request(Some(1))).unwrap();
     let (_, mut file) = load(&home).unwrap();
     file.evicted = true;
     save_machine_file(&home, &file).unwrap();
-    adopt(&home, &bootstrap(reply.genesis.unwrap()), false).unwrap();
+    adopt(&home, &bootstrap(response.genesis.unwrap()), false).unwrap();
     let (_, file) = load(&home).unwrap();
     assert!(!file.evicted);
     assert_eq!(file.description.name.as_str(), "given");
@@ -98,9 +101,9 @@ fn evicted_machine_that_rejoins_is_no_longer_marked_as_evicted() {
 
 #[test]
 fn machine_of_another_cluster_joins_only_with_force() {
-    let (_folder, home) = home();
-    let reply = initialise(&home, &request(Some(1))).unwrap();
-    let other = Genesis { nonce: 2, ..reply.genesis.unwrap() };
+    let (_directory, home) = home();
+    let response = initialise(&home, &request(Some(1))).unwrap();
+    let other = Genesis { nonce: 2, ..response.genesis.unwrap() };
     let received = bootstrap(other.clone());
     assert!(matches!(adopt(&home, &received, false), Err(HomeError::OtherCluster { .. })));
     assert_eq!(adopt(&home, &received, true).unwrap().genesis, Some(other));
@@ -108,7 +111,7 @@ fn machine_of_another_cluster_joins_only_with_force() {
 
 #[test]
 fn an_evicted_machine_can_join_or_create_another_cluster() {
-    let (_folder, home) = home();
+    let (_directory, home) = home();
     let evict = || {
         let (_, mut file) = load(&home).unwrap();
         file.evicted = true;

@@ -1,3 +1,5 @@
+//! Tests which rights each server type gets, and who must consent to privileged containers.
+
 use std::sync::Arc;
 
 use raptor_model::identity::testing::key;
@@ -42,9 +44,10 @@ fn open(home: &Home, member: Option<NodeId>) -> MachineExecutor {
 
 #[tokio::test]
 async fn each_pair_of_compute_type_and_server_type_gets_its_rights_or_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let executor = open(&Home::new(folder.path()), None);
-    let (config, modules) = (executor.config(), executor.modules());
+    let directory = tempfile::tempdir().unwrap();
+    let executor = open(&Home::new(directory.path()), None);
+    let config = executor.config();
+    let modules = executor.modules();
     let decide = async |compute_type: &str, server_type: &str| {
         check_local(config, modules, compute_type, server_type).ok()?;
         let driver = executor.compute(compute_type).unwrap();
@@ -77,8 +80,8 @@ async fn each_pair_of_compute_type_and_server_type_gets_its_rights_or_is_refused
 
 #[tokio::test]
 async fn module_overrides_a_variable_of_one_that_it_requires() {
-    let folder = tempfile::tempdir().unwrap();
-    let executor = open(&Home::new(folder.path()), None);
+    let directory = tempfile::tempdir().unwrap();
+    let executor = open(&Home::new(directory.path()), None);
     for (server_type, expected) in [("docker", "true"), ("nomad", "true"), ("swarm", "false")] {
         let modules = executor.module_inputs(server_type).unwrap();
         let docker = modules.iter().find(|module| module.name == "docker").unwrap();
@@ -89,10 +92,12 @@ async fn module_overrides_a_variable_of_one_that_it_requires() {
 
 #[tokio::test]
 async fn member_grants_nesting_only_to_a_cluster_for_which_the_owner_has_agreed() {
-    let folder = tempfile::tempdir().unwrap();
-    let home = Home::new(folder.path());
-    let (agent, command) = (open(&home, Some(key(1).node_id())), open(&home, None));
-    let (driver, cluster) = (agent.compute("docker").unwrap(), fresh_cluster());
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
+    let agent = open(&home, Some(key(1).node_id()));
+    let command = open(&home, None);
+    let driver = agent.compute("docker").unwrap();
+    let cluster = fresh_cluster();
     let driver = driver.as_ref();
     let refusal = error_text(&agent.grant(driver, "docker", cluster).await.unwrap_err());
     assert!(refusal.contains("has not agreed"), "{refusal}");

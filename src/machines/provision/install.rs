@@ -1,8 +1,9 @@
-//! Shell text that installs raptor's program, starts the agent, rolls a failed run back, and uninstalls
-//! raptor (what its modules installed stays). Pure.
+//! Generates the shell code that installs the raptor binary, starts the agent, rolls back a failed run, and
+//! uninstalls raptor. This module does no I/O.
 //!
-//! Releases are installed side by side, and the link `current` selects the active one. A running agent is
-//! stopped as late as possible, and started again however the script ends.
+//! Releases are installed side by side, and the symlink `current` selects the active one. A running agent is
+//! stopped as late as possible, and is started again however the script exits. Uninstalling keeps what
+//! provisioning modules have installed.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,7 +22,8 @@ use crate::provision::service::{Service, all_service_files, remove_all_services}
 use crate::ssh::InstallPaths;
 use crate::ssh::shell::quote;
 
-/// The name of a release: the version and the start of the program's SHA-256.
+/// Returns the directory name of an installed release, such as `0.1.0-01234567`: the version, and the first
+/// eight digits of the binary's SHA-256.
 pub fn release_name(version: &str, sha256: &str) -> String {
     let version: String = version
         .chars()
@@ -36,9 +38,9 @@ pub fn release_name(version: &str, sha256: &str) -> String {
     format!("{version}-{}", sha256.chars().take(8).collect::<String>())
 }
 
-/// Shell text that makes an uploaded `release` the active one. It runs the program first, so a program that
-/// cannot run here never becomes active.
-pub fn switch(release: &str) -> String {
+/// Returns shell code that makes an uploaded `release` the active one. It runs the binary first, so that a
+/// binary that cannot run on the machine never becomes active.
+pub(crate) fn activate_release(release: &str) -> String {
     let release = quote(release);
     format!(
         "title install\n\
@@ -50,15 +52,15 @@ pub fn switch(release: &str) -> String {
     )
 }
 
-/// Shell text that links the command to the active release, unless the user has put a file there.
+/// Shell code that links the `raptor` command to the active release, unless the user has put a file there.
 pub(super) const LINK_COMMAND: &str = "if [ -L \"$command\" ] || [ ! -e \"$command\" ]; then\n\
                                        must link \"$program\" \"$command\"\nfi";
 
-/// Defines the shell function `flush`.
+/// Shell code that defines the function `flush`, which writes cached changes to disk.
 pub(super) const FLUSH: &str = include_str!("flush.sh");
 
-/// Shell text that removes all releases except `keep`.
-pub fn prune(keep: &[&str]) -> String {
+/// Returns shell code that removes all installed releases except those in `keep`.
+pub(crate) fn remove_other_releases(keep: &[&str]) -> String {
     let patterns: Vec<String> = keep.iter().map(|release| quote(release)).collect();
     format!(
         "for old in \"$library\"/releases/*; do\n\
@@ -67,21 +69,24 @@ pub fn prune(keep: &[&str]) -> String {
     )
 }
 
-/// Shell text that succeeds if the agent answers.
-pub(super) const ANSWERS: &str = "\"$program\" --home \"$home\" agent status -o json \
+/// A shell command that succeeds if the agent responds.
+pub(super) const AGENT_RESPONDS: &str = "\"$program\" --home \"$home\" agent status -o json \
                                   >\"$work/status\" 2>\"$work/out\" </dev/null 8>&-";
 
+/// Shell code that puts the snapshots on Docker's disk if that disk is much larger and there are no snapshots
+/// yet.
 pub(super) const PLACE_SNAPSHOTS: &str = include_str!("place_snapshots.sh");
 
-/// Key of the value with which a script reports why the agent does not start.
-pub(super) const FAULT: &str = "fault";
+/// The key under which a script reports why the agent does not start.
+pub(super) const STARTUP_ERROR_KEY: &str = "fault";
 
+/// The data needed to generate the scripts that install and start the agent on one machine.
 pub(super) struct AgentSetup<'a> {
     pub(super) layout: &'a InstallPaths,
     pub(super) service: &'a Service,
     pub(super) program: &'a RaptorBinary,
-    pub(super) probe: &'a HostFacts,
-    /// True to take the machine from another cluster.
+    pub(super) facts: &'a HostFacts,
+    /// Whether to take the machine even if it belongs to another cluster.
     pub(super) force: bool,
 }
 
@@ -90,93 +95,114 @@ impl AgentSetup<'_> {
         release_name(&self.program.version, &self.program.sha256)
     }
 
-    pub(super) fn install(&self, composer: &mut ScriptBuilder, init: &Value) {
-        composer.add(&switch(&self.release()));
-        composer.add("title 'agent init'");
+    /// Adds the commands that activate the release and run `raptor agent init` with the input `init`. The
+    /// script reports the output as the value `init`.
+    pub(super) fn install(&self, builder: &mut ScriptBuilder, init: &Value) {
+        builder.add(&activate_release(&self.release()));
+        builder.add("title 'agent init'");
+
         let init = quote(&init.to_string());
         let command = format!(
             "printf %s {init} | \"$program\" --home \"$home\" agent init \
              >\"$work/init\" 2>\"$work/out\" 8>&-"
         );
         if self.force {
-            composer.add(&self.without_the_agent(&command));
+            builder.add(&self.stopping_agent_if_needed(&command));
         } else {
-            composer.add(&format!("{{ {command}; }} || fail \"$?\""));
+            builder.add(&format!("{{ {command}; }} || fail \"$?\""));
         }
-        composer.add("say value init \"$(tr -d '\\n' <\"$work/init\")\"");
+
+        builder.add("say value init \"$(tr -d '\\n' <\"$work/init\")\"");
     }
 
-    pub(super) fn start(&self, composer: &mut ScriptBuilder, bootstrap: &Value, health: Duration) {
+    /// Adds the commands that store the cluster's `bootstrap` data, install and start the service, and wait
+    /// until the agent responds. A healthy agent is restarted only if something has changed.
+    pub(super) fn start(
+        &self,
+        builder: &mut ScriptBuilder,
+        bootstrap: &Value,
+        health_timeout: Duration,
+    ) {
         let release = self.release();
-        if self.probe.release.as_ref() != Some(&release) {
-            composer.add("changed=yes");
+        if self.facts.release.as_ref() != Some(&release) {
+            builder.add("changed=yes");
         }
-        let next_description = next_description(self.layout);
-        composer.add(&format!("[ ! -e {next_description} ] || changed=yes"));
+        let next_description_path = next_description_path(self.layout);
+        builder.add(&format!("[ ! -e {next_description_path} ] || changed=yes"));
+
         let bootstrap = quote(&bootstrap.to_string());
         let force = if self.force { " --force" } else { "" };
-        composer.add("title 'agent adopt'");
-        composer.add(&self.without_the_agent(&format!(
+        builder.add("title 'agent adopt'");
+        builder.add(&self.stopping_agent_if_needed(&format!(
             "printf %s {bootstrap} | \"$program\" --home \"$home\" agent adopt{force} \
              >\"$work/out\" 2>&1 8>&-"
         )));
-        composer.add("title 'starting the agent'");
+
+        builder.add("title 'starting the agent'");
         for file in &self.service.files {
             // Without cron, nobody would read its file.
             if file.path.contains("/cron.d/") {
-                composer.add("if [ -d \"$root/etc/cron.d\" ]; then");
-                composer.write_file(&file.path, file.mode, &file.text);
-                composer.add("fi");
-                composer.add(&format!(
+                builder.add("if [ -d \"$root/etc/cron.d\" ]; then");
+                builder.write_file(&file.path, file.mode, &file.text);
+                builder.add("fi");
+                builder.add(&format!(
                     "if [ -n \"$changed\" ] && ! has cron && ! has crond; then note {}; fi",
-                    quote(&nothing_starts_it(self.layout))
+                    quote(&no_autostart_note(self.layout))
                 ));
             } else {
-                composer.write_file(&file.path, file.mode, &file.text);
+                builder.write_file(&file.path, file.mode, &file.text);
             }
         }
-        composer.add(PLACE_SNAPSHOTS);
-        composer.add(&self.service.prepare);
-        composer.add(&format!("if [ -n \"$changed\" ] || ! {ANSWERS}; then"));
-        composer.add(&self.revive_at_the_end());
-        composer.add(&self.service.start);
-        composer.add("revive=\nfi");
-        composer.add("title 'waiting for the agent'");
-        let (health_s, Service { help, why, .. }) = (health.as_secs().max(1), self.service);
-        composer.add(&format!(
-            "end=$(($(date +%s) + {health_s}))\nuntil {ANSWERS}; do\n\
+
+        builder.add(PLACE_SNAPSHOTS);
+        builder.add(&self.service.prepare);
+        builder.add(&format!("if [ -n \"$changed\" ] || ! {AGENT_RESPONDS}; then"));
+        builder.add(&self.restart_agent_on_exit());
+        builder.add(&self.service.start);
+        builder.add("revive=\nfi");
+
+        builder.add("title 'waiting for the agent'");
+        let health_s = health_timeout.as_secs().max(1);
+        let Service { while_waiting, diagnose, .. } = self.service;
+        builder.add(&format!(
+            "end=$(($(date +%s) + {health_s}))\nuntil {AGENT_RESPONDS}; do\n\
              if [ \"$(date +%s)\" -ge \"$end\" ]; then\n\
-             {{ {why}; }} >\"$work/why\" 2>&1 8>&-\ncat \"$work/why\" >>\"$work/out\"\n\
+             {{ {diagnose}; }} >\"$work/why\" 2>&1 8>&-\ncat \"$work/why\" >>\"$work/out\"\n\
              cat \"$work/why\" >>\"$log\"\n\
-             say value {FAULT} \"$(sed -n 's/^.*error: //p' \"$work/why\" | tail -n 1)\"\n\
-             fail 1\nfi\n{help}\n\
+             say value {STARTUP_ERROR_KEY} \"$(sed -n 's/^.*error: //p' \"$work/why\" | tail -n 1)\"\n\
+             fail 1\nfi\n{while_waiting}\n\
              sleep 0.03 2>/dev/null || sleep 1\ndone"
         ));
-        composer.add("say value status \"$(tr -d '\\n' <\"$work/status\")\"");
-        composer.add("[ -z \"$changed\" ] || say value restarted 1");
+        builder.add("say value status \"$(tr -d '\\n' <\"$work/status\")\"");
+        builder.add("[ -z \"$changed\" ] || say value restarted 1");
+
         let mut keep = vec![release.as_str()];
-        keep.extend(self.probe.release.as_deref());
-        composer.add(&prune(&keep));
-        composer.flush();
+        if let Some(previous) = &self.facts.release {
+            keep.push(previous);
+        }
+        builder.add(&remove_other_releases(&keep));
+        builder.flush();
     }
 
-    /// Shell text for a command that needs a lock on the agent's home to change anything. It first runs
-    /// beside the agent, and again after the agent was stopped if that fails.
-    fn without_the_agent(&self, command: &str) -> String {
-        let (revive, stop) = (self.revive_at_the_end(), &self.service.stop);
+    /// Returns shell code for a `command` that may need the lock on the agent's home directory. The command is
+    /// first tried while the agent runs. If that fails, the agent is stopped and the command is repeated.
+    fn stopping_agent_if_needed(&self, command: &str) -> String {
+        let (revive, stop) = (self.restart_agent_on_exit(), &self.service.stop);
         format!("if ! {{ {command}; }}; then\n{revive}\n{stop}\n{command} || fail \"$?\"\nfi")
     }
 
-    /// Shell text that makes the script restart the agent at its end, if one was running.
-    fn revive_at_the_end(&self) -> String {
-        match self.probe.agent {
+    /// Returns shell code that makes the script start the agent again when it exits, if an agent was running
+    /// before.
+    fn restart_agent_on_exit(&self) -> String {
+        match self.facts.agent {
             Some(_) => format!("revive={}", quote(&self.service.revive)),
             None => ":".to_owned(),
         }
     }
 }
 
-fn nothing_starts_it(layout: &InstallPaths) -> String {
+/// Returns the warning for a machine on which nothing starts the agent after a reboot.
+fn no_autostart_note(layout: &InstallPaths) -> String {
     let boot = format!("{}/boot", layout.library());
     format!(
         "raptor does not start after a reboot, because there is no init system and \
@@ -184,31 +210,37 @@ fn nothing_starts_it(layout: &InstallPaths) -> String {
     )
 }
 
-/// The quoted path of the description that the agent reads at its next start.
-pub(super) fn next_description(layout: &InstallPaths) -> String {
+/// Returns the shell-quoted path of the machine description that the agent applies at its next start.
+pub(super) fn next_description_path(layout: &InstallPaths) -> String {
     quote(&Home::new(layout.home()).next_description_file().display().to_string())
 }
 
+/// How far a provisioning run has got, which determines what a rollback must undo.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Checkpoint {
+pub(crate) struct Checkpoint {
     /// The release that this run uploaded.
     pub release: Option<String>,
-    /// Indices of the steps whose `apply` started.
+    /// The indices of the module steps whose `apply` script was started.
     pub applied: Vec<usize>,
+    /// Whether the run has begun to apply modules or to install the agent.
     pub installing: bool,
+    /// Whether the run has begun to install and start the service.
     pub starting: bool,
 }
 
+/// The result of rolling back a machine whose setup has failed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rollback {
+    /// What was undone, as phrases for the user, such as `the service`.
     pub undone: Vec<String>,
+    /// What could not be undone, and so remains.
     pub left: Vec<Leftover>,
     /// The last lines of a log that was destroyed with its machine.
     pub log_end: Vec<String>,
 }
 
 impl Rollback {
-    /// True if at most the work of modules is left, which no later command needs to find.
+    /// Returns whether nothing is left behind except changes by modules, which no later command needs to find.
     pub(crate) fn is_raptor_gone(&self) -> bool {
         self.left.iter().all(|leftover| matches!(leftover, Leftover::ModuleStep { .. }))
     }
@@ -218,17 +250,34 @@ impl Rollback {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Leftover {
     /// The changes that a step of a provisioning module has made.
-    ModuleStep { title: String },
-    /// A part of raptor's installation, such as `the service`.
-    Installation { part: &'static str },
+    ModuleStep {
+        /// The step as `module/name`.
+        title: String,
+    },
+    /// A part of raptor's installation.
+    Installation {
+        /// The part as a phrase for the user, such as `the service`.
+        part: &'static str,
+    },
     /// Whatever an interrupted script has changed.
     PartialChanges,
-    /// The machine itself, which could not be destroyed because of `cause`.
-    Machine { name: Name, cause: String },
-    /// The machine's key in the cluster.
-    MemberKey { node: NodeId },
+    /// The machine itself, which could not be destroyed.
+    Machine {
+        /// The name with which `raptor destroy` can try again.
+        name: Name,
+        /// The driver's error message.
+        cause: String,
+    },
+    /// The machine's key, which is still a member of the cluster.
+    MemberKey {
+        /// The member to evict.
+        node: NodeId,
+    },
     /// The machine's record in the document.
-    Record { name: Name },
+    Record {
+        /// The name with which `raptor destroy` can remove the record.
+        name: Name,
+    },
 }
 
 impl fmt::Display for Leftover {
@@ -270,19 +319,20 @@ impl UndoAction {
     }
 }
 
-/// Returns the actions of a rollback, in order. The log stays, because it explains the failure.
-pub(crate) fn rollback_script(
-    probe: &HostFacts,
-    reached: &Checkpoint,
+/// Returns the actions that undo a provisioning run up to `checkpoint`, in order. The provisioning log is kept,
+/// because it explains the failure.
+pub(crate) fn rollback_actions(
+    facts: &HostFacts,
+    checkpoint: &Checkpoint,
     steps: &[ProvisionStep],
     service: &Service,
     layout: &InstallPaths,
 ) -> Vec<UndoAction> {
     let mut actions = Vec::new();
-    if reached.starting && !probe.service_there {
+    if checkpoint.starting && !facts.has_service {
         actions.push(UndoAction::installation("the service", service.remove.clone()));
     }
-    for step in reached.applied.iter().rev().filter_map(|index| steps.get(*index)) {
+    for step in checkpoint.applied.iter().rev().filter_map(|index| steps.get(*index)) {
         if let Some(text) = &step.undo {
             let subject = Leftover::ModuleStep { title: step.title() };
             actions.push(UndoAction { subject, script: text.clone() });
@@ -290,23 +340,24 @@ pub(crate) fn rollback_script(
     }
 
     let mut add = |part, script| actions.push(UndoAction::installation(part, script));
-    if reached.installing && !probe.home_there {
+    if checkpoint.installing && !facts.has_home {
         add("the agent's home", format!("rm -rf {}", quote(&layout.home())));
-    } else if reached.installing && !probe.agent_folder_there {
+    } else if checkpoint.installing && !facts.has_agent_directory {
         add("the agent's key", format!("rm -rf {}/agent", quote(&layout.home())));
     }
-    if reached.installing && !probe.command_there {
+    if checkpoint.installing && !facts.has_command {
         add("the command", format!("rm -f {}", quote(&layout.command())));
     }
+
     let library = quote(&layout.library());
-    if reached.release.is_some() || reached.installing {
-        if !probe.library_there {
+    if checkpoint.release.is_some() || checkpoint.installing {
+        if !facts.has_library {
             add("the program", format!("rm -rf {library}"));
             return actions;
         }
         let current = format!("{library}/current");
-        match &probe.release {
-            Some(before) if reached.release.as_ref().is_none_or(|new| new == before) => {}
+        match &facts.release {
+            Some(before) if checkpoint.release.as_ref().is_none_or(|new| new == before) => {}
             Some(before) => add(
                 "the previous release",
                 format!(
@@ -317,33 +368,34 @@ pub(crate) fn rollback_script(
             None => add("the link to the release", format!("rm -f {current}")),
         }
     }
+
     if let Some(release) =
-        reached.release.as_ref().filter(|new| probe.release.as_ref() != Some(*new))
+        checkpoint.release.as_ref().filter(|new| facts.release.as_ref() != Some(*new))
     {
         add("the new release", format!("rm -rf {library}/releases/{}", quote(release)));
     }
-    if reached.installing && probe.agent.is_some() {
-        let is_replaced = reached.starting && reached.release.is_some();
+    if checkpoint.installing && facts.agent.is_some() {
+        let is_replaced = checkpoint.starting && checkpoint.release.is_some();
         let text = if is_replaced {
             format!("changed=yes; {}", service.start.replace("must ", ""))
         } else {
-            let answers = "\"$program\" --home \"$home\" agent status >/dev/null 2>&1 </dev/null";
-            format!("{answers} || {}", service.revive)
+            let responds = "\"$program\" --home \"$home\" agent status >/dev/null 2>&1 </dev/null";
+            format!("{responds} || {}", service.revive)
         };
-        let next_description = next_description(layout);
-        add("the change to its agent", format!("rm -f {next_description}\n{text}"));
+        let next_description_path = next_description_path(layout);
+        add("the change to its agent", format!("rm -f {next_description_path}\n{text}"));
     }
     actions
 }
 
 /// Prefix of the lines in the output of [`uninstall_script`] that name what could not be removed.
-const LEFT: &str = "@raptor left ";
+const LEFT_PREFIX: &str = "@raptor left ";
 
-/// Prefix of the lines that name what was kept on purpose.
-const KEPT: &str = "@raptor kept ";
+/// The prefix of the lines in the output of [`uninstall_script`] that name what was kept on purpose.
+const KEPT_PREFIX: &str = "@raptor kept ";
 
-/// What provisioning and the agent create in the home.
-const OF_THE_HOME: [&str; 9] = [
+/// The entries that provisioning and the agent create in raptor's home directory.
+const HOME_ENTRIES: [&str; 9] = [
     "agent",
     "artefacts",
     "gateway",
@@ -355,35 +407,40 @@ const OF_THE_HOME: [&str; 9] = [
     "provision.lock",
 ];
 
-/// A file of the module `headless`, which every machine gets by default.
+/// The journald configuration of the module `headless`, which every machine gets by default.
 const JOURNAL_LIMIT: &str = "/etc/systemd/journald.conf.d/raptor.conf";
 
-/// Files of the agent's own SSH logins. They are removed if no person uses the home.
-const OF_THE_AGENT: [&str; 3] = ["known_hosts", "known_hosts.lock", "ssh"];
+/// The entries of the home directory for the agent's own SSH logins. They are removed only if no user works
+/// with that directory too.
+const AGENT_SSH_ENTRIES: [&str; 3] = ["known_hosts", "known_hosts.lock", "ssh"];
 
-/// All paths that raptor may create on a machine, except the command, which is only ours if it links to our
-/// program.
-pub fn traces(layout: &InstallPaths) -> Vec<String> {
-    let mut traces = all_service_files(layout);
+/// Returns all paths that raptor may create on a machine. The `raptor` command is left out, because it belongs
+/// to the installation only if it links to the installed binary.
+pub(crate) fn installed_paths(layout: &InstallPaths) -> Vec<String> {
+    let mut installed_paths = all_service_files(layout);
     let library = format!("{}/", layout.library());
-    traces.retain(|path| !path.starts_with(&library));
-    traces.extend([layout.library(), log_folder(layout), layout.path(JOURNAL_LIMIT)]);
-    traces.extend([layout.path("/run/raptor"), layout.agent_access_rules()]);
-    traces.extend(OF_THE_HOME.map(|name| format!("{}/{name}", layout.home())));
-    traces
+    installed_paths.retain(|path| !path.starts_with(&library));
+    installed_paths.extend([layout.library(), log_directory(layout), layout.path(JOURNAL_LIMIT)]);
+    installed_paths.extend([layout.path("/run/raptor"), layout.agent_access_rules()]);
+    installed_paths.extend(HOME_ENTRIES.map(|name| format!("{}/{name}", layout.home())));
+    installed_paths
 }
 
-/// Shell text that stops the agent and removes [`traces`], the `redundant` stores, the command if it is ours,
-/// and the home if it is then empty. It continues after errors. [`UninstallReport::parse`] reads its output.
-pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<StoreId>) -> String {
+/// Returns a script that stops the agent and removes raptor. It continues after errors, and
+/// [`UninstallReport::parse`] reads its output.
+///
+/// The script removes [`installed_paths`], the `redundant` snapshot repositories, the `raptor` command if it links to
+/// the installed binary, and the home directory if that is then empty.
+pub(crate) fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<StoreId>) -> String {
     let home = quote(&layout.home());
-    let mut all: Vec<String> = traces(layout).iter().map(|path| quote(path)).collect();
+    let mut all: Vec<String> = installed_paths(layout).iter().map(|path| quote(path)).collect();
     all.extend(
         redundant.iter().map(|store| quote(&format!("{}/snapshots/{store}", layout.home()))),
     );
-    // Looking for Vagrant's machines creates this folder. Without machines it holds only a cache.
+    // Looking for Vagrant's machines creates this directory. Without machines it holds only a cache.
     let vagrant = quote(&format!("{}/vagrant", layout.home()));
-    let known = OF_THE_AGENT.map(|name| format!("{home}/{name}"));
+    let known = AGENT_SSH_ENTRIES.map(|name| format!("{home}/{name}"));
+
     format!(
         "set -u\n\
          PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\n\
@@ -405,9 +462,9 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<StoreId>) ->
          report_home\n\
          flush \"${{stores%/*}}\"\n\
          }} 3>&1 >/dev/null 2>&1 </dev/null\n\
-         case $(readlink {command} 2>/dev/null) in {library}/*) printf '{LEFT}%s\\n' {command} ;; esac\n\
+         case $(readlink {command} 2>/dev/null) in {library}/*) printf '{LEFT_PREFIX}%s\\n' {command} ;; esac\n\
          for path in {all}; do\n\
-         if [ -e \"$path\" ] || [ -L \"$path\" ]; then printf '{LEFT}%s\\n' \"$path\"; fi\n\
+         if [ -e \"$path\" ] || [ -L \"$path\" ]; then printf '{LEFT_PREFIX}%s\\n' \"$path\"; fi\n\
          done\n\
          echo '@raptor end'\n",
         root = quote(layout.root()),
@@ -423,7 +480,7 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<StoreId>) ->
     )
 }
 
-/// What is still on a machine after [`uninstall_script`].
+/// What is still on a machine after raptor was uninstalled.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UninstallReport {
     /// The paths that could not be removed.
@@ -433,14 +490,14 @@ pub struct UninstallReport {
 }
 
 impl UninstallReport {
-    /// Reads the script's output. Returns `None` if it is incomplete.
+    /// Parses the output of the uninstall script. Returns `None` if the script did not finish.
     pub fn parse(output: &[u8]) -> Option<Self> {
         let text = String::from_utf8_lossy(output);
         let mut report = Self::default();
         for line in text.lines() {
-            if let Some(path) = line.strip_prefix(LEFT) {
+            if let Some(path) = line.strip_prefix(LEFT_PREFIX) {
                 report.left.push(path.to_owned());
-            } else if let Some(item) = line.strip_prefix(KEPT) {
+            } else if let Some(item) = line.strip_prefix(KEPT_PREFIX) {
                 report.kept.push(item.to_owned());
             } else if line == "@raptor end" {
                 return Some(report);
@@ -449,7 +506,8 @@ impl UninstallReport {
         None
     }
 
-    /// Tells the operator what was kept, with one line for each item.
+    /// Returns messages that tell the user what was kept: one for each item, and a final warning. The list is
+    /// empty if nothing was kept.
     pub fn notes(&self) -> Vec<String> {
         let mut notes: Vec<String> = self.kept.iter().map(|item| format!("kept {item}")).collect();
         if !notes.is_empty() {
@@ -461,9 +519,9 @@ impl UninstallReport {
     }
 }
 
-fn log_folder(layout: &InstallPaths) -> String {
+fn log_directory(layout: &InstallPaths) -> String {
     let log = layout.log();
-    log.rsplit_once('/').map_or(log.clone(), |(folder, _)| folder.to_owned())
+    log.rsplit_once('/').map_or(log.clone(), |(directory, _)| directory.to_owned())
 }
 
 #[cfg(test)]
@@ -499,7 +557,7 @@ mod tests {
 
     fn installed(root: &Path) -> InstallPaths {
         let layout = InstallPaths::below(root.display().to_string());
-        for path in traces(&layout) {
+        for path in installed_paths(&layout) {
             write(if path.contains(".lock") || path.contains("/etc/") {
                 path
             } else {
@@ -570,8 +628,8 @@ mod tests {
 
     #[test]
     fn uninstall_reports_files_that_could_not_be_removed() {
-        let answer = b"hello\n@raptor left /usr/local/lib/raptor\n@raptor end\n";
-        assert_eq!(UninstallReport::parse(answer).unwrap().left, ["/usr/local/lib/raptor"]);
+        let output = b"hello\n@raptor left /usr/local/lib/raptor\n@raptor end\n";
+        assert_eq!(UninstallReport::parse(output).unwrap().left, ["/usr/local/lib/raptor"]);
         assert_eq!(UninstallReport::parse(b"@raptor left /a\n"), None);
     }
 }

@@ -1,7 +1,7 @@
-//! Checks a machine before anything is changed: a script collects the facts, a parser reads them, and they
-//! are compared with the requirements. Pure.
+//! Checks a machine before anything is changed on it. This module does no I/O.
 //!
-//! The ELF header of a program says which machines can run it (System V ABI, "Object Files").
+//! [`probe_script`] collects facts on the machine, [`parse`] reads them, and [`check`] compares them with the
+//! requirements. [`elf_header`] tells which machines can run a binary (System V ABI, "Object Files").
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,83 +16,94 @@ use crate::provision::service::{InitSystem, all_service_files};
 use crate::ssh::InstallPaths;
 use crate::ssh::shell::quote;
 
-/// Limit for one value, in bytes. The agent's status is the longest.
+/// The maximum length of one value in the probe's output, in bytes. The agent's status is the longest value.
 const VALUE_LENGTH_MAX: usize = 64 * 1024;
 
-/// A probe that takes longer points to a slow sudo.
+/// The duration of a probe from which sudo is suspected of being slow.
 const SLOW_PROBE: Duration = Duration::from_secs(4);
 
-/// A larger clock difference, in seconds, causes a warning.
+/// The clock difference, in seconds, above which the user is warned.
 const SKEW_WARNING_S: u64 = 30;
 
-/// Minimum free space for the agent's document and log, in bytes.
+/// The minimum free space for the agent's document and log, in bytes.
 const STATE_BYTES_MIN: u64 = 8 << 20;
 
+/// How the login user can run commands as root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Privilege {
+pub(crate) enum Privilege {
+    /// The login user is root.
     Root,
+    /// sudo works without a password.
     Sudo,
-    /// With `sudo` and a password.
+    /// sudo needs a password.
     SudoWithPassword,
+    /// The login user cannot become root.
     None,
 }
 
+/// The facts that the probe script has collected about a machine.
 #[derive(Debug, Clone, PartialEq)]
 #[expect(clippy::struct_excessive_bools, reason = "each is one independent observation")]
-pub struct HostFacts {
+pub(crate) struct HostFacts {
     pub hostname: String,
     pub user: String,
-    /// True if `/etc/hosts` has its name. Otherwise `sudo` asks a name server at each call.
-    pub names_itself: bool,
-    /// `Linux`.
+    /// Whether `/etc/hosts` contains the machine's hostname. Otherwise `sudo` queries a name server at each
+    /// call.
+    pub has_hosts_entry: bool,
+    /// The name of the kernel, such as `Linux`.
     pub kernel: String,
-    /// `x86_64`, as `uname -m` prints it.
+    /// The architecture as `uname -m` prints it, such as `x86_64`.
     pub architecture: String,
-    /// Its clock, in seconds since 1970.
+    /// The machine's clock in seconds since the Unix epoch, if known.
     pub clock_s: Option<u64>,
     pub privilege: Privilege,
-    /// `ID` of os-release: `debian`.
+    /// The `ID` in os-release, such as `debian`.
     pub os_id: String,
-    /// `ID_LIKE` of os-release, split into words.
+    /// The `ID_LIKE` in os-release, split into words.
     pub os_like: Vec<String>,
-    /// `VERSION_ID` of os-release.
+    /// The `VERSION_ID` in os-release.
     pub os_version: String,
-    /// `PRETTY_NAME` of os-release.
+    /// The `PRETTY_NAME` in os-release.
     pub os_name: String,
-    /// `apt-get`, `dnf`, ...
+    /// The command of the package manager, such as `apt-get` or `dnf`. `None` if no known one was found.
     pub package_manager: Option<String>,
     pub init: InitSystem,
-    /// Free bytes in the folder of raptor's program.
+    /// The free space for raptor's binaries in bytes, if known.
     pub free_bytes: Option<u64>,
+    /// Whether the file system for raptor's binaries is mounted with `noexec`.
     pub noexec: bool,
-    /// A folder that raptor needs, if it is on a read-only file system.
+    /// A directory that raptor needs and that is on a read-only file system, if there is one.
     pub read_only: Option<String>,
-    /// Free bytes in the folder of the agent's state.
+    /// The free space for the agent's state in bytes, if known.
     pub state_free_bytes: Option<u64>,
-    /// True if raptor's library folder exists.
-    pub library_there: bool,
-    pub home_there: bool,
-    /// False also for a home that has only the machine's own settings.
-    pub agent_folder_there: bool,
-    /// True if there is a file at the path of raptor's command.
-    pub command_there: bool,
-    pub service_there: bool,
+    /// Whether the directory for raptor's releases exists.
+    pub has_library: bool,
+    pub has_home: bool,
+    /// Whether the agent's state directory exists. A home directory that holds only the machine's own settings
+    /// has none.
+    pub has_agent_directory: bool,
+    /// Whether a file exists at the path of the `raptor` command.
+    pub has_command: bool,
+    pub has_service: bool,
+    /// The name of the active release, or `None` if raptor is not installed.
     pub release: Option<String>,
-    /// SHA-256 of the installed program.
+    /// The SHA-256 of the installed binary in hexadecimal.
     pub sha256: Option<String>,
+    /// The status of the running agent as JSON, or `None` if no agent responded.
     pub agent: Option<Value>,
-    /// The cluster id in the machine's own file, unless the machine was evicted.
+    /// The cluster id in the machine's `agent.json`. `None` if there is none, or if the machine was evicted.
     pub membership: Option<String>,
 }
 
-/// The answer does not come from the probe script, or is incomplete.
+/// The error when a machine's output does not come from the probe script, or is incomplete.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the machine's answer is incomplete or mixed with other output: {start:?}")]
 pub struct ProbeError {
+    /// The first 200 characters of the output.
     pub start: String,
 }
 
-/// The probe script. [`parse`] reads its output.
+/// Returns the script that collects the facts about a machine. [`parse`] reads its output.
 pub(crate) fn probe_script(layout: &InstallPaths) -> String {
     let services: Vec<String> = all_service_files(layout);
     format!(
@@ -107,9 +118,10 @@ pub(crate) fn probe_script(layout: &InstallPaths) -> String {
     )
 }
 
-/// Parses the output. Other lines, such as a login message, are ignored. Missing keys mean unknown.
-pub fn parse(answer: &[u8]) -> Result<HostFacts, ProbeError> {
-    let text = String::from_utf8_lossy(answer);
+/// Parses the output of the probe script. Unrelated lines, such as a login message, are ignored, and a missing
+/// key means that the fact is unknown.
+pub(crate) fn parse(output: &[u8]) -> Result<HostFacts, ProbeError> {
+    let text = String::from_utf8_lossy(output);
     let values: BTreeMap<&str, &str> = text
         .lines()
         .filter_map(|line| line.split_once('='))
@@ -118,15 +130,17 @@ pub fn parse(answer: &[u8]) -> Result<HostFacts, ProbeError> {
         .collect();
     let word = |key: &str| values.get(key).copied().unwrap_or_default();
     let text_of = |key: &str| word(key).chars().take(256).collect::<String>();
-    let filled = |key: &str| Some(text_of(key)).filter(|value| !value.is_empty());
+    let non_empty = |key: &str| Some(text_of(key)).filter(|value| !value.is_empty());
     let bytes_of = |key: &str| word(key).parse::<u64>().ok().map(|kib| kib.saturating_mul(1024));
+
     if word("raptor_probe") != "1" || word("end") != "1" {
         return Err(ProbeError { start: text.chars().take(200).collect() });
     }
+
     Ok(HostFacts {
         hostname: text_of("hostname"),
         user: text_of("user"),
-        names_itself: word("names_itself") == "1",
+        has_hosts_entry: word("names_itself") == "1",
         kernel: text_of("kernel"),
         architecture: text_of("architecture"),
         clock_s: word("clock_s").parse().ok(),
@@ -140,7 +154,7 @@ pub fn parse(answer: &[u8]) -> Result<HostFacts, ProbeError> {
         os_like: word("os_like").split_whitespace().take(16).map(str::to_owned).collect(),
         os_version: text_of("os_version"),
         os_name: text_of("os_name"),
-        package_manager: filled("package_manager"),
+        package_manager: non_empty("package_manager"),
         init: match word("init") {
             "systemd" => InitSystem::Systemd,
             "openrc" => InitSystem::OpenRc,
@@ -150,116 +164,122 @@ pub fn parse(answer: &[u8]) -> Result<HostFacts, ProbeError> {
         free_bytes: bytes_of("free_kib"),
         state_free_bytes: bytes_of("state_free_kib"),
         noexec: word("noexec") == "1",
-        read_only: filled("read_only"),
-        library_there: word("library_there") == "1",
-        home_there: word("home_there") == "1",
-        agent_folder_there: word("agent_folder_there") == "1",
-        command_there: word("command_there") == "1",
-        service_there: word("service_there") == "1",
-        release: filled("release").filter(|release| !release.contains(['/', '\0'])),
-        sha256: filled("sha256"),
+        read_only: non_empty("read_only"),
+        has_library: word("library_there") == "1",
+        has_home: word("home_there") == "1",
+        has_agent_directory: word("agent_folder_there") == "1",
+        has_command: word("command_there") == "1",
+        has_service: word("service_there") == "1",
+        release: non_empty("release").filter(|release| !release.contains(['/', '\0'])),
+        sha256: non_empty("sha256"),
         agent: serde_json::from_str(word("agent")).ok().filter(Value::is_object),
         membership: membership(word("membership")),
     })
 }
 
-/// The cluster id in the machine's own file, which is there even if no agent runs.
+/// Returns the cluster id in the content of `agent.json`, which exists even if no agent runs. Returns `None`
+/// for an evicted machine.
 fn membership(file: &str) -> Option<String> {
     let file: Value = serde_json::from_str(file).ok()?;
     let genesis: Genesis = serde_json::from_value(file.get("genesis")?.clone()).ok()?;
     let is_evicted = file.get("evicted").and_then(Value::as_bool) == Some(true);
-    (!is_evicted).then(|| genesis.cluster_id().to_string())
+    if is_evicted {
+        return None;
+    }
+    Some(genesis.cluster_id().to_string())
 }
 
 impl HostFacts {
-    /// Explains a slow probe: sudo is slow on machines that cannot resolve their own name.
+    /// Returns an explanation for the user if the probe was slow and the machine cannot resolve its own name,
+    /// which makes sudo slow.
     pub(crate) fn slow_sudo_hint(&self, took: Duration) -> Option<String> {
-        let is_slow = took >= SLOW_PROBE && !self.names_itself;
-        is_slow.then(|| {
-            let (name, seconds) = (&self.hostname, took.as_secs());
-            format!(
-                "sudo takes {seconds} s there, because /etc/hosts lacks the machine's name, {name}"
-            )
-        })
+        if took < SLOW_PROBE || self.has_hosts_entry {
+            return None;
+        }
+
+        let name = &self.hostname;
+        let seconds = took.as_secs();
+        Some(format!(
+            "sudo takes {seconds} s there, because /etc/hosts lacks the machine's name, {name}"
+        ))
     }
 
+    /// Returns the id of the cluster that the machine belongs to, according to its agent or else its
+    /// `agent.json`.
     pub fn cluster(&self) -> Option<&str> {
         let running = self.agent.as_ref().and_then(|agent| agent.get("cluster_id")?.as_str());
         running.or(self.membership.as_deref())
     }
 
+    /// Returns the words that a step's `when` list can match on this machine.
     pub fn tags(&self) -> Vec<&str> {
         let mut tags = vec![self.os_id.as_str(), self.architecture.as_str(), self.init.as_str()];
         tags.extend(self.os_like.iter().map(String::as_str));
-        tags.extend(self.package_manager.as_deref());
+        if let Some(package_manager) = &self.package_manager {
+            tags.push(package_manager);
+        }
         tags
     }
 }
 
+/// The conditions that a machine must meet before it is provisioned.
 #[derive(Debug, Clone)]
 pub struct Requirements {
-    /// The architecture of raptor's program; `None` if any machine will do.
+    /// The architecture of the raptor binary to install, or `None` to accept any machine.
     pub architecture: Option<String>,
-    /// Minimum free space for the program, in bytes.
+    /// The minimum free space for the binary, in bytes.
     pub free_bytes: u64,
+    /// The current time on this host, with which the machine's clock is compared.
     pub now: Timestamp,
-    /// A larger clock difference is refused, because signatures and tickets contain times.
+    /// The largest acceptable clock difference. It is limited because signatures and tickets contain times.
     pub clock_skew_max: Duration,
-    /// The cluster to join; `None` if the machine bootstraps one.
+    /// The cluster that the machine joins. A member of any other cluster is rejected, and with `None` every
+    /// member is.
     pub cluster: Option<ClusterId>,
+    /// Whether a sudo password for the login is available.
     pub has_sudo_password: bool,
-    /// True to take the machine from another cluster, or to replace a newer raptor.
+    /// Whether to take the machine from another cluster, and to replace a newer version of raptor.
     pub force: bool,
 }
 
+/// A way in which a machine does not meet the [`Requirements`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostProblem {
-    /// The login is not root and there is no sudo.
-    NoRoot {
-        user: String,
-    },
-    SudoNeedsPassword {
-        user: String,
-    },
-    UnsupportedSystem {
-        kernel: String,
-    },
-    UnsupportedArchitecture {
-        found: String,
-        needed: String,
-    },
-    DiskTooFull {
-        free_bytes: u64,
-        needed_bytes: u64,
-    },
-    StateFull {
-        free_bytes: u64,
-    },
-    /// The file system for raptor's program is mounted with `noexec`.
+    /// The login user is not root, and cannot use sudo.
+    NoRoot { user: String },
+    /// sudo needs a password, and none is available.
+    SudoNeedsPassword { user: String },
+    /// The kernel is not Linux.
+    UnsupportedSystem { kernel: String },
+    /// The raptor binary was built for the architecture `needed`, but the machine has `found`.
+    UnsupportedArchitecture { found: String, needed: String },
+    /// There is too little free space for the binary.
+    DiskTooFull { free_bytes: u64, needed_bytes: u64 },
+    /// There is too little free space for the agent's state.
+    StateDiskTooFull { free_bytes: u64 },
+    /// The file system for raptor's binaries is mounted with `noexec`.
     NoExec,
-    ReadOnly {
-        folder: String,
-    },
+    /// A directory that raptor needs is on a read-only file system.
+    ReadOnly { directory: String },
+    /// The machine's clock differs from that of this host by `skew_s` seconds.
     ClockSkew {
         skew_s: u64,
-        /// True if the difference is too large to continue.
-        is_refused: bool,
+        /// Whether the difference is too large to continue.
+        is_fatal: bool,
     },
-    OtherCluster {
-        cluster: String,
-    },
-    /// This program may not read what that one has written.
-    NewerRaptor {
-        version: String,
-    },
+    /// The machine is a member of the cluster with this id.
+    OtherCluster { cluster: String },
+    /// The machine has a newer raptor, whose files this version may be unable to read.
+    NewerRaptor { version: String },
 }
 
 impl HostProblem {
-    /// True if the machine can be used anyway.
+    /// Returns whether the machine can be used despite this problem.
     fn is_warning(&self) -> bool {
-        matches!(self, Self::ClockSkew { is_refused: false, .. })
+        matches!(self, Self::ClockSkew { is_fatal: false, .. })
     }
 
+    /// Returns advice for the user on how to fix the problem.
     pub fn hint(&self) -> &'static str {
         match self {
             Self::NoRoot { .. } => "log in as root, or install sudo and allow it for this user",
@@ -269,7 +289,7 @@ impl HostProblem {
             Self::UnsupportedSystem { .. } => "raptor's agent runs on Linux",
             Self::UnsupportedArchitecture { .. } => "`raptor artefact add FILE` adds raptor for it",
             Self::DiskTooFull { .. } => "free some space in /usr/local/lib",
-            Self::StateFull { .. } => "free some space in /var/lib",
+            Self::StateDiskTooFull { .. } => "free some space in /var/lib",
             Self::NoExec => "mount /usr/local/lib without noexec",
             Self::ReadOnly { .. } => "make it writable, for example with `mount -o remount,rw`",
             Self::ClockSkew { .. } => {
@@ -304,15 +324,15 @@ impl fmt::Display for HostProblem {
                 free_bytes >> 20,
                 needed_bytes.div_ceil(1 << 20)
             ),
-            Self::StateFull { free_bytes } => write!(
+            Self::StateDiskTooFull { free_bytes } => write!(
                 formatter,
                 "{} MiB are free in /var/lib, {} MiB are needed",
                 free_bytes >> 20,
                 STATE_BYTES_MIN >> 20
             ),
             Self::NoExec => formatter.write_str("programs cannot be run from /usr/local/lib"),
-            Self::ReadOnly { folder } => {
-                write!(formatter, "{folder} is on a read-only file system")
+            Self::ReadOnly { directory } => {
+                write!(formatter, "{directory} is on a read-only file system")
             }
             Self::ClockSkew { skew_s, .. } => write!(formatter, "the clock is {skew_s} s off"),
             Self::OtherCluster { cluster } => {
@@ -325,73 +345,84 @@ impl fmt::Display for HostProblem {
     }
 }
 
-/// Compares a machine with the requirements and returns the warnings. If one problem is more than a warning,
-/// the error has all of them.
-pub fn check(
-    probe: &HostFacts,
+/// Compares a machine with the requirements, and returns the warnings. If any problem is more than a warning,
+/// returns all problems as the error.
+pub(crate) fn check(
+    facts: &HostFacts,
     needed: &Requirements,
 ) -> Result<Vec<HostProblem>, Vec<HostProblem>> {
     let mut problems = Vec::new();
-    let user = || probe.user.clone();
-    match probe.privilege {
+    let user = || facts.user.clone();
+    match facts.privilege {
         Privilege::None => problems.push(HostProblem::NoRoot { user: user() }),
         Privilege::SudoWithPassword if !needed.has_sudo_password => {
             problems.push(HostProblem::SudoNeedsPassword { user: user() });
         }
         _ => {}
     }
-    if probe.kernel != "Linux" {
-        problems.push(HostProblem::UnsupportedSystem { kernel: probe.kernel.clone() });
+
+    if facts.kernel != "Linux" {
+        problems.push(HostProblem::UnsupportedSystem { kernel: facts.kernel.clone() });
     }
-    if let Some(free_bytes) = probe.free_bytes.filter(|free| *free < needed.free_bytes) {
+
+    if let Some(free_bytes) = facts.free_bytes.filter(|free| *free < needed.free_bytes) {
         let needed_bytes = needed.free_bytes;
         problems.push(HostProblem::DiskTooFull { free_bytes, needed_bytes });
     }
-    if let Some(free_bytes) = probe.state_free_bytes.filter(|free| *free < STATE_BYTES_MIN) {
-        problems.push(HostProblem::StateFull { free_bytes });
+    if let Some(free_bytes) = facts.state_free_bytes.filter(|free| *free < STATE_BYTES_MIN) {
+        problems.push(HostProblem::StateDiskTooFull { free_bytes });
     }
-    if probe.noexec {
+    if facts.noexec {
         problems.push(HostProblem::NoExec);
     }
-    problems.extend(probe.read_only.clone().map(|folder| HostProblem::ReadOnly { folder }));
-    let skew_s = probe.clock_s.map(|clock| clock.abs_diff(needed.now.as_millis() / 1000));
+    if let Some(directory) = facts.read_only.clone() {
+        problems.push(HostProblem::ReadOnly { directory });
+    }
+
+    let skew_s = facts.clock_s.map(|clock| clock.abs_diff(needed.now.as_millis() / 1000));
     let skew_max_s = needed.clock_skew_max.as_secs();
     if let Some(skew_s) = skew_s.filter(|skew| *skew > SKEW_WARNING_S.min(skew_max_s)) {
-        problems.push(HostProblem::ClockSkew { skew_s, is_refused: skew_s > skew_max_s });
+        problems.push(HostProblem::ClockSkew { skew_s, is_fatal: skew_s > skew_max_s });
     }
-    if let Some(cluster) = probe.cluster() {
+
+    if let Some(cluster) = facts.cluster() {
         let same = needed.cluster.is_some_and(|own| own.to_string() == cluster);
         if !same && !needed.force {
             problems.push(HostProblem::OtherCluster { cluster: cluster.to_owned() });
         }
     }
-    let installed = probe.release.as_deref().and_then(|release| release.rsplit_once('-'));
+
+    let installed = facts.release.as_deref().and_then(|release| release.rsplit_once('-'));
     if let Some((version, _)) = installed.filter(|(version, _)| is_newer(version, BUILD))
         && needed.architecture.is_some()
         && !needed.force
     {
         problems.push(HostProblem::NewerRaptor { version: version.to_owned() });
     }
-    // Another program cures this, and none should be fetched for a machine that is refused anyway.
+
+    // Check this last. The caller fixes it by fetching another binary, which is pointless for a machine that
+    // is rejected anyway.
     if let Some(own) = &needed.architecture
-        && own != program::architecture(&probe.architecture)
+        && own != program::architecture(&facts.architecture)
         && problems.iter().all(HostProblem::is_warning)
     {
-        let found = probe.architecture.clone();
+        let found = facts.architecture.clone();
         problems.push(HostProblem::UnsupportedArchitecture { found, needed: own.clone() });
     }
+
     if problems.iter().all(HostProblem::is_warning) { Ok(problems) } else { Err(problems) }
 }
 
+/// What the ELF header of a binary says about the machines that can run it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ElfHeader {
-    /// As [`program::architecture`] names it; `None` if unknown.
+pub(crate) struct ElfHeader {
+    /// The architecture as [`program::architecture`] names it, or `None` if it is unknown.
     pub architecture: Option<&'static str>,
-    /// True if the program needs shared libraries.
+    /// Whether the binary needs shared libraries.
     pub is_dynamic: bool,
 }
 
-/// `e_machine` and its name.
+/// The known values of the ELF field `e_machine`, with raptor's name for each architecture.
 const ARCHITECTURES: [(u16, &str); 6] = [
     (21, "ppc64le"),
     (22, "s390x"),
@@ -401,31 +432,38 @@ const ARCHITECTURES: [(u16, &str); 6] = [
     (243, "riscv64"),
 ];
 
-/// `p_type` of the segment that names the dynamic linker.
+/// The `p_type` of the ELF segment that names the dynamic linker.
 const PT_INTERP: u64 = 3;
 
-/// Reads the header. `None` if the file is not a complete ELF file.
-pub fn elf_header(file: &[u8]) -> Option<ElfHeader> {
+/// Parses the ELF header of a binary. Returns `None` if `file` is not an ELF file, or is truncated.
+pub(crate) fn elf_header(file: &[u8]) -> Option<ElfHeader> {
     let [0x7f, b'E', b'L', b'F', class @ (1 | 2), data @ (1 | 2)] = *file.first_chunk()? else {
         return None;
     };
-    let (is_wide, is_little) = (class == 2, data == 1);
-    let number = |at: usize, length: usize| -> Option<u64> {
-        let bytes = file.get(at..at.checked_add(length)?)?;
+    let is_64_bit = class == 2;
+    let is_little_endian = data == 1;
+    let read_integer = |offset: usize, length: usize| -> Option<u64> {
+        let bytes = file.get(offset..offset.checked_add(length)?)?;
         let fold = |value: u64, byte: &u8| value << 8 | u64::from(*byte);
-        Some(if is_little { bytes.iter().rev().fold(0, fold) } else { bytes.iter().fold(0, fold) })
+        Some(if is_little_endian {
+            bytes.iter().rev().fold(0, fold)
+        } else {
+            bytes.iter().fold(0, fold)
+        })
     };
-    let machine = number(18, 2)?;
-    let (table, size, count) = if is_wide {
-        (number(32, 8)?, number(54, 2)?, number(56, 2)?)
-    } else {
-        (number(28, 4)?, number(42, 2)?, number(44, 2)?)
-    };
+
+    // The offsets are those of `e_machine`, and of `e_phoff`, `e_phentsize` and `e_phnum`.
+    let machine = read_integer(18, 2)?;
+    let table_offset = if is_64_bit { read_integer(32, 8)? } else { read_integer(28, 4)? };
+    let entry_size = read_integer(if is_64_bit { 54 } else { 42 }, 2)?;
+    let count = read_integer(if is_64_bit { 56 } else { 44 }, 2)?;
+
     let mut is_dynamic = false;
     for index in 0..count {
-        let at = table.checked_add(index.checked_mul(size)?)?;
-        is_dynamic |= number(usize::try_from(at).ok()?, 4)? == PT_INTERP;
+        let offset = table_offset.checked_add(index.checked_mul(entry_size)?)?;
+        is_dynamic |= read_integer(usize::try_from(offset).ok()?, 4)? == PT_INTERP;
     }
+
     let known = ARCHITECTURES.iter().find(|(known, _)| u64::from(*known) == machine);
     Some(ElfHeader { architecture: known.map(|(_, name)| *name), is_dynamic })
 }

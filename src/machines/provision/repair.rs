@@ -11,13 +11,14 @@ use raptor_sys::files::{OWN_PROGRAM, sha256};
 
 use crate::program::{architecture, own_architecture};
 use crate::provision::ProvisionCause;
-use crate::provision::install::{LINK_COMMAND, release_name, switch};
+use crate::provision::install::{LINK_COMMAND, activate_release, release_name};
 use crate::provision::probe::{self, HostFacts};
 use crate::provision::script::{self, ScriptBuilder};
 use crate::provision::service::service;
 use crate::ssh::shell::quote;
 use crate::ssh::{CommandOutput, FileContent, Host, InstallPaths, Script, Upload};
 
+/// The result of [`repair_agent`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Repair {
     /// The service was started. The agent may not respond yet.
@@ -34,7 +35,7 @@ pub async fn repair_agent(host: &dyn Host, sudo: bool) -> Result<Repair> {
     let layout = InstallPaths::default();
     let output = run(host, sudo, probe::probe_script(&layout)).await?;
     let facts = probe::parse(&output.stdout)?;
-    if !facts.agent_folder_there {
+    if !facts.has_agent_directory {
         return Ok(Repair::NotInstalled);
     }
 
@@ -48,7 +49,7 @@ pub async fn repair_agent(host: &dyn Host, sudo: bool) -> Result<Repair> {
         builder.add(LINK_COMMAND);
     } else {
         let release = upload_binary(host, sudo, &facts, &layout).await?;
-        builder.add(&switch(&release));
+        builder.add(&activate_release(&release));
     }
 
     let service = service(facts.init, &layout);
@@ -76,7 +77,7 @@ async fn run(host: &dyn Host, sudo: bool, text: String) -> Result<CommandOutput>
     Ok(host.script(script).await?)
 }
 
-/// Uploads this binary, and returns the name of its release.
+/// Uploads the running binary, and returns the name of its release.
 async fn upload_binary(
     host: &dyn Host,
     sudo: bool,

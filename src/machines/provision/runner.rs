@@ -1,8 +1,11 @@
-//! Provisions a machine: probe, upload, first script, second script. The machine joins the cluster between
-//! the scripts. The first one is cut in parts after each module that could lock the operator out.
+//! Runs the provisioning of one machine: the probe, the upload, a script that installs, and a script that
+//! starts the agent.
 //!
-//! The upload takes most of the time, so it starts during the probe. A new machine may have to wait for
-//! cloud-init first, which still runs after the first login.
+//! The cluster admits the machine between the two scripts. The first script is split after each module that
+//! could lock the operator out.
+//!
+//! The upload takes most of the time, so it starts during the probe. A new machine may first have to wait for
+//! cloud-init, which still runs after the first login.
 
 use std::ops::Range;
 use std::path::Path;
@@ -16,11 +19,12 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 use crate::provision::install::{
-    AgentSetup, Checkpoint, FAULT, Leftover, Rollback, release_name, rollback_script,
+    AgentSetup, Checkpoint, Leftover, Rollback, STARTUP_ERROR_KEY, release_name, rollback_actions,
 };
 use crate::provision::probe::{HostFacts, HostProblem, check, parse, probe_script};
 use crate::provision::script::{
-    ProvisionStep, ScriptBuilder, ScriptReport, begun, parse as parse_report, steps, undo_script,
+    ProvisionStep, ScriptBuilder, ScriptReport, parse as parse_report, progress_title, steps,
+    undo_script,
 };
 use crate::provision::service::{Service, service};
 use crate::provision::{
@@ -29,36 +33,40 @@ use crate::provision::{
 };
 use crate::ssh::{CommandOutput, FileContent, Host, HostError, Script, SshCause, Upload, Uploaded};
 
-/// Time limit of a script in addition to the limits of its steps.
+/// The time that a script gets in addition to the timeouts of its steps.
 const SCRIPT_MARGIN: Duration = Duration::from_secs(120);
 
-/// How long a script waits while others install packages, as a new machine does by itself.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(1000);
+/// How long a script may wait for the package manager's lock. A new machine often installs packages by itself.
+const PACKAGE_LOCK_TIMEOUT: Duration = Duration::from_secs(1000);
 
-/// Provisions one machine. It is safe and fast to repeat.
+/// One attempt to provision a machine. Repeating it is safe and fast.
 ///
-/// The caller adds the machine to the cluster between [`Self::install`] and [`Self::start`]. If one of these
-/// steps fails, or the caller's own, [`Self::roll_back`] restores the machine.
+/// Call [`Self::begin`], [`Self::upload`], [`Self::install`], [`Self::start`] and [`Self::finish`] in this
+/// order. Before `start`, the caller adds the machine to the cluster. If any of this fails, [`Self::roll_back`]
+/// restores the machine.
 #[must_use = "finish it or roll it back"]
 pub struct ProvisionRun<'a> {
     host: &'a dyn Host,
     spec: &'a ProvisionSpec,
     progress: Arc<dyn Progress>,
-    probe: HostFacts,
+    facts: HostFacts,
     steps: Vec<ProvisionStep>,
     service: Service,
     sudo: bool,
     name: Name,
-    reached: Checkpoint,
+    checkpoint: Checkpoint,
     notes: Vec<String>,
-    copied: Option<Result<Uploaded, HostError>>,
+    /// The result of the upload that started during the probe, until [`Self::upload`] takes it.
+    upload_result: Option<Result<Uploaded, HostError>>,
+    /// Whether this run has actually transferred the binary.
     pub(super) uploaded: bool,
-    /// True if another command is changing the machine.
+    /// Whether another command holds the provisioning lock on the machine.
     is_busy: bool,
-    /// What has changed besides the steps of modules.
+    /// Descriptions of what this run has changed, besides the steps of modules.
     changes: Vec<String>,
 }
 
+/// Probes the machine and checks the requirements. Returns the machine's facts and the warnings.
 async fn preflight(
     host: &dyn Host,
     spec: &ProvisionSpec,
@@ -74,47 +82,60 @@ async fn preflight(
     // Using sudo in the first session already shows whether it works and how slow it is.
     script.sudo = needs_sudo(spec);
     let failed = |cause: ProvisionCause| ProvisionError::new(host, "checking", cause);
+
     let output = host.script(script).await;
     let output = output.map_err(|error| failed(ProvisionCause::Login(error.cause)))?;
-    let probe = parse(&output.stdout).map_err(|error| match output.stderr_summary() {
+    let facts = parse(&output.stdout).map_err(|error| match output.stderr_summary() {
         message if message.is_empty() => failed(error.into()),
         message => {
             failed(ProvisionCause::Login(SshCause::Ended { status: output.status, message }))
         }
     })?;
-    match check(&probe, &spec.requirements) {
-        Ok(warnings) => Ok((probe, warnings)),
+
+    match check(&facts, &spec.requirements) {
+        Ok(warnings) => Ok((facts, warnings)),
         Err(problems) => Err(failed(ProvisionCause::Unfit(problems))),
     }
 }
 
-/// True if sudo may be needed, as far as known before the probe. With a root login the script does not call
-/// it.
+/// Returns whether sudo may be needed, as far as is known before the probe. A script that already runs as root
+/// never calls sudo.
 fn needs_sudo(spec: &ProvisionSpec) -> bool {
     !spec.is_root || spec.requirements.has_sudo_password
 }
 
 impl<'a> ProvisionRun<'a> {
-    /// Checks whether the machine can be used. Raptor's program may be copied to a new machine meanwhile.
-    /// After a failure there is nothing to roll back.
+    /// Checks whether the machine can be used, and starts a run. The raptor binary may be uploaded to a new
+    /// machine meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the probe cannot be run, if the machine does not meet the requirements, or if a module does not
+    /// support it. There is nothing to roll back then.
     pub async fn begin(
         host: &'a dyn Host,
         spec: &'a ProvisionSpec,
         progress: &Arc<dyn Progress>,
     ) -> Result<Self, ProvisionError> {
         if spec.join.is_some() || !spec.modules.is_empty() {
-            // One for the upload and one for the first script; later one for each script.
+            // Prepare one session for the upload and one for the first script.
             host.prewarm(2);
         }
-        let (mut copy, begun) = (SpeculativeUpload::new(host, spec, progress), Instant::now());
-        let (probe, warnings) = copy.beside(preflight(host, spec, progress.as_ref())).await?;
-        let slow_sudo_hint = probe.slow_sudo_hint(begun.elapsed()).filter(|_| needs_sudo(spec));
+
+        let mut early_upload = SpeculativeUpload::new(host, spec, progress);
+        let started_at = Instant::now();
+        let (facts, warnings) =
+            early_upload.run_alongside(preflight(host, spec, progress.as_ref())).await?;
+
+        let slow_sudo_hint =
+            if needs_sudo(spec) { facts.slow_sudo_hint(started_at.elapsed()) } else { None };
         let progress = Arc::clone(progress);
         let progress = match slow_sudo_hint {
             Some(note) => Arc::new(AnnotatedProgress { progress, note }) as Arc<dyn Progress>,
             None => progress,
         };
-        let steps = steps(&spec.modules, &probe)
+
+        let steps = steps(&spec.modules, &facts)
             .map_err(|error| ProvisionError::new(host, "checking", error))?;
         let requested = spec.join.as_ref().and_then(|join| join.init.get("name")?.as_str());
         let name = requested.and_then(|name| name.parse().ok());
@@ -124,50 +145,57 @@ impl<'a> ProvisionRun<'a> {
             spec,
             progress,
             steps,
-            service: service(probe.init, &spec.layout),
+            service: service(facts.init, &spec.layout),
             sudo: needs_sudo(spec),
-            name: name.unwrap_or_else(|| Name::from_hostname(&probe.hostname)),
-            reached: Checkpoint::default(),
+            name: name.unwrap_or_else(|| Name::from_hostname(&facts.hostname)),
+            checkpoint: Checkpoint::default(),
             notes: notes.collect(),
-            copied: None,
+            upload_result: None,
             uploaded: false,
             is_busy: false,
             changes: Vec::new(),
-            probe,
+            facts,
         };
-        if run.takes_early_copy() {
+
+        if run.needs_early_upload() {
             run.progress.stage(host.name(), "copying raptor");
-            run.copied = copy.take().await;
+            run.upload_result = early_upload.take().await;
         }
         Ok(run)
     }
 
+    /// Returns the name that was requested for the machine, or else the one derived from its hostname.
     pub fn name(&self) -> &Name {
         &self.name
     }
 
-    /// As `uname -m` prints it.
+    /// Returns the machine's architecture as `uname -m` prints it.
     pub fn architecture(&self) -> &str {
-        &self.probe.architecture
+        &self.facts.architecture
     }
 
-    /// Copies raptor's program, unless the machine has it already.
+    /// Uploads the raptor binary, unless the machine already has it or gets no agent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the transfer fails, for example because the machine's disk is full.
     pub async fn upload(&mut self) -> Result<(), ProvisionError> {
         let Some(AgentSpec { program, .. }) = &self.spec.join else { return Ok(()) };
-        if self.copied.is_none() && self.is_there(program) {
+        if self.upload_result.is_none() && self.is_installed(program) {
             return Ok(());
         }
-        self.reached.release = Some(release_name(&program.version, &program.sha256));
-        let uploaded = if let Some(copied) = self.copied.take() {
-            copied
+
+        self.checkpoint.release = Some(release_name(&program.version, &program.sha256));
+        let uploaded = if let Some(upload_result) = self.upload_result.take() {
+            upload_result
         } else {
             self.progress.stage(self.host.name(), "copying raptor");
-            let upload = copy(self.spec, program, self.sudo);
+            let upload = binary_upload(self.spec, program, self.sudo);
             self.host.upload(upload.with_progress(&self.progress, self.host.name())).await
         };
         let uploaded = uploaded.map_err(|error| self.failure("copying raptor", error))?;
         self.uploaded = !uploaded.skipped;
-        // A program from the cluster's artefacts is another build than this one.
+        // A binary from the cluster's artefacts is a different build, which may well be optimised.
         if self.uploaded && cfg!(debug_assertions) && program.path == Path::new(OWN_PROGRAM) {
             self.progress.warn(
                 "this is a development build of raptor, which is slow; for real machines, install the \
@@ -177,64 +205,86 @@ impl<'a> ProvisionRun<'a> {
         Ok(())
     }
 
-    /// Runs the modules, and creates the agent's key. `found` is the cluster that the machine bootstraps, if
-    /// there is none yet. Returns the agent's answer, or `None` if the machine gets no agent.
+    /// Applies the modules and creates the agent's key. Returns the output of `raptor agent init`, or `None` if
+    /// the machine gets no agent.
+    ///
+    /// `new_cluster` describes the cluster that this machine must bootstrap, if any.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a step fails or times out, if a new login fails after a risky module, if another run holds the
+    /// machine's lock, or if `raptor agent init` fails.
     pub async fn install(
         &mut self,
-        found: Option<Value>,
+        new_cluster: Option<Value>,
     ) -> Result<Option<InitResponse>, ProvisionError> {
         if self.spec.join.is_none() && self.steps.is_empty() {
             return Ok(None);
         }
-        self.reached.installing = true;
+
+        self.checkpoint.installing = true;
         let mut first = 0;
         // A risky change reverts itself unless it is confirmed soon, so it cannot wait for later modules.
         for end in self.ends_of_risky_modules() {
-            let mut composer = self.steps_script(first..end)?;
-            composer.add("report_unconfirmed");
-            let report = self.script("provisioning", composer.finish()).await?;
+            let mut builder = self.steps_script(first..end)?;
+            builder.add("report_unconfirmed");
+            let report = self.script("provisioning", builder.finish()).await?;
             self.confirm(first..end, &report).await?;
             first = end;
         }
-        let mut composer = self.steps_script(first..self.steps.len())?;
+
+        let mut builder = self.steps_script(first..self.steps.len())?;
         if let Some(join) = &self.spec.join {
             let mut init = join.init.clone();
             init.insert("name".to_owned(), Value::String(self.name.to_string()));
-            init.insert("found".to_owned(), found.unwrap_or_default());
-            self.setup(join).install(&mut composer, &Value::Object(init));
+            init.insert("found".to_owned(), new_cluster.unwrap_or_default());
+            self.setup(join).install(&mut builder, &Value::Object(init));
         } else {
-            // No script follows that would start an agent and flush.
-            composer.flush();
+            // Flush now, because the script that starts the agent, and would flush, does not follow.
+            builder.flush();
         }
-        let report = self.script("provisioning", composer.finish()).await?;
+
+        let report = self.script("provisioning", builder.finish()).await?;
         if self.spec.join.is_none() {
             return Ok(None);
         }
+
         let answer = report.value("init").unwrap_or_default();
-        let reply = serde_json::from_str(answer).map_err(|_| {
+        let response = serde_json::from_str(answer).map_err(|_| {
             let answer = answer.chars().take(200).collect();
             self.failure("agent init", ProvisionCause::BadReply { answer })
         })?;
         self.host.prewarm(1);
         self.progress.stage(self.host.name(), "joining the cluster");
-        Ok(Some(reply))
+        Ok(Some(response))
     }
 
-    /// Starts the agent with the cluster's answer to its join request.
+    /// Starts the agent with `bootstrap`, the cluster's response to its join request. Does nothing if the
+    /// machine gets no agent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the machine belongs to another cluster, if the service cannot be installed, or if the agent
+    /// does not respond in time.
     pub async fn start(&mut self, bootstrap: &Value) -> Result<(), ProvisionError> {
         let Some(join) = &self.spec.join else { return Ok(()) };
-        let mut composer = ScriptBuilder::new(&self.spec.layout);
-        self.setup(join).start(&mut composer, bootstrap, join.health_timeout);
-        self.reached.starting = true;
-        let report = self.script("starting", composer.finish()).await?;
-        self.notes.extend(report.value("status").and_then(missing_interface));
+
+        let mut builder = ScriptBuilder::new(&self.spec.layout);
+        self.setup(join).start(&mut builder, bootstrap, join.health_timeout);
+        self.checkpoint.starting = true;
+        let report = self.script("starting", builder.finish()).await?;
+        if let Some(note) = report.value("status").and_then(missing_interface_warning) {
+            self.notes.push(note);
+        }
+
         let release = release_name(&join.program.version, &join.program.sha256);
-        match self.probe.release.as_ref().filter(|before| **before != release) {
+        match self.facts.release.as_ref().filter(|before| **before != release) {
             Some(before) => self.changes.push(format!("replaced raptor {before} with {release}")),
             None if self.uploaded => self.changes.push("installed raptor again".to_owned()),
             None => {}
         }
-        if self.probe.agent.is_none() {
+
+        if self.facts.agent.is_none() {
             self.changes.push("started its agent".to_owned());
         } else if report.value("restarted").is_some() {
             self.changes.push("restarted its agent".to_owned());
@@ -242,8 +292,10 @@ impl<'a> ProvisionRun<'a> {
         Ok(())
     }
 
+    /// Ends a successful run, and returns its warnings and a summary of its changes.
     pub fn finish(self) -> Provisioned {
-        let (machine, steps) = (self.host.name(), self.applied());
+        let machine = self.host.name();
+        let steps = self.applied();
         tracing::debug!(machine, uploaded = self.uploaded, ?steps, "provisioned");
         let applied = steps.iter().map(|step| format!("applied {step}"));
         let changes: Vec<String> = applied.chain(self.changes).collect();
@@ -251,21 +303,24 @@ impl<'a> ProvisionRun<'a> {
         Provisioned { notes: self.notes, name: self.name, changes }
     }
 
+    /// Returns the titles of the module steps that this run has started to apply.
     pub(super) fn applied(&self) -> Vec<String> {
-        let applied = self.reached.applied.iter();
+        let applied = self.checkpoint.applied.iter();
         applied.filter_map(|index| self.steps.get(*index)).map(ProvisionStep::title).collect()
     }
 
+    /// Undoes the changes of this run as far as possible, and reports what was undone and what remains.
     pub async fn roll_back(self) -> Rollback {
         if self.is_busy {
-            // The other command may rely on them.
+            // Undo nothing, because the other command may rely on these changes.
             let left =
                 self.applied().into_iter().map(|title| Leftover::ModuleStep { title }).collect();
             return Rollback { left, ..Rollback::default() };
         }
+
         let layout = &self.spec.layout;
         let actions =
-            rollback_script(&self.probe, &self.reached, &self.steps, &self.service, layout);
+            rollback_actions(&self.facts, &self.checkpoint, &self.steps, &self.service, layout);
         let done = if actions.is_empty() {
             Vec::new()
         } else {
@@ -275,6 +330,7 @@ impl<'a> ProvisionRun<'a> {
             let output = self.host.script(script).await;
             output.map(|output| parse_report(&output.stdout).applied).unwrap_or_default()
         };
+
         let mut rollback = Rollback::default();
         for (index, action) in actions.into_iter().enumerate() {
             if done.contains(&index) {
@@ -283,34 +339,42 @@ impl<'a> ProvisionRun<'a> {
                 rollback.left.push(action.subject);
             }
         }
-        let lasting = self.reached.applied.iter().filter_map(|index| self.steps.get(*index));
-        let lasting = lasting.filter(|step| step.undo.is_none());
-        rollback.left.extend(lasting.map(|step| Leftover::ModuleStep { title: step.title() }));
+
+        let irreversible =
+            self.checkpoint.applied.iter().filter_map(|index| self.steps.get(*index));
+        let irreversible = irreversible.filter(|step| step.undo.is_none());
+        rollback.left.extend(irreversible.map(|step| Leftover::ModuleStep { title: step.title() }));
         rollback
     }
 
     fn failure(&self, step: &str, cause: impl Into<ProvisionCause>) -> ProvisionError {
-        let log_path = self.reached.installing.then(|| self.spec.layout.log());
+        let log_path = if self.checkpoint.installing { Some(self.spec.layout.log()) } else { None };
         ProvisionError { log_path, ..ProvisionError::new(self.host, step, cause) }
     }
 
-    /// Whether the module of `step` could lock the operator out.
+    /// Returns whether the module of `step` could lock the operator out.
     fn is_risky(&self, step: &ProvisionStep) -> bool {
         self.spec.modules.iter().any(|module| module.reconnect && module.name == step.module)
     }
 
-    /// For each risky module the index after its last step.
+    /// Returns the index after the last step of each module that could lock the operator out.
     fn ends_of_risky_modules(&self) -> Vec<usize> {
-        let is_last = |end: usize, step: &ProvisionStep| {
-            self.steps.get(end).is_none_or(|next| next.module != step.module)
-        };
-        let ends =
-            (1..).zip(&self.steps).filter(|(end, step)| self.is_risky(step) && is_last(*end, step));
-        ends.map(|(end, _)| end).collect()
+        let mut ends = Vec::new();
+        for (end, step) in (1..).zip(&self.steps) {
+            let is_last_of_module =
+                self.steps.get(end).is_none_or(|next| next.module != step.module);
+            if is_last_of_module && self.is_risky(step) {
+                ends.push(end);
+            }
+        }
+        ends
     }
 
-    /// Checks with a new connection that these `steps` did not lock us out. A module that would revert its
-    /// change by itself then keeps it, also if an interrupted run has made the change.
+    /// Checks with a new SSH connection that the given `steps` have not locked the operator out, and confirms
+    /// their changes.
+    ///
+    /// A risky module reverts its change unless it is confirmed. This also confirms a change that an
+    /// interrupted run has made.
     async fn confirm(
         &mut self,
         steps: Range<usize>,
@@ -320,29 +384,32 @@ impl<'a> ProvisionRun<'a> {
         if !applied.any(|step| self.is_risky(step)) && report.value("unconfirmed").is_none() {
             return Ok(());
         }
+
         self.progress.stage(self.host.name(), "reconnecting");
         let reconnected = self.host.reconnect().await;
         reconnected.map_err(|error| self.failure("reconnecting", error))?;
-        let mut composer = ScriptBuilder::new(&self.spec.layout);
+
+        let mut builder = ScriptBuilder::new(&self.spec.layout);
         let risky = self.steps[steps].iter().filter(|step| self.is_risky(step));
         let risky: Vec<ProvisionStep> = risky.cloned().collect();
-        let added = composer.add_confirmation(&self.spec.modules, &risky);
+        let added = builder.add_confirmation(&self.spec.modules, &risky);
         added.map_err(|error| self.failure("confirming", error))?;
-        self.script("confirming", composer.finish()).await.map(drop)
+        self.script("confirming", builder.finish()).await.map(drop)
     }
 
-    /// True if the program that was uploaded early is needed: it fits the machine, and the machine does not
-    /// have it yet.
-    fn takes_early_copy(&self) -> bool {
+    /// Returns whether to complete the upload that was prepared during the probe. That needs a root login, and
+    /// a machine that is new or lacks the binary.
+    fn needs_early_upload(&self) -> bool {
         self.spec.join.as_ref().is_some_and(|join| {
-            self.spec.is_root && (self.spec.is_new || !self.is_there(&join.program))
+            self.spec.is_root && (self.spec.is_new || !self.is_installed(&join.program))
         })
     }
 
-    fn is_there(&self, program: &RaptorBinary) -> bool {
+    /// Returns whether `program` is already the machine's active release.
+    fn is_installed(&self, program: &RaptorBinary) -> bool {
         let release = release_name(&program.version, &program.sha256);
-        self.probe.sha256.as_ref() == Some(&program.sha256)
-            && self.probe.release.as_ref() == Some(&release)
+        self.facts.sha256.as_ref() == Some(&program.sha256)
+            && self.facts.release.as_ref() == Some(&release)
     }
 
     fn setup<'j>(&'j self, join: &'j AgentSpec) -> AgentSetup<'j> {
@@ -350,40 +417,45 @@ impl<'a> ProvisionRun<'a> {
             layout: &self.spec.layout,
             service: &self.service,
             program: &join.program,
-            probe: &self.probe,
+            facts: &self.facts,
             force: self.spec.requirements.force,
         }
     }
 
     fn steps_script(&self, steps: Range<usize>) -> Result<ScriptBuilder, ProvisionError> {
-        let mut composer = ScriptBuilder::new(&self.spec.layout);
-        composer
+        let mut builder = ScriptBuilder::new(&self.spec.layout);
+        builder
             .add_steps(&self.spec.modules, &self.steps[steps.clone()], steps.start)
             .map_err(|error| self.failure("provisioning", error))?;
-        Ok(composer)
+        Ok(builder)
     }
 
+    /// Runs a provisioning script, and records the steps that it applied and its notes. `name` is the step in
+    /// errors that no module step accounts for.
     async fn script(&mut self, name: &str, text: String) -> Result<ScriptReport, ProvisionError> {
         let mut script = Script::new(name, text);
         script.sudo = self.sudo;
         let work: Duration = self.steps.iter().map(|step| step.timeout * 3).sum();
         script.timeout = work + SCRIPT_MARGIN;
         if !self.steps.is_empty() {
-            script.timeout += LOCK_TIMEOUT;
+            script.timeout += PACKAGE_LOCK_TIMEOUT;
         }
-        let (progress, machine) = (Arc::clone(&self.progress), self.host.name().to_owned());
+        let progress = Arc::clone(&self.progress);
+        let machine = self.host.name().to_owned();
         script.observer = Some(Arc::new(move |line| {
-            if let Some(title) = begun(line) {
+            if let Some(title) = progress_title(line) {
                 progress.stage(&machine, title);
             }
         }));
+
         let output = self.host.script(script).await;
         let output = output.map_err(|error| self.failure(name, error))?;
         let report = parse_report(&output.stdout);
-        self.reached.applied.extend(&report.applied);
+        self.checkpoint.applied.extend(&report.applied);
         self.notes.extend(report.notes());
         self.is_busy = report.busy;
-        let Some(cause) = judge(&report, &output) else { return Ok(report) };
+
+        let Some(cause) = failure_cause(&report, &output) else { return Ok(report) };
         let step = if report.current.is_empty() { name } else { report.current.as_str() };
         Err(ProvisionError {
             exit_status: report.failed,
@@ -393,8 +465,9 @@ impl<'a> ProvisionRun<'a> {
     }
 }
 
-/// A warning if the agent with this `status` has no network interface, unless a setting says so.
-fn missing_interface(status: &str) -> Option<String> {
+/// Returns a warning if the agent's JSON `status` says that its network interface could not be created. An
+/// interface that a setting disables causes no warning.
+fn missing_interface_warning(status: &str) -> Option<String> {
     let status: Value = serde_json::from_str(status).ok()?;
     let error = status.get("interface_error")?.as_str()?;
     Some(format!(
@@ -403,13 +476,17 @@ fn missing_interface(status: &str) -> Option<String> {
     ))
 }
 
-fn judge(report: &ScriptReport, output: &CommandOutput) -> Option<ProvisionCause> {
+/// Returns why a script has failed, or `None` if it succeeded.
+fn failure_cause(report: &ScriptReport, output: &CommandOutput) -> Option<ProvisionCause> {
     match (report.busy, report.failed) {
         (true, _) => Some(ProvisionCause::Busy),
         // The statuses with which `timeout` of coreutils and busybox reports a timeout.
         (_, Some(124 | 137)) => Some(ProvisionCause::TimedOut),
         (_, Some(status)) => {
-            let message = report.value(FAULT).map(str::trim).filter(|message| !message.is_empty());
+            let message = report
+                .value(STARTUP_ERROR_KEY)
+                .map(str::trim)
+                .filter(|message| !message.is_empty());
             Some(message.map_or(ProvisionCause::Status(status), |message| {
                 ProvisionCause::AgentFault { message: message.to_owned() }
             }))
@@ -419,18 +496,20 @@ fn judge(report: &ScriptReport, output: &CommandOutput) -> Option<ProvisionCause
     }
 }
 
+/// The result of an early upload, or `None` if none was attempted.
 type UploadResult = Option<Result<Uploaded, HostError>>;
 
-/// On a new machine the upload starts at once; on others only the connection is prepared.
+/// An upload of the raptor binary that runs during the probe. On a new machine it transfers at once. On other
+/// machines it only prepares the session, and waits for permission.
 pub(super) struct SpeculativeUpload<'a> {
-    copying: BoxFuture<'a, UploadResult>,
+    upload_future: BoxFuture<'a, UploadResult>,
     permission: Arc<Notify>,
-    copied: Option<UploadResult>,
+    upload_result: Option<UploadResult>,
 }
 
 impl<'a> SpeculativeUpload<'a> {
-    /// Only for root: for other users, the probe must first find a way to root. Existing files are not
-    /// replaced before [`Self::take`].
+    /// Prepares the upload. It does nothing unless the login user is root, because the probe must first find
+    /// out how other users become root. No existing file is replaced before [`Self::take`].
     pub(super) fn new(
         host: &'a dyn Host,
         spec: &'a ProvisionSpec,
@@ -438,41 +517,43 @@ impl<'a> SpeculativeUpload<'a> {
     ) -> Self {
         let progress = Arc::clone(progress);
         let permission = Arc::new(Notify::new());
-        let waits_for = (!spec.is_new).then(|| Arc::clone(&permission));
-        let copying = Box::pin(async move {
+        let waits_for = if spec.is_new { None } else { Some(Arc::clone(&permission)) };
+        let upload_future = Box::pin(async move {
             let join = spec
                 .join
                 .as_ref()
                 .filter(|join| spec.is_root && !join.program.sha256.is_empty())?;
-            let mut copy = copy(spec, &join.program, false).with_progress(&progress, host.name());
-            copy.permission = waits_for;
-            Some(host.upload(copy).await)
+            let mut binary_upload =
+                binary_upload(spec, &join.program, false).with_progress(&progress, host.name());
+            binary_upload.permission = waits_for;
+            Some(host.upload(binary_upload).await)
         });
-        Self { copying, permission, copied: None }
+        Self { upload_future, permission, upload_result: None }
     }
 
-    /// Runs `work` and the upload at the same time.
-    pub(super) async fn beside<Done>(&mut self, work: impl Future<Output = Done>) -> Done {
+    /// Awaits `work`, and drives the upload meanwhile.
+    pub(super) async fn run_alongside<Done>(&mut self, work: impl Future<Output = Done>) -> Done {
         let mut work = std::pin::pin!(work);
         loop {
             tokio::select! {
                 done = &mut work => return done,
-                copied = &mut self.copying, if self.copied.is_none() => self.copied = Some(copied),
+                upload_result = &mut self.upload_future, if self.upload_result.is_none() => self.upload_result = Some(upload_result),
             }
         }
     }
 
+    /// Allows the upload to change the machine, and waits until it has finished.
     pub(super) async fn take(self) -> UploadResult {
         self.permission.notify_one();
-        match self.copied {
-            Some(copied) => copied,
-            None => self.copying.await,
+        match self.upload_result {
+            Some(upload_result) => upload_result,
+            None => self.upload_future.await,
         }
     }
 }
 
-/// The upload of the program to the folder of its release.
-pub(super) fn copy(spec: &ProvisionSpec, program: &RaptorBinary, sudo: bool) -> Upload {
+/// Returns the upload of `program` to the directory of its release.
+pub(super) fn binary_upload(spec: &ProvisionSpec, program: &RaptorBinary, sudo: bool) -> Upload {
     Upload {
         source: FileContent::File(program.path.clone()),
         destination: spec.layout.release(&release_name(&program.version, &program.sha256)),
@@ -484,8 +565,8 @@ pub(super) fn copy(spec: &ProvisionSpec, program: &RaptorBinary, sudo: bool) -> 
     }
 }
 
-/// Waits for cloud-init if it is installed. Its status 2 means "done, with warnings". The script then makes
-/// all later uses of apt wait for the lock.
+/// A script that waits for cloud-init if it is installed, and then configures apt to wait for its lock.
+/// cloud-init's status 2 means "done, with warnings".
 const CLOUD_INIT_SCRIPT: &str = r#"set -eu
 if command -v cloud-init >/dev/null 2>&1; then
     status=0
@@ -504,7 +585,8 @@ if [ -d /etc/apt/apt.conf.d ]; then
 fi
 "#;
 
-/// Waits until a new machine is ready. Fails if cloud-init does.
+/// Waits until cloud-init has finished on a new machine. Fails if the script cannot be run or exceeds
+/// `timeout`. The script's exit status is not checked.
 pub(crate) async fn wait_for_cloud_init(
     host: &dyn Host,
     needs_sudo: bool,
@@ -522,16 +604,17 @@ mod tests {
 
     use super::*;
 
-    /// Runs the script with a cloud-init that ends with `status`.
+    /// Runs the script with a fake cloud-init that exits with `status`. Returns whether it succeeded, and its
+    /// error output.
     fn run(status: u8) -> (bool, String) {
-        let folder = tempfile::tempdir().unwrap();
-        let program = folder.path().join("cloud-init");
+        let directory = tempfile::tempdir().unwrap();
+        let program = directory.path().join("cloud-init");
         raptor_sys::testing::write_script(
             &program,
             &format!("#!/bin/sh\necho \"$@\" >&2\nexit {status}\n"),
         );
         let only_ours = CLOUD_INIT_SCRIPT.replace("/etc/apt", "/nowhere");
-        let path = format!("{}:/usr/bin:/bin", folder.path().display());
+        let path = format!("{}:/usr/bin:/bin", directory.path().display());
         let output =
             Command::new("/bin/sh").args(["-c", &only_ours]).env("PATH", path).output().unwrap();
         (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
@@ -541,10 +624,10 @@ mod tests {
     fn missing_interface_is_reported_unless_it_was_switched_off() {
         let failed =
             r#"{"interface": "off: no /dev/net/tun", "interface_error": "no /dev/net/tun"}"#;
-        assert!(missing_interface(failed).unwrap().ends_with("no /dev/net/tun"));
+        assert!(missing_interface_warning(failed).unwrap().ends_with("no /dev/net/tun"));
 
         let disabled = r#"{"interface": "off: the setting mesh.interface.enabled says so"}"#;
-        assert_eq!(missing_interface(disabled), None);
+        assert_eq!(missing_interface_warning(disabled), None);
     }
 
     #[test]

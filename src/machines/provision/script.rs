@@ -1,7 +1,8 @@
-//! Builds one shell script for everything that one session does on a machine, and parses its output. Pure.
+//! Builds the shell script that one SSH session runs on a machine, and parses its output. This module does no
+//! I/O.
 //!
-//! It has the steps of the server type's modules that apply to the machine: packages first, then files, then
-//! the step's own scripts.
+//! A script contains those steps of the server type's modules that apply to the machine. Each step first
+//! installs packages, then files, and then runs its own script.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -14,25 +15,29 @@ use crate::provision::{FileSpec, ModuleInput, StepSpec};
 use crate::ssh::InstallPaths;
 use crate::ssh::shell::{quote, quote_all};
 
-/// Limit for a module's files, in bytes. They are part of the script.
+/// The maximum total size of a module's files, in bytes. The files are embedded in the script.
 const FILES_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 const LAST_LINES_MAX: usize = 20;
 
-/// Prefix of the lines that raptor reads.
-const MARK: &str = "@raptor ";
+/// The prefix of the lines of a script's output that are meant for raptor.
+const LINE_PREFIX: &str = "@raptor ";
 
+/// The reason why the files of a module cannot be embedded in a script.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScriptError {
+    /// The module's files exceed the size limit.
     #[error("the files of module {module} are larger than 4 MiB")]
     TooLarge { module: String },
-    /// A file's path leads out of the module's folder.
+    /// A file's path leads out of the module's directory.
     #[error("module {module} has a file {path:?}, which is not a plain relative path")]
     BadPath { module: String, path: String },
 }
 
+/// A provisioning script that is being assembled. It starts with the paths and the shell functions of
+/// `prelude.sh`.
 #[derive(Debug, Clone)]
-pub struct ScriptBuilder {
+pub(crate) struct ScriptBuilder {
     text: String,
 }
 
@@ -51,15 +56,16 @@ impl ScriptBuilder {
         Self { text }
     }
 
-    /// Adds shell text. Quote all data in it.
+    /// Appends shell code. The caller must quote all data in it.
     pub fn add(&mut self, text: &str) {
         self.text.push_str(text);
         self.text.push('\n');
     }
 
-    /// Adds a file. It is only written if its content differs.
+    /// Appends a command that writes a file, unless the file already has this content.
     pub fn write_file(&mut self, path: &str, mode: u32, content: &str) {
-        let (path, content) = (quote(path), quote(content));
+        let path = quote(path);
+        let content = quote(content);
         self.add(&format!(
             "printf %s {content} >\"$work/text\"; write {path} {mode:o} <\"$work/text\""
         ));
@@ -74,27 +80,29 @@ impl ScriptBuilder {
         first: usize,
     ) -> Result<(), ScriptError> {
         self.add_tools_and_files(modules, steps)?;
-        let mut last = None;
+        let mut previous_module = None;
         for (index, step) in (first..).zip(steps) {
             let module = modules.iter().find(|module| module.name == step.module);
-            if last != Some(&step.module) {
-                self.end_module(modules, last, steps);
+            if previous_module != Some(&step.module) {
+                self.end_module(modules, previous_module, steps);
                 self.begin_module(&step.module, module, steps);
-                last = Some(&step.module);
+                previous_module = Some(&step.module);
             }
             if let Some(check) = &step.check {
                 self.add(&format!("printf %s {} >\"$work/{index}.check\"", quote(check)));
             }
             self.add(&format!("printf %s {} >\"$work/{index}.apply\"", quote(&step.apply)));
-            let (title, seconds) = (quote(&step.title()), step.timeout.as_secs().max(1));
+            let title = quote(&step.title());
+            let seconds = step.timeout.as_secs().max(1);
             self.add(&format!("step {index} {title} {} {seconds}", step.stamp));
         }
-        self.end_module(modules, last, steps);
+        self.end_module(modules, previous_module, steps);
         Ok(())
     }
 
-    /// Tells modules that a new connection succeeded, so that they keep their changes. If that came too late,
-    /// one of the `steps` does not hold any more, and the script fails.
+    /// Appends commands that tell the modules that a new login has succeeded, so that they keep their changes.
+    /// If a module has already reverted its change, the check of one of the `steps` fails, and so does the
+    /// script.
     pub(crate) fn add_confirmation(
         &mut self,
         modules: &[ModuleInput],
@@ -127,19 +135,20 @@ impl ScriptBuilder {
         Ok(())
     }
 
-    /// Adds the module's folder and its check. If the check succeeds, the script skips the module's steps.
+    /// Appends commands that set up a module's directory and run its check. If the check succeeds, the script
+    /// skips the module's steps.
     fn begin_module(&mut self, name: &str, module: Option<&ModuleInput>, steps: &[ProvisionStep]) {
-        let folder = format!("\"$work\"/modules/{}", quote(name));
-        self.add(&format!("RAPTOR_MODULE={folder}; export RAPTOR_MODULE; mkdir -p {folder}"));
-        let Some((module, text)) = module.and_then(|module| Some((module, module.check.as_ref()?)))
-        else {
-            return;
-        };
-        let text = script(module, &format!(". \"$RAPTOR_TOOLS\"\n{text}"));
+        let directory = format!("\"$work\"/modules/{}", quote(name));
+        self.add(&format!("RAPTOR_MODULE={directory}; export RAPTOR_MODULE; mkdir -p {directory}"));
+        let Some(module) = module else { return };
+        let Some(text) = &module.check else { return };
+
+        let text = with_environment(module, &format!(". \"$RAPTOR_TOOLS\"\n{text}"));
         self.add(&format!("printf %s {} >\"$work/module\"", quote(&text)));
         self.add(&format!("module {} {}", quote(name), module_stamp(module, steps)));
     }
 
+    /// Appends the command that records the module `name` as installed, if that module has a check.
     fn end_module(
         &mut self,
         modules: &[ModuleInput],
@@ -158,13 +167,16 @@ impl ScriptBuilder {
         if size > FILES_BYTES_MAX {
             return Err(ScriptError::TooLarge { module: module.name.clone() });
         }
+
         for (path, bytes) in &module.files {
-            let plain = !path.is_empty()
+            let is_plain = !path.is_empty()
                 && !path.contains('\0')
                 && path.split('/').all(|part| !matches!(part, "" | "." | ".."));
-            if !plain {
-                let (module, path) = (module.name.clone(), path.clone());
-                return Err(ScriptError::BadPath { module, path });
+            if !is_plain {
+                return Err(ScriptError::BadPath {
+                    module: module.name.clone(),
+                    path: path.clone(),
+                });
             }
             let target = format!("\"$work\"/modules/{}/{}", quote(&module.name), quote(path));
             let encoded = data_encoding::BASE64.encode(bytes);
@@ -176,7 +188,7 @@ impl ScriptBuilder {
         Ok(())
     }
 
-    /// Makes all changes so far survive a power cut.
+    /// Appends commands that write all changes so far to disk, so that they survive a power cut.
     pub(super) fn flush(&mut self) {
         self.add(super::install::FLUSH);
         self.add("title 'writing to disk'\nmust flush \"$library\"");
@@ -189,17 +201,22 @@ impl ScriptBuilder {
     }
 }
 
+/// What a provisioning script has reported on its standard output.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ScriptReport {
+pub(crate) struct ScriptReport {
+    /// The title of the last step that began. Empty if none did.
     pub current: String,
-    /// Indices of the steps whose `apply` started.
+    /// The indices of the steps whose `apply` script was started.
     pub applied: Vec<usize>,
-    /// Reported values, by key: `init`, `note`.
+    /// The reported keys and values, such as `init` or `note`. A key can occur several times.
     pub values: Vec<(String, String)>,
+    /// The exit status of the command that failed, if one did.
     pub failed: Option<i32>,
+    /// The last lines of output of the command that failed.
     pub last_lines: Vec<String>,
-    /// True if another run has locked the machine.
+    /// Whether another run holds the provisioning lock on the machine.
     pub busy: bool,
+    /// Whether the script has reached its last line.
     pub ended: bool,
 }
 
@@ -213,21 +230,26 @@ impl ScriptReport {
     }
 }
 
-/// The title of the step that a line announces, or what the script waits for. For progress messages.
-pub fn begun(line: &str) -> Option<&str> {
-    let line = line.strip_prefix(MARK)?;
+/// Returns the progress message in a line of a script's output: the title of a step that begins, or what the
+/// script waits for.
+pub(crate) fn progress_title(line: &str) -> Option<&str> {
+    let line = line.strip_prefix(LINE_PREFIX)?;
     line.strip_prefix("begin ").or_else(|| line.strip_prefix("waiting "))
 }
 
-/// Parses the output. Lines without the prefix are ignored.
-pub fn parse(stdout: &[u8]) -> ScriptReport {
+/// Parses the output of a provisioning script. Lines without the prefix `@raptor` are ignored.
+pub(crate) fn parse(stdout: &[u8]) -> ScriptReport {
     let mut report = ScriptReport::default();
     for line in String::from_utf8_lossy(stdout).lines() {
-        let Some(line) = line.strip_prefix(MARK) else { continue };
+        let Some(line) = line.strip_prefix(LINE_PREFIX) else { continue };
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         match word {
             "begin" => rest.clone_into(&mut report.current),
-            "applying" => report.applied.extend(rest.parse::<usize>().ok()),
+            "applying" => {
+                if let Ok(index) = rest.parse() {
+                    report.applied.push(index);
+                }
+            }
             "fail" => report.failed = Some(rest.parse().unwrap_or(1)),
             "|" => report.last_lines.push(rest.to_owned()),
             "busy" => report.busy = true,
@@ -240,6 +262,7 @@ pub fn parse(stdout: &[u8]) -> ScriptReport {
             _ => {}
         }
     }
+
     let surplus = report.last_lines.len().saturating_sub(LAST_LINES_MAX);
     report.last_lines.drain(..surplus);
     report
@@ -259,8 +282,8 @@ pub(crate) fn undo_script(layout: &InstallPaths, actions: &[UndoAction]) -> Stri
         quote(&layout.program()),
         quote(TOOLS),
     );
-    for (index, UndoAction { script: action, .. }) in actions.iter().enumerate() {
-        let action = quote(action);
+    for (index, action) in actions.iter().enumerate() {
+        let action = quote(&action.script);
         // Writing to a string cannot fail.
         let _written = writeln!(
             text,
@@ -272,11 +295,12 @@ pub(crate) fn undo_script(layout: &InstallPaths, actions: &[UndoAction]) -> Stri
     text
 }
 
-/// Shell functions for the scripts of modules.
-pub const TOOLS: &str = include_str!("tools.sh");
+/// The shell functions that the scripts of modules can call.
+pub(crate) const TOOLS: &str = include_str!("tools.sh");
 
+/// A step of a module, converted into complete scripts for one machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProvisionStep {
+pub(crate) struct ProvisionStep {
     pub module: String,
     pub name: String,
     /// The script that succeeds if the step is done.
@@ -289,15 +313,15 @@ pub struct ProvisionStep {
 }
 
 impl ProvisionStep {
-    /// `module/name`, for messages and stamps.
+    /// Returns `module/name`, which identifies the step in messages and in the records on the machine.
     pub fn title(&self) -> String {
         format!("{}/{}", self.module, self.name)
     }
 }
 
-/// The steps of `modules` for this machine, in order. Fails if a step has packages, but none for this
-/// machine's package manager.
-pub fn steps(
+/// Returns the steps of `modules` that apply to this machine, in order. Fails if a step has packages, but none
+/// for this machine's package manager.
+pub(crate) fn steps(
     modules: &[ModuleInput],
     probe: &HostFacts,
 ) -> Result<Vec<ProvisionStep>, UnsupportedHostError> {
@@ -316,12 +340,13 @@ pub fn steps(
                     known: spec.packages.keys().cloned().collect(),
                 });
             }
+
             let mut step = ProvisionStep {
                 module: module.name.clone(),
                 name: spec.name.clone(),
-                check: check(module, spec, manager),
-                apply: apply(module, spec, manager),
-                undo: undo(module, spec),
+                check: check_script(module, spec, manager),
+                apply: apply_script(module, spec, manager),
+                undo: undo_step_script(module, spec),
                 timeout: spec.timeout,
                 stamp: String::new(),
             };
@@ -332,18 +357,21 @@ pub fn steps(
     Ok(steps)
 }
 
+/// The reason why a module cannot be applied to a machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnsupportedHostError {
+    /// A step lists packages only for the package managers in `known`, and the machine's `system` has none of
+    /// those.
     #[error("{step} has no packages for {system}, only for {}", known.join(", "))]
     NoPackages {
-        /// `module/step`.
+        /// The step as `module/name`.
         step: String,
         system: String,
         known: Vec<String>,
     },
 }
 
-/// A hash over all steps of a module for this machine.
+/// Returns a hash over a module's check and all its `steps` for this machine.
 pub(crate) fn module_stamp(module: &ModuleInput, steps: &[ProvisionStep]) -> String {
     let mut hash = Sha256::new();
     hash.update(b"raptor/1 module");
@@ -354,8 +382,8 @@ pub(crate) fn module_stamp(module: &ModuleInput, steps: &[ProvisionStep]) -> Str
     data_encoding::HEXLOWER.encode(&hash.finalize())
 }
 
-/// A hash over everything that affects the step. Each part is preceded by its length, so different steps
-/// never have the same input.
+/// Returns a hash over everything that affects a step. Each part is preceded by its length, so that different
+/// steps never produce the same input.
 fn stamp(module: &ModuleInput, step: &ProvisionStep) -> String {
     let mut hash = Sha256::new();
     let mut add = |part: &[u8]| {
@@ -374,7 +402,7 @@ fn stamp(module: &ModuleInput, step: &ProvisionStep) -> String {
     data_encoding::HEXLOWER.encode(&hash.finalize())
 }
 
-/// Exports a module's variables; every script of the module starts with this.
+/// Returns the shell code that exports a module's variables. Every script of the module starts with it.
 fn environment(module: &ModuleInput) -> String {
     let mut text = String::new();
     for (name, value) in &module.variables {
@@ -384,29 +412,31 @@ fn environment(module: &ModuleInput) -> String {
     text
 }
 
-pub fn script(module: &ModuleInput, text: &str) -> String {
+fn with_environment(module: &ModuleInput, text: &str) -> String {
     environment(module) + text
 }
 
-/// The script that checks whether a step is done. `None` if there is nothing to check.
-pub fn check(module: &ModuleInput, step: &StepSpec, manager: &str) -> Option<String> {
+/// Returns the script that succeeds if a step is done, or `None` if there is nothing to check.
+fn check_script(module: &ModuleInput, step: &StepSpec, manager: &str) -> Option<String> {
     let packages = step.packages.get(manager).filter(|packages| !packages.is_empty());
     if step.check.is_none() && packages.is_none() && step.files.is_empty() {
         return None;
     }
+
     let mut text = ". \"$RAPTOR_TOOLS\"\n".to_owned();
     if let Some(packages) = packages {
         let packages = quote_all(packages);
         let _written = writeln!(text, "packages_there {} {packages} || exit 1", quote(manager));
     }
     for file in &step.files {
-        let _written = writeln!(text, "file_there {} || exit 1", arguments(file));
+        let _written = writeln!(text, "file_there {} || exit 1", file_arguments(file));
     }
     text.push_str(step.check.as_deref().unwrap_or_default());
-    Some(script(module, &text))
+    Some(with_environment(module, &text))
 }
 
-pub fn apply(module: &ModuleInput, step: &StepSpec, manager: &str) -> String {
+/// Returns the script that installs a step's packages and files, and then runs its own `apply` script.
+fn apply_script(module: &ModuleInput, step: &StepSpec, manager: &str) -> String {
     let mut text = ". \"$RAPTOR_TOOLS\"\n".to_owned();
     if let Some(packages) = step.packages.get(manager).filter(|packages| !packages.is_empty()) {
         let (manager, packages) = (quote(manager), quote_all(packages));
@@ -416,25 +446,27 @@ pub fn apply(module: &ModuleInput, step: &StepSpec, manager: &str) -> String {
         );
     }
     for file in &step.files {
-        let _written = writeln!(text, "file_put {}", arguments(file));
+        let _written = writeln!(text, "file_put {}", file_arguments(file));
     }
     text.push_str(step.apply.as_deref().unwrap_or_default());
-    script(module, &text)
+    with_environment(module, &text)
 }
 
-pub fn undo(module: &ModuleInput, step: &StepSpec) -> Option<String> {
+/// Returns the script that restores a step's files and runs its own `undo` script, or `None` if it has neither.
+fn undo_step_script(module: &ModuleInput, step: &StepSpec) -> Option<String> {
     if step.undo.is_none() && step.files.is_empty() {
         return None;
     }
+
     let mut text = ". \"$RAPTOR_TOOLS\"\n".to_owned();
     for file in step.files.iter().rev() {
         let _written = writeln!(text, "file_back {}", quote(&file.path));
     }
     text.push_str(step.undo.as_deref().unwrap_or_default());
-    Some(script(module, &text))
+    Some(with_environment(module, &text))
 }
 
-fn arguments(file: &FileSpec) -> String {
+fn file_arguments(file: &FileSpec) -> String {
     let mode = format!("{:o}", file.mode);
     let owner = file.owner.as_deref().unwrap_or_default();
     quote_all(&[file.source.as_str(), file.path.as_str(), mode.as_str(), owner])

@@ -1,6 +1,7 @@
-//! Installs the agent as a service, for each init system. Pure.
+//! Generates the files and the shell code that run the agent as a service, for each init system. This module
+//! does no I/O.
 //!
-//! systemd sandboxes the agent. Programs of users run in their own units without the sandbox: see
+//! systemd sandboxes the agent. The processes of users run in their own units without the sandbox: see
 //! `docs/decisions/0005-agent-confined-programs-not.md`.
 
 use raptor_sys::docker::PODMAN_SOCKET;
@@ -9,17 +10,21 @@ use raptor_sys::systemd::{ENGINE_UNITS, TASK_SLICE};
 use crate::ssh::InstallPaths;
 use crate::ssh::shell::quote;
 
+/// The system that starts services on a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InitSystem {
+    /// systemd, which also sandboxes the agent.
     Systemd,
+    /// `OpenRC`, as on Alpine Linux.
     OpenRc,
+    /// runit, as on Void Linux.
     Runit,
-    /// Another one, or none, as in a container.
+    /// An unsupported init system, or none, as in a container.
     Other,
 }
 
 impl InitSystem {
-    /// The name in a step's `when`.
+    /// Returns the word that matches this init system in a step's `when` list.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Systemd => "systemd",
@@ -30,34 +35,41 @@ impl InitSystem {
     }
 }
 
+/// A file that defines the agent's service, such as a systemd unit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceFile {
+    /// The absolute path on the machine.
     pub path: String,
+    /// The permission bits, such as `0o644`.
     pub mode: u32,
+    /// The content of the file.
     pub text: String,
 }
 
+/// The files and the shell commands that manage the agent's service under one init system.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
+    /// The files to install. The service counts as installed if the first one exists.
     pub files: Vec<ServiceFile>,
-    /// Shell text that runs first. It can set `changed`, which causes a restart.
+    /// Shell code that runs before the service is started. It can set the variable `changed` to force a
+    /// restart.
     pub prepare: String,
-    /// Shell text that starts or restarts the service.
+    /// Shell code that starts or restarts the service.
     pub start: String,
-    /// Shell text that runs repeatedly while the agent does not answer.
-    pub help: String,
-    /// Shell text that prints why the agent does not answer.
-    pub why: String,
-    /// Shell text that stops the service until it is started again. Its failure is ignored.
+    /// Shell code that runs repeatedly while the agent does not respond, and may fix the cause.
+    pub while_waiting: String,
+    /// Shell code that prints why the agent does not respond.
+    pub diagnose: String,
+    /// Shell code that stops the service until it is started again. Its failure is ignored.
     pub stop: String,
-    /// Shell text that starts a stopped service without waiting for it.
+    /// Shell code that starts a stopped service without waiting for it.
     pub revive: String,
-    /// Shell text that stops and removes the service.
+    /// Shell code that stops and removes the service.
     pub remove: String,
 }
 
-/// The service for an init system. Below a test root no init system finds it, so raptor's own supervisor runs
-/// there.
+/// Returns the agent's service for an init system. If `layout` is below a test directory, no init system would
+/// find the service, so raptor's own supervisor is used.
 pub fn service(init: InitSystem, layout: &InstallPaths) -> Service {
     match init {
         InitSystem::Systemd if layout.is_real() => systemd(layout),
@@ -67,7 +79,7 @@ pub fn service(init: InitSystem, layout: &InstallPaths) -> Service {
     }
 }
 
-/// The files of all kinds of service. The probe looks for them.
+/// Returns the paths of the service files of all init systems.
 pub(crate) fn all_service_files(layout: &InstallPaths) -> Vec<String> {
     [systemd(layout), openrc(layout), runit(layout), supervised(layout)]
         .into_iter()
@@ -76,7 +88,8 @@ pub(crate) fn all_service_files(layout: &InstallPaths) -> Vec<String> {
         .collect()
 }
 
-/// Shell text that stops and removes every installed kind of service. Below a test root there is none.
+/// Returns shell code that stops and removes each kind of service that is installed. Below a test directory, it
+/// never calls a real init system.
 pub(crate) fn remove_all_services(layout: &InstallPaths) -> String {
     let mut kinds = vec![supervised(layout)];
     if layout.is_real() {
@@ -89,7 +102,8 @@ pub(crate) fn remove_all_services(layout: &InstallPaths) -> String {
     removals.collect()
 }
 
-fn log_end(layout: &InstallPaths) -> String {
+/// Returns a shell command that prints the last lines of the agent's log.
+fn log_tail_command(layout: &InstallPaths) -> String {
     format!("tail -n 10 {}", quote(&format!("{}/agent/agent.log", layout.home())))
 }
 
@@ -136,12 +150,12 @@ fn systemd(layout: &InstallPaths) -> Service {
         home = layout.home()
     );
     let path = layout.path("/etc/systemd/system/raptor.service");
-    let early = protection(layout);
+    let protection = protection_unit(layout);
     Service {
         prepare: tighten_sandbox(layout),
-        help: relax_sandbox(layout),
+        while_waiting: relax_sandbox(layout),
         // Between two attempts to start, systemd itself writes several lines.
-        why: "systemctl status --no-pager --lines=0 raptor.service; \
+        diagnose: "systemctl status --no-pager --lines=0 raptor.service; \
               journalctl --no-pager --quiet --since=-2min --lines=15 --output=cat \
               --unit=raptor.service"
             .to_owned(),
@@ -159,19 +173,20 @@ fn systemd(layout: &InstallPaths) -> Service {
              systemctl daemon-reload; \
              systemctl reset-failed raptor.service raptor-protect.service || true",
             quote(&path),
-            quote(&early.path),
+            quote(&protection.path),
             quote(&drop_in_file(layout)),
-            quote(&drop_in_folder(layout))
+            quote(&drop_in_directory(layout))
         ),
-        files: vec![ServiceFile { path, mode: 0o644, text }, early],
+        files: vec![ServiceFile { path, mode: 0o644, text }, protection],
     }
 }
 
-/// The message of [`restart_script`] if there is no agent to start.
+/// The error message that [`restart_script`] prints if the machine has no service to restart.
 pub const NOT_INSTALLED: &str = "raptor is not installed there";
 
-/// The service that blocks unencrypted traffic to members' addresses from early boot until the agent runs.
-fn protection(layout: &InstallPaths) -> ServiceFile {
+/// Returns the systemd unit that blocks unencrypted traffic to members' addresses from early boot until the
+/// agent runs.
+fn protection_unit(layout: &InstallPaths) -> ServiceFile {
     let text = format!(
         "[Unit]\n\
          Description=raptor: block unencrypted traffic to members until the agent runs\n\
@@ -200,7 +215,7 @@ fn protection(layout: &InstallPaths) -> ServiceFile {
     ServiceFile { path, mode: 0o644, text }
 }
 
-/// Shell text that restarts the agent, whatever the init system is.
+/// Returns a script that restarts the agent under whichever init system has its service.
 pub fn restart_script(layout: &InstallPaths) -> String {
     let first = |service: Service| service.files.first().map(|file| quote(&file.path));
     let [systemd, openrc, runit, supervised] =
@@ -216,8 +231,8 @@ pub fn restart_script(layout: &InstallPaths) -> String {
     )
 }
 
-/// OpenRC runs raptor's own supervisor. `supervise-daemon` ignores exit statuses, so it would restart an
-/// evicted agent forever.
+/// Returns the service for `OpenRC`. It runs raptor's own supervisor, because `supervise-daemon` ignores exit
+/// statuses and would restart an evicted agent forever.
 fn openrc(layout: &InstallPaths) -> Service {
     let log = format!("{}/agent/agent.log", layout.home());
     let text = format!(
@@ -241,8 +256,8 @@ fn openrc(layout: &InstallPaths) -> Service {
     let path = layout.path("/etc/init.d/raptor");
     Service {
         prepare: String::new(),
-        help: String::new(),
-        why: log_end(layout),
+        while_waiting: String::new(),
+        diagnose: log_tail_command(layout),
         start: "must rc-update add raptor default\nmust rc-service raptor restart".to_owned(),
         stop: "rc-service raptor stop >/dev/null 2>&1 </dev/null 8>&-".to_owned(),
         revive: "rc-service raptor start >/dev/null 2>&1 </dev/null 8>&-".to_owned(),
@@ -254,8 +269,8 @@ fn openrc(layout: &InstallPaths) -> Service {
     }
 }
 
-/// runit runs raptor's own supervisor for the same reason. The folder of enabled services depends on the
-/// distribution.
+/// Returns the service for runit. It runs raptor's own supervisor, which does not restart an evicted agent. The
+/// directory of enabled services depends on the distribution.
 fn runit(layout: &InstallPaths) -> Service {
     let text = format!(
         "#!/bin/sh\n\
@@ -265,29 +280,33 @@ fn runit(layout: &InstallPaths) -> Service {
         quote(&layout.home())
     );
     let path = layout.path("/etc/sv/raptor/run");
-    let places = "for place in /var/service /etc/service /etc/runit/runsvdir/default; do";
+    let for_each_directory =
+        "for place in /var/service /etc/service /etc/runit/runsvdir/default; do";
     Service {
         // runsvdir looks for new services every five seconds, which `sv` waits for.
         prepare: String::new(),
-        help: String::new(),
-        why: log_end(layout),
+        while_waiting: String::new(),
+        diagnose: log_tail_command(layout),
         start: format!(
-            "{places}\nif [ -d \"$place\" ]; then link /etc/sv/raptor \"$place/raptor\"; break; fi\n\
+            "{for_each_directory}\nif [ -d \"$place\" ]; then link /etc/sv/raptor \"$place/raptor\"; break; fi\n\
              done\nsv restart raptor >/dev/null 2>&1 </dev/null 8>&- || true"
         ),
         stop: "sv stop raptor >/dev/null 2>&1 </dev/null 8>&-".to_owned(),
         revive: "sv start raptor >/dev/null 2>&1 </dev/null 8>&-".to_owned(),
         remove: format!(
-            "sv stop raptor || true; {places} rm -f \"$place/raptor\"; done; rm -rf {}",
+            "sv stop raptor || true; {for_each_directory} rm -f \"$place/raptor\"; done; rm -rf {}",
             quote(&layout.path("/etc/sv/raptor"))
         ),
         files: vec![ServiceFile { path, mode: 0o755, text }],
     }
 }
 
+/// Returns the service for machines without a supported init system: a script that starts raptor's own
+/// supervisor, and a cron entry that runs the script at boot.
 fn supervised(layout: &InstallPaths) -> Service {
     let boot = format!("{}/boot", layout.library());
-    let (program, home) = (quote(&layout.program()), quote(&layout.home()));
+    let program = quote(&layout.program());
+    let home = quote(&layout.home());
     let log = quote(&format!("{}/agent/agent.log", layout.home()));
     let boot_d = quote(&format!("{boot}.d"));
     let text = format!(
@@ -317,8 +336,8 @@ fn supervised(layout: &InstallPaths) -> Service {
     let revive = format!("{} >/dev/null 2>&1 </dev/null 8>&-", quote(&boot));
     Service {
         prepare: String::new(),
-        help: String::new(),
-        why: log_end(layout),
+        while_waiting: String::new(),
+        diagnose: log_tail_command(layout),
         start: format!("{stop}\n{revive}"),
         stop: stop.to_owned(),
         revive,
@@ -327,8 +346,8 @@ fn supervised(layout: &InstallPaths) -> Service {
     }
 }
 
-/// The full sandbox. The agent can only access its home, its sockets, its terminals, its network device and
-/// the list of name servers.
+/// The systemd settings for the agent's full sandbox. The agent can access only its home directory, its
+/// sockets, its terminals, its network device and the list of name servers.
 const CONFINEMENT: &str = "\
     NoNewPrivileges=yes\n\
     CapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_BIND_SERVICE\n\
@@ -369,8 +388,8 @@ const CONFINEMENT: &str = "\
     RemoveIPC=yes\n\
     UMask=0077\n";
 
-/// Removes what needs namespaces and keeps the rest of [`CONFINEMENT`]. The last lines also reset drop-ins of
-/// others.
+/// A systemd drop-in that disables those settings of [`CONFINEMENT`] that need namespaces. Its last lines also
+/// reset the paths from other drop-ins.
 const WITHOUT_NAMESPACES: &str = "\
     # The agent failed with status 226/NAMESPACE: this machine cannot create namespaces, like a\n\
     # container without nesting. Running `raptor slave` again checks whether it can.\n\
@@ -391,20 +410,20 @@ const WITHOUT_NAMESPACES: &str = "\
     BindPaths=\n\
     BindReadOnlyPaths=\n";
 
-/// The note for the user if the sandbox is weaker.
+/// The warning for the user if the agent runs without the full sandbox.
 const WEAK_SANDBOX_NOTE: &str = "systemd cannot fully sandbox the agent here (226/NAMESPACE); in \
                     a Proxmox or LXC container, set `nesting=1` and run `raptor slave` again";
 
-fn drop_in_folder(layout: &InstallPaths) -> String {
+fn drop_in_directory(layout: &InstallPaths) -> String {
     layout.path("/etc/systemd/system/raptor.service.d")
 }
 
-/// The drop-in file. Its name sorts last, so it overrides the others.
+/// Returns the path of raptor's systemd drop-in. Its name sorts last, so it overrides other drop-ins.
 fn drop_in_file(layout: &InstallPaths) -> String {
-    format!("{}/zz-raptor.conf", drop_in_folder(layout))
+    format!("{}/zz-raptor.conf", drop_in_directory(layout))
 }
 
-/// Shell text that restores the full sandbox if the machine can create namespaces.
+/// Returns shell code that restores the full sandbox if the machine can create namespaces.
 fn tighten_sandbox(layout: &InstallPaths) -> String {
     let file = quote(&drop_in_file(layout));
     format!(
@@ -414,9 +433,10 @@ fn tighten_sandbox(layout: &InstallPaths) -> String {
     )
 }
 
-/// Shell text that weakens the sandbox if the agent failed because of it.
+/// Returns shell code that weakens the sandbox if the agent has failed to start because of it.
 fn relax_sandbox(layout: &InstallPaths) -> String {
-    let (file, text) = (quote(&drop_in_file(layout)), quote(WITHOUT_NAMESPACES));
+    let file = quote(&drop_in_file(layout));
+    let text = quote(WITHOUT_NAMESPACES);
     format!(
         "if [ ! -e {file} ] && systemctl show -p ExecMainStatus raptor.service | grep -qx \
          ExecMainStatus=226; then\n\

@@ -1,4 +1,4 @@
-//! Tests provisioning with a mock host, and with a real shell below a temporary folder.
+//! Tests provisioning with a mock host, and with a real shell below a temporary directory.
 
 mod modules;
 mod pure;
@@ -14,21 +14,21 @@ use raptor_sys::retry::retry_until;
 use serde_json::json;
 
 use crate::provision::ProvisionCause;
-use crate::provision::tests::world::{World, fit_answer, provision, step};
-use crate::ssh::{CommandOutput, HostAnswer, HostCall, MockHost, SshCause, Uploaded};
+use crate::provision::tests::world::{FakeMachine, provision, step, suitable_probe_output};
+use crate::ssh::{CommandOutput, HostCall, HostResponse, MockHost, SshCause, Uploaded};
 
-fn silent() -> Arc<dyn Progress> {
+fn no_progress() -> Arc<dyn Progress> {
     Arc::new(NoProgress)
 }
 
 #[tokio::test]
 async fn provisioning_creates_a_member_and_repeats_no_step_the_second_time() {
-    let world = World::new();
-    let mut order = world.order();
-    order.modules[0].steps =
+    let world = FakeMachine::new();
+    let mut spec = world.spec();
+    spec.modules[0].steps =
         vec![step("greet", "cat \"$RAPTOR_MODULE/words\" >>\"$RAPTOR_ROOT/greeting\"")];
-    order.modules[0].files = vec![("words".to_owned(), b"hello\0\n".to_vec())];
-    let first = provision(&world.host, &order, &silent()).await.unwrap();
+    spec.modules[0].files = vec![("words".to_owned(), b"hello\0\n".to_vec())];
+    let first = provision(&world.host, &spec, &no_progress()).await.unwrap();
     assert!(first.uploaded);
     assert_eq!(first.applied, ["test/greet"]);
     assert_eq!(fs::read(world.path("greeting")).unwrap(), b"hello\0\n");
@@ -40,72 +40,72 @@ async fn provisioning_creates_a_member_and_repeats_no_step_the_second_time() {
     let adopted = fs::read_to_string(world.path("var/lib/raptor/adopt.json")).unwrap();
     assert_eq!(serde_json::from_str::<serde_json::Value>(&adopted).unwrap(), json!({"it's": 1}));
 
-    let second = provision(&world.host, &order, &silent()).await.unwrap();
+    let second = provision(&world.host, &spec, &no_progress()).await.unwrap();
     assert!(!second.uploaded && second.applied.is_empty());
-    // A running agent that answers is not restarted.
+    // A running agent that responds is not restarted.
     assert_eq!(world.calls()[calls.len()..], ["status", "init", "adopt", "status", "status"]);
 
-    order.modules[0].files[0].1 = b"changed\n".to_vec();
-    let third = provision(&world.host, &order, &silent()).await.unwrap();
+    spec.modules[0].files[0].1 = b"changed\n".to_vec();
+    let third = provision(&world.host, &spec, &no_progress()).await.unwrap();
     assert_eq!(third.applied, ["test/greet"]);
 }
 
 #[tokio::test]
 async fn failed_step_is_named_and_earlier_steps_are_rolled_back() {
-    let world = World::new();
-    let mut order = world.order();
+    let world = FakeMachine::new();
+    let mut spec = world.spec();
     let mut good = step("good", "touch \"$RAPTOR_ROOT/good\"");
     good.undo = Some("rm \"$RAPTOR_ROOT/good\"".to_owned());
-    order.modules[0].steps = vec![good, step("bad", "seq 1 30; echo no luck >&2; exit 7")];
-    let error = provision(&world.host, &order, &silent()).await.unwrap_err();
+    spec.modules[0].steps = vec![good, step("bad", "seq 1 30; echo no luck >&2; exit 7")];
+    let error = provision(&world.host, &spec, &no_progress()).await.unwrap_err();
     assert_eq!(error.to_string(), "here: test/bad failed");
     assert_eq!(error.cause.to_string(), "it ended with status 7");
     assert_eq!(error.exit_status, Some(7));
     assert_eq!((error.last_lines.len(), error.last_lines[19].as_str()), (20, "no luck"));
     assert_eq!(error.undone, ["step test/good", "the agent's home", "the command", "the program"]);
     assert_eq!(error.left, ["step test/bad"]);
-    assert_eq!(world.traces(), Vec::<String>::new());
+    assert_eq!(world.installed_files(), Vec::<String>::new());
     let log = fs::read_to_string(error.log_path.as_ref().unwrap()).unwrap();
     assert!(log.contains("test/bad") && log.contains("no luck"), "{log}");
 }
 
 #[tokio::test]
 async fn agent_that_does_not_start_is_uninstalled() {
-    let world = World::new();
+    let world = FakeMachine::new();
     fs::write(world.path("broken"), "error: UDP port 4863 is in use\n  hint: choose\n").unwrap();
-    let mut order = world.order();
-    order.join.as_mut().unwrap().health_timeout = Duration::from_secs(2);
-    let error = provision(&world.host, &order, &silent()).await.unwrap_err();
+    let mut spec = world.spec();
+    spec.join.as_mut().unwrap().health_timeout = Duration::from_secs(2);
+    let error = provision(&world.host, &spec, &no_progress()).await.unwrap_err();
     assert_eq!(error.step, "waiting for the agent");
     assert_eq!(error.cause.to_string(), "the agent does not start: UDP port 4863 is in use");
     let log = fs::read_to_string(error.log_path.as_ref().unwrap()).unwrap();
     assert!(log.contains("UDP port 4863 is in use"), "{log}");
     assert!(error.left.is_empty(), "{:?}", error.left);
-    assert_eq!(world.traces(), Vec::<String>::new());
+    assert_eq!(world.installed_files(), Vec::<String>::new());
 }
 
 #[tokio::test]
 async fn failure_leaves_no_key_in_a_home_that_existed() {
-    let world = World::new();
+    let world = FakeMachine::new();
     fs::create_dir_all(world.path("var/lib/raptor")).unwrap();
-    let mut order = world.order();
-    order.modules[0].steps =
+    let mut spec = world.spec();
+    spec.modules[0].steps =
         vec![step("bad", "mkdir \"$RAPTOR_ROOT/var/lib/raptor/agent\"; exit 7")];
-    let error = provision(&world.host, &order, &silent()).await.unwrap_err();
+    let error = provision(&world.host, &spec, &no_progress()).await.unwrap_err();
     assert_eq!(error.undone, ["the agent's key", "the command", "the program"]);
     assert!(world.path("var/lib/raptor").exists() && !world.path("var/lib/raptor/agent").exists());
 }
 
 #[tokio::test]
 async fn failed_provisioning_keeps_an_existing_agent_running() {
-    let world = World::new();
-    let mut order = world.order();
-    provision(&world.host, &order, &silent()).await.unwrap();
-    let before = world.traces();
-    order.modules[0].steps = vec![step("bad", "exit 7")];
-    let error = provision(&world.host, &order, &silent()).await.unwrap_err();
+    let world = FakeMachine::new();
+    let mut spec = world.spec();
+    provision(&world.host, &spec, &no_progress()).await.unwrap();
+    let before = world.installed_files();
+    spec.modules[0].steps = vec![step("bad", "exit 7")];
+    let error = provision(&world.host, &spec, &no_progress()).await.unwrap_err();
     assert_eq!(error.step, "test/bad");
-    let mut after = world.traces();
+    let mut after = world.installed_files();
     // The record that the step was started remains.
     after.retain(|path| path != "var/lib/raptor/steps/test.bad");
     assert_eq!(after, before);
@@ -114,11 +114,11 @@ async fn failed_provisioning_keeps_an_existing_agent_running() {
 
 #[tokio::test]
 async fn step_that_exceeds_its_timeout_is_stopped() {
-    let world = World::new();
-    let mut order = world.order();
-    order.modules[0].steps = vec![step("slow", "sleep 600")];
-    order.modules[0].steps[0].timeout = Duration::from_secs(1);
-    let error = provision(&world.host, &order, &silent()).await.unwrap_err();
+    let world = FakeMachine::new();
+    let mut spec = world.spec();
+    spec.modules[0].steps = vec![step("slow", "sleep 600")];
+    spec.modules[0].steps[0].timeout = Duration::from_secs(1);
+    let error = provision(&world.host, &spec, &no_progress()).await.unwrap_err();
     assert!(matches!(error.cause, ProvisionCause::TimedOut), "{:?}", error.cause);
 }
 
@@ -137,16 +137,16 @@ impl Progress for RecordedStages {
 async fn step_waits_while_another_process_installs_packages() {
     const LOCKED: &str =
         "E: Could not get lock /var/lib/dpkg/lock-frontend. It is held by process 26 (perl)";
-    let world = World::new();
-    let mut order = world.order();
+    let world = FakeMachine::new();
+    let mut spec = world.spec();
     let apply = format!(
         "test -e \"$RAPTOR_ROOT/free\" || {{ touch \"$RAPTOR_ROOT/free\"; echo '{LOCKED}' >&2; exit 100; }}"
     );
-    order.modules[0].steps = vec![step("packages", &apply)];
+    spec.modules[0].steps = vec![step("packages", &apply)];
     let stages = Arc::new(RecordedStages::default());
     let progress: Arc<dyn Progress> = Arc::<RecordedStages>::clone(&stages);
-    let slaved = provision(&world.host, &order, &progress).await.unwrap();
-    assert_eq!(slaved.applied, ["test/packages"]);
+    let finished = provision(&world.host, &spec, &progress).await.unwrap();
+    assert_eq!(finished.applied, ["test/packages"]);
     let stages = stages.0.lock().unwrap().clone();
     let waiting = "test/packages: perl is installing packages, ";
     assert!(stages.iter().any(|stage| stage.starts_with(waiting)), "{stages:?}");
@@ -154,14 +154,14 @@ async fn step_waits_while_another_process_installs_packages() {
 
 #[tokio::test]
 async fn agent_stopped_for_provisioning_is_restarted_after_a_failure() {
-    let world = World::new();
-    let mut order = world.order();
-    provision(&world.host, &order, &silent()).await.unwrap();
+    let world = FakeMachine::new();
+    let mut spec = world.spec();
+    provision(&world.host, &spec, &no_progress()).await.unwrap();
     assert!(world.path("var/lib/raptor/running").exists());
-    // Leaving its cluster requires that its agent is stopped, but even then it fails here.
-    order.requirements.force = true;
+    // The agent is stopped so that the machine can leave its cluster, but `agent adopt` fails even then.
+    spec.requirements.force = true;
     fs::write(world.path("refuses"), "").unwrap();
-    let error = provision(&world.host, &order, &silent()).await.unwrap_err();
+    let error = provision(&world.host, &spec, &no_progress()).await.unwrap_err();
     assert_eq!(error.step, "agent adopt");
     assert!(world.calls().iter().filter(|call| *call == "stop").count() > 1, "it was not stopped");
     // The failed script starts it in the background.
@@ -172,9 +172,9 @@ async fn agent_stopped_for_provisioning_is_restarted_after_a_failure() {
 
 #[tokio::test]
 async fn provisioning_needs_four_sessions_and_ends_after_a_failed_probe() {
-    let world = World::new();
+    let world = FakeMachine::new();
     let message = |text: &str| {
-        HostAnswer::Output(CommandOutput {
+        HostResponse::Output(CommandOutput {
             stdout: text.as_bytes().to_vec(),
             ..CommandOutput::default()
         })
@@ -183,13 +183,13 @@ async fn provisioning_needs_four_sessions_and_ends_after_a_failed_probe() {
     let host = MockHost::new(
         "box",
         [
-            message(&fit_answer()),
-            HostAnswer::Uploaded(Uploaded { skipped: false }),
+            message(&suitable_probe_output()),
+            HostResponse::Uploaded(Uploaded { skipped: false }),
             message(&init),
             message("@raptor end\n"),
         ],
     );
-    provision(&host, &world.order(), &silent()).await.unwrap();
+    provision(&host, &world.spec(), &no_progress()).await.unwrap();
     let calls = host.calls();
     assert!(matches!(&calls[..], [
         HostCall::Script { name: probing, .. },
@@ -198,23 +198,23 @@ async fn provisioning_needs_four_sessions_and_ends_after_a_failed_probe() {
         HostCall::Script { .. },
     ] if probing == "probing"));
 
-    let unfit = fit_answer().replace("privilege=root", "privilege=none");
+    let unfit = suitable_probe_output().replace("privilege=root", "privilege=none");
     let host = MockHost::new("box", [message(&unfit)]);
-    let error = provision(&host, &world.order(), &silent()).await.unwrap_err();
+    let error = provision(&host, &world.spec(), &no_progress()).await.unwrap_err();
     assert_eq!(error.cause.to_string(), "root is not root and there is no sudo");
     assert_eq!(host.calls().len(), 1);
 }
 
 #[tokio::test]
 async fn provisioning_error_lists_what_could_not_be_rolled_back() {
-    let world = World::new();
-    let answer = HostAnswer::Output(CommandOutput {
-        stdout: fit_answer().into_bytes(),
+    let world = FakeMachine::new();
+    let response = HostResponse::Output(CommandOutput {
+        stdout: suitable_probe_output().into_bytes(),
         ..CommandOutput::default()
     });
-    let gone = || HostAnswer::Fails(SshCause::Disconnected { detail: "gone".to_owned() });
-    let host = MockHost::new("box", [answer, gone(), gone()]);
-    let error = provision(&host, &world.order(), &silent()).await.unwrap_err();
+    let gone = || HostResponse::Fails(SshCause::Disconnected { detail: "gone".to_owned() });
+    let host = MockHost::new("box", [response, gone(), gone()]);
+    let error = provision(&host, &world.spec(), &no_progress()).await.unwrap_err();
     assert_eq!(error.step, "copying raptor");
     assert_eq!(error.left, ["the program"]);
     assert!(error.undone.is_empty());
@@ -222,8 +222,8 @@ async fn provisioning_error_lists_what_could_not_be_rolled_back() {
 
 #[tokio::test]
 async fn headless_module_is_applied_once_and_can_be_rolled_back() {
-    let world = World::new();
-    let mut order = world.order();
+    let world = FakeMachine::new();
+    let mut spec = world.spec();
     let mut own_name =
         step("own-name", include_str!("../../../provisioning/headless/own-name.apply.sh"));
     own_name.check =
@@ -232,15 +232,15 @@ async fn headless_module_is_applied_once_and_can_be_rolled_back() {
         Some(include_str!("../../../provisioning/headless/own-name.undo.sh").to_owned());
     fs::create_dir(world.path("etc")).unwrap();
     fs::write(world.path("etc/hosts"), "127.0.0.1\tlocalhost\n").unwrap();
-    order.modules[0].steps = vec![own_name.clone(), step("bad", "exit 1")];
-    let error = provision(&world.host, &order, &silent()).await.unwrap_err();
+    spec.modules[0].steps = vec![own_name.clone(), step("bad", "exit 1")];
+    let error = provision(&world.host, &spec, &no_progress()).await.unwrap_err();
     assert_eq!(error.left, ["step test/bad"]);
     let hosts = || fs::read_to_string(world.path("etc/hosts")).unwrap();
     assert_eq!(hosts(), "127.0.0.1\tlocalhost\n");
 
-    order.modules[0].steps = vec![own_name];
+    spec.modules[0].steps = vec![own_name];
     for applied in [1, 0] {
-        let done = provision(&world.host, &order, &silent()).await.unwrap();
+        let done = provision(&world.host, &spec, &no_progress()).await.unwrap();
         assert_eq!(done.applied.len(), applied);
         assert_eq!(hosts().lines().count(), 2);
     }

@@ -1,4 +1,4 @@
-//! Errors on a host: the machine, the step, the cause, and what to do next.
+//! Defines the errors of operations on a host, and the advice that users get for each.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,166 +7,281 @@ use std::time::Duration;
 use raptor_model::SshDestination;
 use raptor_model::shell::hint_argument;
 
-const RAISE_TIMEOUT: &str = "to wait longer, run `raptor config set ssh.connect_timeout_ms 3m`";
+const RAISE_TIMEOUT_HINT: &str =
+    "to wait longer, run `raptor config set ssh.connect_timeout_ms 3m`";
 
+/// The failure of a connection to a host, or of a command or an upload there.
 #[derive(Debug, thiserror::Error)]
 #[error("{machine}: {step} failed")]
 pub struct HostError {
     /// The user's name for the machine.
     pub machine: String,
-    /// The step: `connecting`, `running apt-get`, `copying to /usr/...`.
+    /// What was being done, such as `connecting`, `running apt-get` or `copying to /usr/...`.
     pub step: String,
+    /// What went wrong.
     #[source]
     pub cause: SshCause,
 }
 
 impl HostError {
+    /// Creates the error for a `step` that failed on the host that the user calls `machine`.
     pub fn new(machine: &str, step: impl Into<String>, cause: SshCause) -> Self {
         Self { machine: machine.to_owned(), step: step.into(), cause }
     }
 
+    /// Returns advice for the user on how to fix the error. The text is empty if there is no advice.
     pub fn hint(&self) -> String {
         self.cause.hint(&self.machine)
     }
 }
 
+/// The reason why a connection, a command or an upload failed. [`Self::hint`] gives advice for the user.
 #[derive(Debug, thiserror::Error)]
 pub enum SshCause {
+    /// Nothing listens on the host's SSH port.
     #[error("the connection was refused ({detail})")]
-    Refused { detail: String },
+    Refused {
+        /// The message of `ssh`.
+        detail: String,
+    },
+    /// The host name could not be resolved.
     #[error("cannot resolve the host name {host}")]
-    UnknownHost { host: String },
-    /// No route, or the network is down.
+    UnknownHost {
+        /// The name as `ssh` reports it.
+        host: String,
+    },
+    /// There is no route to the host, or the network is down.
     #[error("cannot reach the host ({detail})")]
-    Unreachable { detail: String },
+    Unreachable {
+        /// The message of `ssh`.
+        detail: String,
+    },
+    /// The TCP connection was not established in time.
     #[error("no answer within {} s", after.as_secs())]
-    ConnectTimeout { after: Duration },
-    /// The host accepts the connection, and then stalls.
+    ConnectTimeout {
+        /// The timeout that expired.
+        after: Duration,
+    },
+    /// The host accepted the connection, and then stalled.
     #[error("the login did not finish within {} s", after.as_secs())]
-    LoginTimeout { after: Duration },
-    /// No answer in time, from the jump host or the host behind it.
+    LoginTimeout {
+        /// The timeout that expired.
+        after: Duration,
+    },
+    /// Either the jump host or the host behind it did not respond in time.
     #[error("no answer within {} s through the jump host {jump}", after.as_secs())]
-    SilentBehind { jump: String, after: Duration },
-    /// The host accepts none of our keys.
+    SilentBehind {
+        /// The last jump host on the way to the host.
+        jump: String,
+        /// The timeout that expired.
+        after: Duration,
+    },
+    /// The host accepted none of the offered keys.
     #[error("the login was refused; the host accepts: {methods}")]
-    LoginRefused { methods: String },
+    LoginRefused {
+        /// The authentication methods that the host allows, separated by commas.
+        methods: String,
+    },
+    /// The host's key differs from the one in a `known_hosts` file.
     #[error("the host key has changed: {file} line {line} has another {key_type} key")]
     HostKeyChanged {
+        /// The `known_hosts` file that has the old key.
         file: PathBuf,
-        /// Its line; 0 when ssh did not report it.
+        /// The line number of the old key, or 0 if `ssh` did not report it.
         line: u32,
-        /// `ED25519`, `ECDSA`, ...
+        /// The type of the old key, such as `ED25519` or `ECDSA`.
         key_type: String,
     },
-    /// ssh knows no key of the host, and may not record the one that it shows.
+    /// `ssh` knows no key of the host, and is not allowed to record the one that the host presents.
     #[error("the host key is not known yet")]
     HostKeyUnknown,
-    /// The host has another key than those that the cluster recorded.
+    /// The host's key is not among those that the cluster has recorded for it.
     #[error("the host key has changed: it is not one of those that the cluster recorded")]
     HostKeyNotRecorded,
+    /// The connection to a jump host failed.
     #[error("the jump host {jump} failed")]
     JumpHost {
+        /// The SSH destination of the jump host.
         jump: String,
+        /// What went wrong with the jump host.
         #[source]
         cause: Box<SshCause>,
     },
-    /// The `ssh` program or a part of its configuration is missing or invalid.
+    /// The `ssh` binary is missing, or its configuration is invalid.
     #[error("cannot start ssh: {detail}")]
-    Client { detail: String },
-    /// The folder for the connections' sockets is not private.
-    #[error("cannot use the folder {} for SSH connections: {detail}", folder.display())]
-    ControlFolder { folder: PathBuf, detail: String },
+    Client {
+        /// The message of `ssh` or of the operating system.
+        detail: String,
+    },
+    /// The directory for the control sockets of SSH connections cannot be created, or is not private.
+    #[error("cannot use the folder {} for SSH connections: {detail}", directory.display())]
+    ControlFolder {
+        /// The path of the directory.
+        directory: PathBuf,
+        /// What is wrong with the directory.
+        detail: String,
+    },
+    /// An established connection broke.
     #[error("the connection was lost ({detail})")]
-    Disconnected { detail: String },
-    /// The host drops connections before the login: there are too many, or it blocks this computer.
+    Disconnected {
+        /// The message of `ssh` or of the operating system.
+        detail: String,
+    },
+    /// sshd dropped the connection before the login, because it has too many or is blocking this client.
     #[error("the host's sshd temporarily refuses connections ({detail})")]
-    TurnedAway { detail: String },
+    TurnedAway {
+        /// The message of `ssh`.
+        detail: String,
+    },
+    /// The server on the port speaks a protocol other than SSH.
     #[error("the server on this port is not an SSH server: it sent {message:?}")]
     NotSsh {
-        /// The first line that it sent.
+        /// The first line that the server sent. Empty if it is unknown.
         message: String,
     },
     /// The host does not allow another session on this connection.
     #[error("the host's sshd allows no session (MaxSessions)")]
     SessionRefused,
+    /// A jump host does not allow TCP forwarding.
     #[error("the jump host {jump} does not forward connections (AllowTcpForwarding)")]
-    ForwardingForbidden { jump: String },
-    /// The secret key is encrypted, and nobody can enter its passphrase.
+    ForwardingForbidden {
+        /// The SSH destination of the jump host.
+        jump: String,
+    },
+    /// A private key is encrypted, and no passphrase for it is available.
     #[error("the key {} needs a passphrase", file.display())]
-    KeyLocked { file: PathBuf },
-    /// ssh refuses a secret key that other users can read.
+    KeyLocked {
+        /// The file of the private key.
+        file: PathBuf,
+    },
+    /// `ssh` ignores a private key because other users can read it.
     #[error("ssh refuses the key {}: other users can read it", file.display())]
-    KeyUnprotected { file: PathBuf },
-    /// The host refused further keys before the right one.
+    KeyUnprotected {
+        /// The file of the private key.
+        file: PathBuf,
+    },
+    /// The host closed the connection after too many wrong keys were offered.
     #[error("too many keys were offered before the right one")]
     TooManyKeys,
-    /// The login must change its password first.
+    /// The login user must change their password before they can run commands.
     #[error("the user's password on the host has expired")]
     PasswordExpired,
-    /// The session ended before raptor's command started.
+    /// The session exited before raptor's command started.
     #[error(
         "the login cannot run commands: it ended with status {status}{}",
         with_message(message)
     )]
-    NoShell { status: i32, message: String },
-    /// The login shell does not start raptor's command.
+    NoShell {
+        /// The exit status of the session.
+        status: i32,
+        /// A summary of what the login printed. It may be empty.
+        message: String,
+    },
+    /// The login shell did not start raptor's command in time.
     #[error("the login shell does not start a command within {} s{}", after.as_secs(), with_message(message))]
     ShellStuck {
+        /// The timeout that expired.
         after: Duration,
-        /// The first line that it printed.
+        /// The first line that the login printed. It may be empty.
         message: String,
     },
-    /// The program behind a stream failed.
+    /// The remote command behind a stream exited with a non-zero status.
     #[error("it ended with status {status}{}", with_message(message))]
     Ended {
+        /// The exit status of the command.
         status: i32,
-        /// The end of its error output.
+        /// The last lines of the command's error output.
         message: String,
     },
+    /// The command needs root, but the login user is not root and the host has no sudo.
     #[error("the login is not root and sudo is not installed")]
     SudoMissing,
+    /// sudo asked for a password, and none was available.
     #[error("sudo needs a password ({detail})")]
-    SudoNeedsPassword { detail: String },
+    SudoNeedsPassword {
+        /// The message of sudo.
+        detail: String,
+    },
+    /// sudo rejected the password.
     #[error("sudo refused the password")]
     SudoRefused,
+    /// sudo insists on a terminal, and none could be provided.
     #[error("sudo requires a terminal (requiretty)")]
     SudoNeedsTerminal,
+    /// The sudoers rules do not allow the login user to become root.
     #[error("sudo does not allow the login to become root: {detail}")]
-    SudoForbidden { detail: String },
+    SudoForbidden {
+        /// The message of sudo.
+        detail: String,
+    },
+    /// sudo failed for a reason that has no variant of its own.
     #[error("sudo failed: {detail}")]
-    SudoFailed { detail: String },
+    SudoFailed {
+        /// The message of sudo.
+        detail: String,
+    },
     /// The command took too long and was stopped on the host.
     #[error("stopped after the time limit of {} s", after.as_secs())]
-    CommandTimeout { after: Duration },
+    CommandTimeout {
+        /// The timeout that expired.
+        after: Duration,
+    },
+    /// The command printed more than raptor keeps in memory.
     #[error("the output is longer than {limit} bytes")]
-    OutputTooLong { limit: usize },
+    OutputTooLong {
+        /// The maximum size of each output stream, in bytes.
+        limit: usize,
+    },
+    /// An upload failed because the host's disk is full or its quota is exceeded.
     #[error("the disk is full: cannot write {path}")]
-    DiskFull { path: String },
+    DiskFull {
+        /// The destination on the host.
+        path: String,
+    },
+    /// An upload failed because the host could not write the file.
     #[error("cannot write {path}: {detail}")]
-    NotWritable { path: String, detail: String },
-    /// The file on the host differs from the sent one.
+    NotWritable {
+        /// The destination on the host.
+        path: String,
+        /// The last line of the host's error output, or else the exit status.
+        detail: String,
+    },
+    /// An uploaded file arrived with the wrong length or checksum.
     #[error("{path} was damaged during the transfer")]
-    Damaged { path: String },
-    /// The request is invalid for any host.
+    Damaged {
+        /// The destination on the host.
+        path: String,
+    },
+    /// The request cannot be carried out on any host, for example because it contains a NUL byte.
     #[error("{detail}")]
-    Invalid { detail: String },
+    Invalid {
+        /// What is wrong with the request.
+        detail: String,
+    },
+    /// A file or directory on the local host could not be used.
     #[error("cannot use {}", path.display())]
     LocalFile {
+        /// The local path.
         path: PathBuf,
+        /// The error of the operating system.
         #[source]
         source: io::Error,
     },
+    /// A failure that fits no other variant.
     #[error("{detail}")]
-    Other { detail: String },
+    Other {
+        /// The complete message for the user.
+        detail: String,
+    },
 }
 
-/// The host's message as the end of a sentence; empty if there is none.
+/// Formats a host's `message` as the end of an error sentence. Returns an empty string if there is no message.
 fn with_message(message: &str) -> String {
     if message.is_empty() { String::new() } else { format!(", and said: {message}") }
 }
 
 impl SshCause {
-    /// Whether no key was accepted, by the host or a jump host.
+    /// Returns whether the host or a jump host has accepted none of the offered keys.
     pub(crate) fn is_refusal(&self) -> bool {
         match self {
             Self::LoginRefused { .. } => true,
@@ -175,6 +290,7 @@ impl SshCause {
         }
     }
 
+    /// Returns whether the host may merely be slow, so that a longer timeout could help.
     pub(crate) fn may_be_slow_login(&self) -> bool {
         match self {
             Self::LoginTimeout { .. } | Self::SilentBehind { .. } => true,
@@ -183,19 +299,20 @@ impl SshCause {
         }
     }
 
-    /// Whether the right sudo password would help.
+    /// Returns whether the right sudo password would fix the error.
     pub fn needs_sudo_password(&self) -> bool {
         matches!(self, Self::SudoNeedsPassword { .. } | Self::SudoRefused)
     }
 
+    /// Returns whether the key of a jump host is not known yet.
     pub(crate) fn is_unknown_jump(&self) -> bool {
         matches!(self, Self::JumpHost { cause, .. } if matches!(**cause, Self::HostKeyUnknown))
     }
 
-    /// Whether every other session on the host would fail for the same reason.
-    pub fn is_permanent(&self) -> bool {
+    /// Returns whether every other session on the host would fail for the same reason.
+    pub(crate) fn is_permanent(&self) -> bool {
         match self {
-            // The shell's status for a program that it cannot run or find.
+            // A shell exits with these statuses if it cannot run or find a command.
             Self::Ended { status, .. } => matches!(status, 126 | 127),
             Self::NoShell { .. }
             | Self::PasswordExpired
@@ -208,7 +325,8 @@ impl SshCause {
         }
     }
 
-    /// Whether another try may succeed: the host or a jump host was temporarily busy.
+    /// Returns whether the host or a jump host is temporarily dropping connections, so that a retry may
+    /// succeed.
     pub(crate) fn is_temporary(&self) -> bool {
         match self {
             Self::TurnedAway { .. } => true,
@@ -217,13 +335,14 @@ impl SshCause {
         }
     }
 
-    /// What to do about it; `machine` is the user's name for the host.
+    /// Returns advice for the user on how to fix the error, or an empty string if there is none. `machine` is
+    /// the user's name for the host.
     pub fn hint(&self, machine: &str) -> String {
-        let hint = self.hint_of_connection(machine).or_else(|| self.hint_of_key(machine));
-        hint.or_else(|| self.hint_of_login(machine)).unwrap_or_default()
+        let hint = self.connection_hint(machine).or_else(|| self.key_hint(machine));
+        hint.or_else(|| self.session_hint(machine)).unwrap_or_default()
     }
 
-    fn hint_of_connection(&self, machine: &str) -> Option<String> {
+    fn connection_hint(&self, machine: &str) -> Option<String> {
         Some(match self {
             Self::Refused { .. } => format!(
                 "check that sshd runs on {machine} and that the port is right (user@host:port)"
@@ -236,10 +355,13 @@ impl SshCause {
                  connects through another machine"
             ),
             Self::LoginTimeout { .. } => format!(
-                "on {machine}, check the load, the name servers, and `UseDNS` in sshd_config; {RAISE_TIMEOUT}"
+                "on {machine}, check the load, the name servers, and `UseDNS` in sshd_config; {RAISE_TIMEOUT_HINT}"
             ),
             Self::SilentBehind { jump, .. } => {
-                format!("check that both are running, and that `ssh {} true` works", login(jump))
+                format!(
+                    "check that both are running, and that `ssh {} true` works",
+                    ssh_argument(jump)
+                )
             }
             Self::JumpHost { jump, cause } => cause.hint(jump),
             Self::ForwardingForbidden { jump } => format!(
@@ -255,17 +377,17 @@ impl SshCause {
                 "install OpenSSH's client (Debian: openssh-client) and check ~/.ssh/config"
                     .to_owned()
             }
-            Self::ControlFolder { folder, .. } => {
+            Self::ControlFolder { directory, .. } => {
                 format!(
                     "remove {} or set XDG_RUNTIME_DIR to a folder that you own",
-                    folder.display()
+                    directory.display()
                 )
             }
             _ => return None,
         })
     }
 
-    fn hint_of_key(&self, machine: &str) -> Option<String> {
+    fn key_hint(&self, machine: &str) -> Option<String> {
         Some(match self {
             Self::LoginRefused { .. } => format!(
                 "check the user name, and that your key is in {machine}'s authorized_keys: \
@@ -297,16 +419,16 @@ impl SshCause {
         })
     }
 
-    fn hint_of_login(&self, machine: &str) -> Option<String> {
+    fn session_hint(&self, machine: &str) -> Option<String> {
         Some(match self {
             Self::PasswordExpired => {
-                format!("log in once and set a new one: `ssh -t {}`", login(machine))
+                format!("log in once and set a new one: `ssh -t {}`", ssh_argument(machine))
             }
             Self::NoShell { message, .. } => {
-                suggest_user(machine, message).unwrap_or_else(|| check_shell(machine))
+                suggest_user(machine, message).unwrap_or_else(|| shell_hint(machine))
             }
             Self::ShellStuck { message, .. } => suggest_user(machine, message)
-                .unwrap_or_else(|| format!("{}; {RAISE_TIMEOUT}", check_shell(machine))),
+                .unwrap_or_else(|| format!("{}; {RAISE_TIMEOUT_HINT}", shell_hint(machine))),
             Self::SessionRefused => {
                 format!("set `MaxSessions 10` in sshd_config of {machine}")
             }
@@ -322,7 +444,7 @@ impl SshCause {
                 format!("log in as root, or allow the login to use sudo on {machine} (`visudo`)")
             }
             Self::SudoFailed { .. } => {
-                format!("`ssh -t {} sudo true` must work", login(machine))
+                format!("`ssh -t {} sudo true` must work", ssh_argument(machine))
             }
             Self::CommandTimeout { .. } => format!("check the load of {machine}"),
             Self::OutputTooLong { .. } => "make the command print less".to_owned(),
@@ -336,15 +458,16 @@ impl SshCause {
     }
 }
 
-fn check_shell(machine: &str) -> String {
+fn shell_hint(machine: &str) -> String {
     format!(
         "`ssh {} true` must work: on the host, check ~/.bashrc (zsh: ~/.zshenv), the login's \
          shell, and ForceCommand in sshd_config",
-        login(machine)
+        ssh_argument(machine)
     )
 }
 
-/// Cloud images greet root with `Please login as the user "admin" rather than the user "root".`
+/// Returns the advice to log in as another user, if the host's `message` names one. Cloud images greet root
+/// with `Please login as the user "admin" rather than the user "root".`
 fn suggest_user(machine: &str, message: &str) -> Option<String> {
     let lowercase = message.to_ascii_lowercase();
     let start = lowercase.find("login as ").or_else(|| lowercase.find("log in as "))?;
@@ -363,8 +486,9 @@ fn suggest_user(machine: &str, message: &str) -> Option<String> {
     Some(format!("this host wants another login: `raptor slave {destination}`"))
 }
 
-/// The machine as an argument of `ssh`, which accepts a port only in a URL.
-fn login(machine: &str) -> String {
-    let has_port = machine.parse().is_ok_and(|it: SshDestination| it.port.is_some());
+/// Returns `machine` as an argument for `ssh`, which accepts a port only as part of a URL.
+fn ssh_argument(machine: &str) -> String {
+    let has_port =
+        machine.parse().is_ok_and(|destination: SshDestination| destination.port.is_some());
     if has_port { format!("ssh://{machine}") } else { machine.to_owned() }
 }

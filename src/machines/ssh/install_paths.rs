@@ -1,73 +1,84 @@
-//! The paths of raptor's files on a machine. Pure.
+//! Defines where raptor's files are installed on a machine. This module does no I/O.
 
 use crate::ssh::host::Command;
 
-/// All paths are below one root, so that tests never touch the real ones.
+/// The paths of raptor's files on a machine. The default value has the real paths. Tests put them below a
+/// temporary directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct InstallPaths {
     root: String,
 }
 
 impl InstallPaths {
+    /// Returns the paths below the directory `root`, instead of below `/`.
     pub fn below(root: impl Into<String>) -> Self {
         let root: String = root.into();
         Self { root: root.trim_end_matches('/').to_owned() }
     }
 
-    /// True if these are the real paths, which init systems read.
+    /// Returns whether these are the real paths, where init systems look for services.
     pub(crate) fn is_real(&self) -> bool {
         self.root.is_empty()
     }
 
-    /// The prefix of every path; empty for the real ones.
+    /// Returns the prefix of all paths, which is empty for the real paths.
     pub fn root(&self) -> &str {
         &self.root
     }
 
-    /// The command `raptor agent VERB` for the machine's own home.
+    /// Returns the command that runs `raptor agent VERB` with the installed binary and the machine's home
+    /// directory.
     pub fn agent_command(&self, verb: &str, needs_sudo: bool) -> Command {
-        let (program, home) = (self.program(), self.home());
+        let program = self.program();
+        let home = self.home();
         let mut command = Command::new([program.as_str(), "--home", home.as_str(), "agent", verb]);
         command.sudo = needs_sudo;
         command
     }
 
-    /// The folder of the releases, `current` and the boot script.
+    /// Returns the directory that holds the installed releases, the `current` symlink and the boot script.
     pub fn library(&self) -> String {
         self.path("/usr/local/lib/raptor")
     }
 
+    /// Returns the path of the `raptor` command for users, which is a symlink to the active binary.
     pub fn command(&self) -> String {
         self.path("/usr/local/bin/raptor")
     }
 
+    /// Returns the path of the binary of the active release.
     pub fn program(&self) -> String {
         format!("{}/current/raptor", self.library())
     }
 
+    /// Returns the path of the binary of the given release.
     pub fn release(&self, release: &str) -> String {
         format!("{}/releases/{release}/raptor", self.library())
     }
 
+    /// Returns the home directory of the machine's agent.
     pub fn home(&self) -> String {
         self.path("/var/lib/raptor")
     }
 
-    /// The sudoers file that lets logins reach the agent without a password. sudo follows the last matching rule,
-    /// hence the name.
+    /// Returns the path of the sudoers file that lets login users reach the agent without a password. Its name
+    /// sorts last, because sudo follows the last matching rule.
     pub fn agent_access_rules(&self) -> String {
         self.path("/etc/sudoers.d/zz-raptor")
     }
 
-    /// Exists together with [`Self::agent_access_rules`], whose directory only root may be able to search.
+    /// Returns the path of a file that exists whenever [`Self::agent_access_rules`] does. Unlike the sudoers
+    /// directory, its directory is accessible to all users.
     pub fn agent_access_marker(&self) -> String {
         format!("{}/agent-access", self.library())
     }
 
+    /// Returns the path of the provisioning log.
     pub fn log(&self) -> String {
         self.path("/var/log/raptor/provision.log")
     }
 
+    /// Returns the absolute `path`, moved below the root directory.
     pub fn path(&self, path: &str) -> String {
         format!("{}{path}", self.root)
     }

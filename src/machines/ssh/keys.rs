@@ -1,6 +1,7 @@
-//! The user's secret keys. Without a terminal, ssh skips a locked key without a message, so this module finds
-//! such keys, asks once for each passphrase, and keeps the unlocked key in a file that is never written to a
-//! disk.
+//! Unlocks the user's private SSH keys.
+//!
+//! Without a terminal, ssh silently skips a key that needs a passphrase. This module finds such keys, asks once
+//! for each passphrase, and keeps the unlocked key in a file that exists only in memory.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,20 +21,24 @@ use crate::ssh::known_hosts::configured_keys;
 use crate::ssh::openssh::new_socket_path;
 use crate::ssh::target::SshTarget;
 
-const TRIES_MAX: usize = 3;
+/// How often the user may try to enter the passphrase of one key.
+const PASSPHRASE_ATTEMPTS_MAX: usize = 3;
 
 const KEY_LENGTH_MAX: u64 = 64 * 1024;
 
-/// Set if there is a person at the terminal.
+/// The callback that announces a passphrase prompt. It is set only if a user is at the terminal.
 static ANNOUNCE: OnceLock<PassphraseCallback> = OnceLock::new();
 
-/// The keys asked for; none if nobody knew the passphrase.
-static KEYS: Mutex<BTreeMap<PathBuf, Option<Arc<SecretFile>>>> = Mutex::const_new(BTreeMap::new());
+/// The unlocked keys, keyed by the path of the locked file. `None` means that unlocking has failed.
+static UNLOCKED_KEYS: Mutex<BTreeMap<PathBuf, Option<Arc<SecretFile>>>> =
+    Mutex::const_new(BTreeMap::new());
 
 const KEYS_MAX: usize = 8;
 
-/// The file, which exists as long as this value. On Linux it is in memory. On a Mac it is beside the control
-/// sockets, where the next command removes what a killed one has left.
+/// A temporary file for a secret, which exists as long as this value.
+///
+/// On Linux the file is in memory. On macOS it is in the directory of the SSH control sockets, where the next
+/// command removes what a killed command has left.
 #[derive(Debug)]
 pub struct SecretFile {
     file: File,
@@ -41,26 +46,30 @@ pub struct SecretFile {
 }
 
 impl SecretFile {
-    /// Stores `text`, readable only for this user.
+    /// Stores `text` in a temporary file that only the current user can read.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be created or written.
     pub fn new(text: &str) -> io::Result<Self> {
         Self::on(Platform::OWN, text)
     }
 
     fn on(platform: Platform, text: &str) -> io::Result<Self> {
-        let mut made = match platform {
+        let mut secret = match platform {
             Platform::Linux => Self { file: raptor_sys::os::anonymous_file()?, on_disk: None },
             Platform::MacOs => {
                 let path = new_socket_path().map_err(io::Error::other)?;
                 Self { file: File::create(&path)?, on_disk: Some(path) }
             }
         };
-        // ssh refuses a key that other users can read.
-        rustix::fs::fchmod(&made.file, Mode::RUSR | Mode::WUSR)?;
-        made.file.write_all(text.as_bytes())?;
-        Ok(made)
+        // ssh ignores a key that other users can read.
+        rustix::fs::fchmod(&secret.file, Mode::RUSR | Mode::WUSR)?;
+        secret.file.write_all(text.as_bytes())?;
+        Ok(secret)
     }
 
-    /// The path for other programs of this user, as long as this process runs.
+    /// Returns a path under which other processes of this user can open the file, while this process runs.
     pub fn path(&self) -> PathBuf {
         let in_memory = || format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd());
         self.on_disk.clone().unwrap_or_else(|| in_memory().into())
@@ -69,22 +78,27 @@ impl SecretFile {
 
 impl Drop for SecretFile {
     fn drop(&mut self) {
-        let _swept_later = self.on_disk.as_ref().map(std::fs::remove_file);
+        // If this fails, a later command removes the file.
+        if let Some(path) = &self.on_disk {
+            let _ = std::fs::remove_file(path);
+        }
     }
 }
 
-/// Called before a key's passphrase is asked for.
+/// A callback that is given the path of a private key just before the user is asked for its passphrase.
 pub type PassphraseCallback = fn(&Path);
 
-/// Allows asking for passphrases at this program's terminal. On a Mac the unlocked key would be on the disk,
-/// so the error names `ssh-add` there.
+/// Allows this process to ask for the passphrases of SSH keys at its terminal.
+///
+/// This does nothing on macOS, where the unlocked key would be written to disk. Errors there recommend
+/// `ssh-add` instead.
 pub fn ask_at_terminal(announce: PassphraseCallback) {
     if Platform::OWN == Platform::Linux {
         let _set_before = ANNOUNCE.set(announce);
     }
 }
 
-/// Asks before connecting if all keys of this target are locked.
+/// Asks for a passphrase in advance if all keys for `target` are locked and prompts are allowed.
 pub async fn unlock_before_connecting(target: &SshTarget) {
     if ANNOUNCE.get().is_some()
         && let Some(file) = only_locked_key(target).await
@@ -93,49 +107,57 @@ pub async fn unlock_before_connecting(target: &SshTarget) {
     }
 }
 
-/// The unlocked key of a file; none if there is no terminal or nobody knows the passphrase.
+/// Returns an unlocked copy of the private key in `file`, and asks for its passphrase the first time. Returns
+/// `None` if prompts are not allowed, or if unlocking has failed.
 pub(crate) async fn unlock(file: &Path) -> Option<Arc<SecretFile>> {
     let announce = ANNOUNCE.get()?;
-    // Other callers wait for the same answer.
-    let mut keys = KEYS.lock().await;
+    // Hold the lock during the prompt, so that concurrent callers get the same result.
+    let mut keys = UNLOCKED_KEYS.lock().await;
     if let Some(key) = keys.get(file) {
         return key.clone();
     }
     announce(file);
-    let key = open(file).await.map(Arc::new);
+    let key = decrypt_key(file).await.map(Arc::new);
     keys.insert(file.to_owned(), key.clone());
     key
 }
 
-/// A key that was unlocked before: the one of `file`, or any if `file` is none.
-pub(crate) async fn unlocked(file: Option<&Path>) -> Option<Arc<SecretFile>> {
+/// Returns the key in `file` if it was unlocked before. Without a `file`, returns any key that was unlocked.
+pub(crate) async fn previously_unlocked(file: Option<&Path>) -> Option<Arc<SecretFile>> {
     ANNOUNCE.get()?;
-    let keys = KEYS.lock().await;
+    let keys = UNLOCKED_KEYS.lock().await;
     match file {
         Some(file) => keys.get(file).cloned().flatten(),
         None => keys.values().flatten().next().cloned(),
     }
 }
 
-async fn open(file: &Path) -> Option<SecretFile> {
+/// Copies a private key into a [`SecretFile`], and removes its passphrase with `ssh-keygen`, which prompts the
+/// user.
+async fn decrypt_key(file: &Path) -> Option<SecretFile> {
     let is_short = std::fs::metadata(file).is_ok_and(|metadata| metadata.len() <= KEY_LENGTH_MAX);
-    let text = is_short.then(|| std::fs::read_to_string(file).ok()).flatten()?;
+    if !is_short {
+        return None;
+    }
+
+    let text = std::fs::read_to_string(file).ok()?;
     let copy = SecretFile::new(&text).ok()?;
-    for _ in 0..TRIES_MAX {
-        // It asks for the old passphrase and sets an empty new one on the copy.
+    for _ in 0..PASSPHRASE_ATTEMPTS_MAX {
+        // ssh-keygen asks for the old passphrase, and sets an empty one on the copy.
         let mut keygen = Command::new("ssh-keygen");
         keygen.args(["-p", "-N", "", "-f"]).arg(copy.path());
-        let ended = keygen.stdout(Stdio::null()).kill_on_drop(true).status().await.ok()?;
-        if ended.success() {
+        let status = keygen.stdout(Stdio::null()).kill_on_drop(true).status().await.ok()?;
+        if status.success() {
             return Some(copy);
         }
     }
     None
 }
 
-/// The first key of this target that is locked and not in an ssh-agent.
-pub(crate) async fn fault_of_key(target: &SshTarget) -> Option<SshCause> {
-    for file in files(target).await {
+/// Returns [`SshCause::KeyLocked`] for the first key of `target` that needs a passphrase and is not in an
+/// ssh-agent.
+pub(crate) async fn locked_key_error(target: &SshTarget) -> Option<SshCause> {
+    for file in key_files(target).await {
         if is_locked(&file).await && !is_in_agent(&file).await {
             return Some(SshCause::KeyLocked { file });
         }
@@ -143,27 +165,31 @@ pub(crate) async fn fault_of_key(target: &SshTarget) -> Option<SshCause> {
     None
 }
 
-/// The first key of this target, if all of its keys are locked.
+/// Returns the first key of `target` if no key can be used without a passphrase.
 async fn only_locked_key(target: &SshTarget) -> Option<PathBuf> {
     let mut locked = None;
-    for file in files(target).await {
+    for file in key_files(target).await {
         if !is_locked(&file).await || is_in_agent(&file).await {
             return None;
         }
         locked.get_or_insert(file);
     }
-    // The agent may have other keys, which are not files here.
-    let (holds, _) = run(Command::new("ssh-add").arg("-l")).await;
-    locked.filter(|_| !holds || target.identity_file.is_some())
+
+    // The ssh-agent may hold other keys. ssh offers those only if the target names no identity file.
+    let (agent_has_keys, _) = run(Command::new("ssh-add").arg("-l")).await;
+    if agent_has_keys && target.identity_file.is_none() {
+        return None;
+    }
+    locked
 }
 
-async fn files(target: &SshTarget) -> Vec<PathBuf> {
-    let mut files = match &target.identity_file {
+async fn key_files(target: &SshTarget) -> Vec<PathBuf> {
+    let mut key_files = match &target.identity_file {
         Some(file) => vec![file.clone()],
         None => configured_keys(target).await,
     };
-    files.truncate(KEYS_MAX);
-    files
+    key_files.truncate(KEYS_MAX);
+    key_files
 }
 
 async fn is_locked(file: &Path) -> bool {
@@ -172,7 +198,7 @@ async fn is_locked(file: &Path) -> bool {
     !opens && message.contains("passphrase")
 }
 
-/// Whether the user's ssh-agent has it: then it was offered.
+/// Returns whether the user's ssh-agent holds the key in `file`, so that ssh can use it without a passphrase.
 async fn is_in_agent(file: &Path) -> bool {
     let (_, output) = run(Command::new("ssh-keygen").arg("-lf").arg(file)).await;
     let (_, held) = run(Command::new("ssh-add").arg("-l")).await;
@@ -180,7 +206,7 @@ async fn is_in_agent(file: &Path) -> bool {
     fingerprint.is_some_and(|fingerprint| held.contains(fingerprint))
 }
 
-/// Whether the command succeeded, and its output.
+/// Runs `command`. Returns whether it succeeded, and its standard output followed by its standard error.
 async fn run(command: &mut Command) -> (bool, String) {
     let Ok(output) = command.stdin(Stdio::null()).kill_on_drop(true).output().await else {
         return (false, String::new());

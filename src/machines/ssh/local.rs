@@ -1,4 +1,5 @@
-//! This computer as a host: runs the same shell text, without a network.
+//! Implements [`Host`](crate::ssh::Host) for the host on which raptor runs. It uses the same shell code as SSH,
+//! without a network.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -8,25 +9,26 @@ use tokio::process;
 
 use crate::ssh::error::SshCause;
 use crate::ssh::host::{Channel, Input, Transport};
-use crate::ssh::session::lost;
+use crate::ssh::session::stream_error;
 use crate::ssh::session_runner::{SessionHost, SessionRunner};
 use crate::ssh::sudo::SudoAuth;
 use crate::ssh::target::LOGIN_TIMEOUT_DEFAULT;
 
+/// The host on which raptor runs. Commands are started with `sh -c`.
 #[derive(Debug, Clone)]
 pub struct LocalHost {
     name: String,
-    folder: PathBuf,
+    directory: PathBuf,
     environment: Vec<(String, String)>,
     sudo: SudoAuth,
 }
 
 impl LocalHost {
-    /// Uses the user's name for the machine; commands start in `folder`.
-    pub fn new(name: impl Into<String>, folder: impl Into<PathBuf>) -> Self {
+    /// Creates a local host that is called `name` in messages. Its commands start in `directory`.
+    pub fn new(name: impl Into<String>, directory: impl Into<PathBuf>) -> Self {
         Self {
             name: name.into(),
-            folder: folder.into(),
+            directory: directory.into(),
             environment: Vec::new(),
             sudo: SudoAuth::default(),
         }
@@ -67,20 +69,20 @@ impl Transport for LocalHost {
         let mut child = process::Command::new("sh")
             .arg("-c")
             .arg(command_line)
-            .current_dir(&self.folder)
+            .current_dir(&self.directory)
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .map_err(|source| SshCause::LocalFile { path: self.folder.clone(), source })?;
+            .map_err(|source| SshCause::LocalFile { path: self.directory.clone(), source })?;
         let streams = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (Some(stdin), Some(stdout), Some(stderr)) = streams else {
             return Err(SshCause::Other { detail: "the shell has no streams".to_owned() });
         };
         let status = async move {
             use std::os::unix::process::ExitStatusExt;
-            let status = child.wait().await.map_err(lost)?;
+            let status = child.wait().await.map_err(stream_error)?;
             Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default()))
         };
         Ok(Channel {

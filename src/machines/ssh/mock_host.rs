@@ -1,4 +1,4 @@
-//! A fake host for tests: it records all calls and returns prepared answers.
+//! A fake host for tests, which records all calls and returns prepared responses.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -12,7 +12,7 @@ use crate::ssh::host::{
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HostCall {
+pub(crate) enum HostCall {
     Run(Command),
     Script { name: String, text: String, sudo: bool },
     Upload { source: FileContent, destination: String, mode: u32 },
@@ -20,26 +20,26 @@ pub enum HostCall {
 }
 
 #[derive(Debug)]
-pub enum HostAnswer {
+pub(crate) enum HostResponse {
     Output(CommandOutput),
     Uploaded(Uploaded),
     Fails(SshCause),
 }
 
 #[derive(Debug)]
-pub struct MockHost {
+pub(crate) struct MockHost {
     name: String,
     calls: Mutex<Vec<HostCall>>,
-    answers: Mutex<VecDeque<HostAnswer>>,
+    responses: Mutex<VecDeque<HostResponse>>,
 }
 
 impl MockHost {
-    /// A host that returns `answers` in order, one for each call.
-    pub fn new(name: impl Into<String>, answers: impl IntoIterator<Item = HostAnswer>) -> Self {
+    /// Creates a host that returns `responses` in order, one for each call.
+    pub fn new(name: impl Into<String>, responses: impl IntoIterator<Item = HostResponse>) -> Self {
         Self {
             name: name.into(),
             calls: Mutex::new(Vec::new()),
-            answers: Mutex::new(answers.into_iter().collect()),
+            responses: Mutex::new(responses.into_iter().collect()),
         }
     }
 
@@ -47,19 +47,19 @@ impl MockHost {
         lock(&self.calls).clone()
     }
 
-    fn answer(&self, call: HostCall, step: &str) -> Result<HostAnswer, HostError> {
+    fn response(&self, call: HostCall, step: &str) -> Result<HostResponse, HostError> {
         lock(&self.calls).push(call);
         let failed = |cause| Err(HostError::new(&self.name, step, cause));
-        match lock(&self.answers).pop_front() {
-            Some(HostAnswer::Fails(cause)) => failed(cause),
-            Some(answer) => Ok(answer),
+        match lock(&self.responses).pop_front() {
+            Some(HostResponse::Fails(cause)) => failed(cause),
+            Some(response) => Ok(response),
             None => failed(SshCause::Other { detail: "no answer is left".to_owned() }),
         }
     }
 
     fn output(&self, call: HostCall, step: &str) -> Result<CommandOutput, HostError> {
-        match self.answer(call, step)? {
-            HostAnswer::Output(output) => Ok(output),
+        match self.response(call, step)? {
+            HostResponse::Output(output) => Ok(output),
             _ => Err(self.mismatch(step)),
         }
     }
@@ -99,14 +99,14 @@ impl Host for MockHost {
             destination: upload.destination,
             mode: upload.mode,
         };
-        match self.answer(call, "copying")? {
-            HostAnswer::Uploaded(uploaded) => Ok(uploaded),
+        match self.response(call, "copying")? {
+            HostResponse::Uploaded(uploaded) => Ok(uploaded),
             _ => Err(self.mismatch("copying")),
         }
     }
 
     async fn bridge(&self, argv: Vec<String>, _sudo: bool) -> Result<BoxedStream, HostError> {
-        self.answer(HostCall::Bridge(argv), "bridging")?;
+        self.response(HostCall::Bridge(argv), "bridging")?;
         let (near, _far) = tokio::io::duplex(1024);
         Ok(Box::new(near) as BoxedStream)
     }

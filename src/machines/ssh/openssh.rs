@@ -1,5 +1,5 @@
-//! A host through the system's `ssh`, with the user's configuration, keys, agent and jump hosts. One master
-//! process keeps the connection open for all sessions.
+//! Implements [`Host`](crate::ssh::Host) with the system's `ssh`, so that the user's configuration, keys,
+//! ssh-agent and jump hosts apply. One master process keeps the connection open for all sessions.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -24,28 +24,32 @@ use tokio::time::{sleep, timeout};
 
 use crate::ssh::error::{HostError, SshCause};
 use crate::ssh::host::{self, Channel, Input, Transport};
-use crate::ssh::keys::{fault_of_key, unlock, unlocked};
-use crate::ssh::known_hosts::{KnownHosts, configured_jumps, jumps_to_record, lookup};
+use crate::ssh::keys::{locked_key_error, previously_unlocked, unlock};
+use crate::ssh::known_hosts::{KnownHosts, configured_jumps, jumps_to_record, known_keys};
 use crate::ssh::parent_death::spawn_tied;
-use crate::ssh::session::lost;
-use crate::ssh::session_runner::{SessionHost, SessionLimit, SessionRunner, handshake};
-use crate::ssh::shell::{line_for_waiting, waiting};
-use crate::ssh::stderr_parser::{SshAttempt, classify, detail_of, names_the_pipe};
+use crate::ssh::session::stream_error;
+use crate::ssh::session_runner::{
+    SessionHost, SessionLimit, SessionRunner, acquire_handshake_permit,
+};
+use crate::ssh::shell::{line_for_waiting, waiting_command};
+use crate::ssh::stderr_parser::{SshAttempt, classify, detail_of, mentions_proxy_pipe};
 use crate::ssh::target::SshTarget;
 
-const TRIES_MAX: u32 = 5;
+/// How often a connection is retried if sshd drops it before the login.
+const RETRIES_MAX: u32 = 5;
 
-/// The longest pause before the second try; it grows by this for each further one.
-const PAUSE: Duration = Duration::from_millis(800);
+/// The longest pause before the first retry. It grows by the same amount for each further retry.
+const RETRY_PAUSE_STEP: Duration = Duration::from_millis(800);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 
-/// How long to wait for the last output of a process that has ended.
+/// How long to wait for the last output of a process that has exited.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 const STDERR_BYTES_MAX: usize = 16 * 1024;
 
-/// A connected host. Dropping it (and its streams) closes the connection and ends its commands.
+/// An open SSH connection to a host. Dropping it and its streams closes the connection and terminates its
+/// commands.
 pub struct OpenSshHost {
     target: SshTarget,
     /// The target's destination as text.
@@ -54,11 +58,17 @@ pub struct OpenSshHost {
 }
 
 impl OpenSshHost {
-    /// Connects. Waits while too many connections are being made.
+    /// Connects and logs in to `target`. Waits if too many handshakes are in progress, and asks for a key's
+    /// passphrase if that is needed and allowed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host is unreachable, if its host key is not accepted, or if it rejects the login.
     pub async fn connect(mut target: SshTarget) -> Result<Self, HostError> {
         if target.secret_key.is_none() {
-            target.secret_key = unlocked(target.identity_file.as_deref()).await;
+            target.secret_key = previously_unlocked(target.identity_file.as_deref()).await;
         }
+
         loop {
             let cause = match Connection::open(&target).await {
                 Ok(connection) => {
@@ -85,10 +95,10 @@ impl OpenSshHost {
         }
     }
 
-    /// The host's keys as ssh knows them, from raptor's file or the user's own. Empty if a certificate
-    /// authority verifies the host.
+    /// Returns the host's keys from raptor's and the user's `known_hosts` files, each as `TYPE BASE64`. The
+    /// list is empty if a certificate authority verifies the host.
     pub async fn host_keys(&self) -> Vec<String> {
-        lookup(&self.target).await
+        known_keys(&self.target).await
     }
 }
 
@@ -104,23 +114,24 @@ impl SessionHost for OpenSshHost {
         }
     }
 
-    async fn connect_anew(&self) -> Result<(), HostError> {
+    async fn test_new_connection(&self) -> Result<(), HostError> {
         Self::connect(self.target.clone()).await.map(drop)
     }
 }
 
-/// The pause before the next try. It is random, since other connections were refused at the same moment.
-fn pause(tries: u32) -> Duration {
+/// Returns the pause before the next connection attempt. It is random, because other connections were dropped
+/// at the same moment.
+fn retry_pause(retries: u32) -> Duration {
     let mut random = [0u8; 1];
-    // Without randomness, all wait equally long.
-    let _all_wait_equally = getrandom::fill(&mut random);
-    (PAUSE * tries).mul_f64(0.25 + 0.75 * f64::from(random[0]) / 255.0)
+    // If this fails, all connections merely wait equally long.
+    let _ = getrandom::fill(&mut random);
+    (RETRY_PAUSE_STEP * retries).mul_f64(0.25 + 0.75 * f64::from(random[0]) / 255.0)
 }
 
-/// A session that is being opened, or is ready.
+/// A session that was opened in advance. It may still be opening.
 type SpareSession = JoinHandle<Result<Channel, SshCause>>;
 
-/// The master and its sessions. Dropping it closes the unused ones.
+/// An SSH master process and its spare sessions. Dropping it closes the spare sessions.
 struct Connection {
     opener: SessionFactory,
     spares: Mutex<Vec<SpareSession>>,
@@ -141,8 +152,10 @@ impl Connection {
         };
         prepared
             .map_err(|source| SshCause::LocalFile { path: target.known_hosts.clone(), source })?;
-        let master = connected(target).await.map_err(|cause| match cause {
-            // The line that ssh found was just written: there is no old key to remove.
+
+        let master = start_master(target).await.map_err(|cause| match cause {
+            // raptor has just written the conflicting line itself, so advising the user to remove it would not
+            // help.
             SshCause::HostKeyChanged { .. } | SshCause::HostKeyUnknown
                 if !target.host_keys.is_empty() =>
             {
@@ -154,7 +167,7 @@ impl Connection {
         Ok(Self { opener, spares: Mutex::default() })
     }
 
-    /// The streams of a session that is ready, or else of a new one.
+    /// Returns a session that waits for its command line: a spare one if possible, or else a new one.
     async fn any_session(&self) -> Result<Channel, SshCause> {
         let spare = self.spares().pop();
         if let Some(spare) = spare
@@ -162,7 +175,7 @@ impl Connection {
         {
             return Ok(channel);
         }
-        self.opener.clone().open(waiting()).await
+        self.opener.clone().open(waiting_command()).await
     }
 
     fn spares(&self) -> MutexGuard<'_, Vec<SpareSession>> {
@@ -170,11 +183,13 @@ impl Connection {
     }
 }
 
-/// Makes a connection, the first or a further one. A busy host drops some, and the next try may succeed.
-async fn connected(target: &SshTarget) -> Result<Master, SshCause> {
-    let (mut target, mut tries) = (target.clone(), 0);
+/// Starts a master process for `target`. Retries if a busy host drops the connection, and once with a longer
+/// timeout if the host seems slow.
+async fn start_master(target: &SshTarget) -> Result<Master, SshCause> {
+    let mut target = target.clone();
+    let mut retries = 0;
     loop {
-        let permit = handshake(&target.via).await;
+        let permit = acquire_handshake_permit(&target.via).await;
         match Master::start(&target).await {
             // ssh has one timeout for a host that is off and for a slow one, so only its error tells them apart.
             Err(cause)
@@ -183,18 +198,19 @@ async fn connected(target: &SshTarget) -> Result<Master, SshCause> {
                 target.is_slow = true;
                 continue;
             }
-            Err(cause) if cause.is_temporary() && tries < TRIES_MAX => tries += 1,
+            Err(cause) if cause.is_temporary() && retries < RETRIES_MAX => retries += 1,
             started => return started,
         }
         drop(permit);
         target.is_verbose = true;
-        sleep(pause(tries)).await;
+        sleep(retry_pause(retries)).await;
     }
 }
 
-/// Opens sessions. `session` only talks to the master's socket.
+/// A handle for opening sessions on one master process.
 #[derive(Clone)]
 struct SessionFactory {
+    /// The client for the master's control socket. It has no connection of its own.
     session: Arc<Session>,
     sessions: SessionLimit,
     master: Arc<Master>,
@@ -208,21 +224,22 @@ impl SessionFactory {
         Self { session, sessions: SessionLimit::new(), master: Arc::new(master), target }
     }
 
-    /// Opens a session; on a new connection if the host allows no more on this one.
+    /// Opens a session. If the host allows no more sessions on this connection, opens it on a new connection.
     async fn open(self, command_line: String) -> Result<Channel, SshCause> {
         let target = Arc::clone(&self.target);
-        match self.open_here(command_line.clone()).await {
+        match self.open_on_this_connection(command_line.clone()).await {
             Err(SshCause::SessionRefused) => {
-                let further = Self::new(connected(&target).await?, target);
-                further.open_here(command_line).await
+                let further = Self::new(start_master(&target).await?, target);
+                further.open_on_this_connection(command_line).await
             }
             opened => opened,
         }
     }
 
-    async fn open_here(self, command_line: String) -> Result<Channel, SshCause> {
+    async fn open_on_this_connection(self, command_line: String) -> Result<Channel, SshCause> {
         let permit = self.sessions.acquire().await;
-        let (pipe, reader) = host::input_pipe().map_err(lost)?;
+        let (pipe, reader) = host::input_pipe().map_err(stream_error)?;
+
         let mut command = Arc::clone(&self.session).arc_raw_command(command_line);
         command
             .stdin(openssh::Stdio::from(reader))
@@ -230,20 +247,21 @@ impl SessionFactory {
             .stderr(openssh::Stdio::piped());
         let mut child = match command.spawn().await {
             Ok(child) => child,
-            Err(error) => return Err(failure(&self.master, error).await),
+            Err(error) => return Err(session_failure(&self.master, error).await),
         };
         let (Some(stdout), Some(stderr)) = (child.stdout().take(), child.stderr().take()) else {
             return Err(SshCause::Other { detail: "the session has no streams".to_owned() });
         };
+
         // The master must live as long as any stream of its sessions.
         let master = self.master;
         let status = async move {
             let _permit = permit;
             match child.wait().await {
                 Ok(status) => Ok(status.code().unwrap_or(255)),
-                // The crate's error for status 127.
+                // The `openssh` crate reports status 127 as this error.
                 Err(openssh::Error::Remote(_)) => Ok(127),
-                Err(error) => Err(failure(&master, error).await),
+                Err(error) => Err(session_failure(&master, error).await),
             }
         };
         Ok(Channel {
@@ -262,21 +280,22 @@ impl Transport for Connection {
             return self.opener.clone().open(command_line).await;
         };
         let mut channel = self.any_session().await?;
-        // A shell that has ended already reports the reason on its outputs.
-        let _ended = channel.stdin.write_all(line.as_bytes()).await;
+        // Ignore errors, because a shell that has already exited reports the reason on its outputs.
+        let _ = channel.stdin.write_all(line.as_bytes()).await;
         Ok(channel)
     }
 
     fn prewarm(&self, sessions: usize) {
-        let opened = (0..sessions).map(|_| spawn(self.opener.clone().open(waiting())));
+        let opened = (0..sessions).map(|_| spawn(self.opener.clone().open(waiting_command())));
         self.spares().extend(opened);
     }
 }
 
-async fn failure(master: &Master, error: openssh::Error) -> SshCause {
+/// Converts the `error` of a session into its cause, and checks whether the whole connection is lost.
+async fn session_failure(master: &Master, error: openssh::Error) -> SshCause {
     let reason = std::error::Error::source(&error).map(|source| format!(": {source}"));
     let detail = format!("{error}{}", reason.unwrap_or_default());
-    // These are the words of ssh's master process: its protocol has no code for this failure.
+    // Match the message of ssh's master process, because its protocol has no code for this failure.
     if detail.contains("Session open refused") {
         return SshCause::SessionRefused;
     }
@@ -286,16 +305,17 @@ async fn failure(master: &Master, error: openssh::Error) -> SshCause {
         openssh::Error::RemoteProcessTerminated => {
             SshCause::Other { detail: "the host ended the session's shell".to_owned() }
         }
-        openssh::Error::ChildIo(error) => lost(error),
+        openssh::Error::ChildIo(error) => stream_error(error),
         _ => SshCause::Other { detail },
     }
 }
 
-/// A running master process. Dropping it ends the process and every session.
+/// A running `ssh -M` process. Dropping it kills the process and all its sessions.
 struct Master {
     child: Mutex<Child>,
     socket: PathBuf,
     stderr: Arc<Mutex<Vec<u8>>>,
+    /// The task that copies the process's error output into `stderr`.
     collector: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -303,7 +323,7 @@ impl Master {
     /// Connects and waits until sessions can be opened.
     async fn start(target: &SshTarget) -> Result<Self, SshCause> {
         let started = Self::launch(target).await?;
-        // ssh gets a moment more, because its own error says which host has stalled.
+        // Wait a little longer than ssh's own timeout, because its error says which host has stalled.
         match timeout(target.login_timeout + EXIT_TIMEOUT, started.wait_for_socket()).await {
             Ok(true) => Ok(started),
             Ok(false) => Err(connect_failure(target, &started.collected_stderr().await).await),
@@ -321,13 +341,13 @@ impl Master {
             .stderr(Stdio::piped());
         let client = |error: std::io::Error| SshCause::Client { detail: error.to_string() };
         let mut child = spawn_tied(command).await.map_err(client)?;
+
         let stderr = Arc::new(Mutex::new(Vec::new()));
         let collector = child.stderr.take().map(|pipe| {
             let pipe = Receiver::from_owned_fd(OwnedFd::from(pipe));
             spawn(collect_stderr(pipe, Arc::clone(&stderr)))
         });
-        let (child, collector) = (Mutex::new(child), Mutex::new(collector));
-        Ok(Self { child, socket, stderr, collector })
+        Ok(Self { child: Mutex::new(child), socket, stderr, collector: Mutex::new(collector) })
     }
 
     fn socket(&self) -> &Path {
@@ -338,8 +358,8 @@ impl Master {
         matches!(lock(&self.child).try_wait(), Ok(None))
     }
 
-    /// Whether the process runs and keeps running: when a connection breaks, its sessions end a moment before
-    /// the process does.
+    /// Returns whether the process is still running after a short wait. When a connection breaks, its sessions
+    /// fail a moment before the process exits.
     async fn stays_alive(&self) -> bool {
         let has_exited = || std::future::ready(if self.is_alive() { None } else { Some(()) });
         retry_until(EXIT_TIMEOUT, POLL_INTERVAL, has_exited).await.is_none()
@@ -349,7 +369,7 @@ impl Master {
         SshCause::Disconnected { detail: detail_of(&self.collected_stderr().await) }
     }
 
-    /// Waits for the socket; false if the process ends first.
+    /// Waits until the control socket exists. Returns `false` if the process exits first.
     async fn wait_for_socket(&self) -> bool {
         loop {
             if fs::symlink_metadata(&self.socket).is_ok() {
@@ -364,24 +384,26 @@ impl Master {
 
     async fn collected_stderr(&self) -> String {
         let collector = lock(&self.collector).take();
-        if let (Some(collector), false) = (collector, self.is_alive()) {
-            let _too_late = timeout(EXIT_TIMEOUT, collector).await;
+        if !self.is_alive()
+            && let Some(collector) = collector
+        {
+            let _ = timeout(EXIT_TIMEOUT, collector).await;
         }
         String::from_utf8_lossy(&lock(&self.stderr)).into_owned()
     }
 }
 
-/// Finds the cause from the output of an `ssh` that ended before it was connected.
+/// Determines the cause from the error output of an `ssh` that exited before it was connected.
 async fn connect_failure(target: &SshTarget, stderr: &str) -> SshCause {
     let mut jumps: Vec<String> = target.via.iter().map(ToString::to_string).collect();
-    if jumps.is_empty() && names_the_pipe(stderr) {
+    if jumps.is_empty() && mentions_proxy_pipe(stderr) {
         jumps = configured_jumps(target).await;
     }
     let attempt = SshAttempt { jumps, connect_timeout: target.stall_timeout() };
     match classify(stderr, &attempt) {
-        // A key that was not offered is the more likely cause.
+        // A locked key that ssh could not offer is the more likely cause.
         cause if cause.is_refusal() && target.secret_key.is_none() => {
-            fault_of_key(target).await.unwrap_or(cause)
+            locked_key_error(target).await.unwrap_or(cause)
         }
         cause => cause,
     }
@@ -390,13 +412,14 @@ async fn connect_failure(target: &SshTarget, stderr: &str) -> SshCause {
 impl Drop for Master {
     fn drop(&mut self) {
         let mut child = lock(&self.child);
-        let _ended_before = child.kill();
+        let _ = child.kill();
         // After SIGKILL, this only waits for the kernel.
-        let _reaped = child.wait();
-        let _never_made = fs::remove_file(&self.socket);
+        let _ = child.wait();
+        let _ = fs::remove_file(&self.socket);
     }
 }
 
+/// Copies the error output of `ssh` into `stderr`, and keeps only its end.
 async fn collect_stderr(pipe: std::io::Result<Receiver>, stderr: Arc<Mutex<Vec<u8>>>) {
     let Ok(mut pipe) = pipe else { return };
     let mut buffer = [0u8; 1024];
@@ -408,56 +431,66 @@ async fn collect_stderr(pipe: std::io::Result<Receiver>, stderr: Arc<Mutex<Vec<u
     }
 }
 
-/// Longest path of the folder: a Unix socket's path has at most 107 bytes (Linux; 103 elsewhere), ssh
-/// temporarily adds 17, and our names have at most 32.
-const FOLDER_LENGTH_MAX: usize = 50;
+/// The maximum length of the control directory's path, in bytes. A Unix socket's path has at most 107 bytes on
+/// Linux and 103 elsewhere. ssh temporarily adds 17 bytes, and the socket's name has at most 32.
+const DIRECTORY_LENGTH_MAX: usize = 50;
 
+/// Returns an unused path in the private directory for control sockets, and creates that directory if
+/// necessary.
 pub(crate) fn new_socket_path() -> Result<PathBuf, SshCause> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    static SWEEP: Once = Once::new();
-    let folder = folder_for(std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from));
-    prepare(&folder)?;
-    SWEEP.call_once(|| sweep(&folder));
+    static CLEANUP: Once = Once::new();
+    let directory = control_directory(std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from));
+    prepare(&directory)?;
+    CLEANUP.call_once(|| remove_stale_sockets(&directory));
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
-    Ok(folder.join(format!("{}-{number}", std::process::id())))
+    Ok(directory.join(format!("{}-{number}", std::process::id())))
 }
 
-/// Removes the folder, unless a running process has a socket there.
+/// Removes the directory for SSH control sockets, unless a running process has a socket there.
 pub fn remove_unused() {
-    let folder = folder_for(std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from));
-    if folder.is_dir() && prepare(&folder).is_ok() {
-        sweep(&folder);
-        let _others_may_use_it = fs::remove_dir(&folder);
+    let directory = control_directory(std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from));
+    if directory.is_dir() && prepare(&directory).is_ok() {
+        remove_stale_sockets(&directory);
+        let _ = fs::remove_dir(&directory);
     }
 }
 
-fn folder_for(runtime: Option<PathBuf>) -> PathBuf {
+/// Returns the directory for control sockets: below the user's `runtime` directory if that is usable, or else
+/// below `/run` or `/tmp`.
+fn control_directory(runtime: Option<PathBuf>) -> PathBuf {
     let user = rustix::process::geteuid().as_raw();
-    runtime
-        .map(|runtime| runtime.join("raptor"))
-        .filter(|folder| folder.is_absolute() && folder.as_os_str().len() <= FOLDER_LENGTH_MAX)
-        // `sudo` and `su` may keep another user's variable. That user could not use a folder that we create
-        // there.
-        .filter(|folder| {
-            let runtime = folder.parent().and_then(|runtime| fs::metadata(runtime).ok());
-            runtime.is_some_and(|runtime| runtime.is_dir() && runtime.uid() == user)
-        })
-        .unwrap_or_else(|| {
-            // The agent's sandbox cannot write there, and has a `/tmp` of its own.
-            let may_write_run =
-                user == 0 && rustix::fs::access("/run", rustix::fs::Access::WRITE_OK).is_ok();
-            folder_in(Path::new(if may_write_run { "/run" } else { "/tmp" }), user)
-        })
+    if let Some(runtime) = runtime {
+        let directory = runtime.join("raptor");
+        // `sudo` and `su` may keep another user's variable. That user could not use a directory that this
+        // process creates there.
+        let is_own = || {
+            fs::metadata(&runtime).is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == user)
+        };
+        if directory.is_absolute()
+            && directory.as_os_str().len() <= DIRECTORY_LENGTH_MAX
+            && is_own()
+        {
+            return directory;
+        }
+    }
+
+    // The agent's sandbox cannot write to `/run`, but has a private `/tmp`.
+    let may_write_run =
+        user == 0 && rustix::fs::access("/run", rustix::fs::Access::WRITE_OK).is_ok();
+    control_directory_in(Path::new(if may_write_run { "/run" } else { "/tmp" }), user)
 }
 
-/// The folder of `user` in one that all users share. If another has taken its name, it gets a random end.
-fn folder_in(shared: &Path, user: u32) -> PathBuf {
+/// Returns the control directory of `user` within a directory that all users share. If someone else has taken
+/// the usual name, a name with a random suffix is used.
+fn control_directory_in(shared: &Path, user: u32) -> PathBuf {
     let usual = shared.join(format!("raptor-{user}"));
     let owner =
         |path: &Path| fs::symlink_metadata(path).ok().map(|found| (found.uid(), found.is_dir()));
     if owner(&usual).is_none_or(|found| found == (user, true)) {
         return usual;
     }
+
     let prefix = format!("raptor-{user}-");
     let mut entries = fs::read_dir(shared).into_iter().flatten().flatten();
     let earlier = entries.find(|entry| {
@@ -469,31 +502,33 @@ fn folder_in(shared: &Path, user: u32) -> PathBuf {
     earlier.map_or_else(random, |entry| entry.path())
 }
 
-/// Creates the folder, or checks that the existing one is private to this user.
-fn prepare(folder: &Path) -> Result<(), SshCause> {
-    let refuse = |detail: String| SshCause::ControlFolder { folder: folder.to_path_buf(), detail };
-    match DirBuilder::new().mode(0o700).create(folder) {
+/// Creates the control directory, or checks that the existing one is private to this user.
+fn prepare(directory: &Path) -> Result<(), SshCause> {
+    let reject =
+        |detail: String| SshCause::ControlFolder { directory: directory.to_path_buf(), detail };
+    match DirBuilder::new().mode(0o700).create(directory) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-            return Err(refuse(error.to_string()));
+            return Err(reject(error.to_string()));
         }
         _ => {}
     }
-    let metadata = fs::symlink_metadata(folder).map_err(|error| refuse(error.to_string()))?;
+
+    let metadata = fs::symlink_metadata(directory).map_err(|error| reject(error.to_string()))?;
     if !metadata.is_dir() {
-        return Err(refuse("it is not a folder".to_owned()));
+        return Err(reject("it is not a folder".to_owned()));
     }
     if metadata.uid() != rustix::process::geteuid().as_raw() {
-        return Err(refuse("it belongs to another user".to_owned()));
+        return Err(reject("it belongs to another user".to_owned()));
     }
     if metadata.mode() & 0o077 != 0 {
-        return Err(refuse("other users have access to it".to_owned()));
+        return Err(reject("other users have access to it".to_owned()));
     }
     Ok(())
 }
 
-/// Removes the sockets of killed processes.
-fn sweep(folder: &Path) {
-    let Ok(entries) = fs::read_dir(folder) else { return };
+/// Removes the control sockets of processes that no longer exist.
+fn remove_stale_sockets(directory: &Path) {
+    let Ok(entries) = fs::read_dir(directory) else { return };
     for entry in entries.flatten() {
         let name = entry.file_name();
         let owner = name.to_str().and_then(|name| name.split_once('-')?.0.parse::<i32>().ok());
@@ -501,7 +536,7 @@ fn sweep(folder: &Path) {
             rustix::process::test_kill_process(owner) == Err(rustix::io::Errno::SRCH)
         });
         if gone {
-            let _others_may_have = fs::remove_file(entry.path());
+            let _ = fs::remove_file(entry.path());
         }
     }
 }
@@ -515,9 +550,9 @@ mod tests {
     #[test]
     fn control_socket_path_is_short_and_its_folder_private() {
         let long = PathBuf::from("/tmp").join("x".repeat(60));
-        assert!(folder_for(Some(long)).as_os_str().len() <= FOLDER_LENGTH_MAX);
-        let folder = tempfile::tempdir().unwrap();
-        let own = folder.path().join("raptor");
+        assert!(control_directory(Some(long)).as_os_str().len() <= DIRECTORY_LENGTH_MAX);
+        let directory = tempfile::tempdir().unwrap();
+        let own = directory.path().join("raptor");
         prepare(&own).unwrap();
         assert_eq!(fs::metadata(&own).unwrap().mode() & 0o777, 0o700);
         prepare(&own).unwrap();
@@ -526,45 +561,49 @@ mod tests {
     #[test]
     fn control_folder_gets_another_name_if_its_own_is_taken() {
         let shared = tempfile::tempdir().unwrap();
-        let (shared, user) = (shared.path(), rustix::process::geteuid().as_raw());
+        let shared = shared.path();
+        let user = rustix::process::geteuid().as_raw();
         let taken = shared.join(format!("raptor-{}", user + 1));
         fs::create_dir(&taken).unwrap();
-        assert_ne!(folder_in(shared, user + 1), taken);
-        std::os::unix::fs::symlink(&taken, folder_in(shared, user)).unwrap();
-        let folder = folder_in(shared, user);
-        prepare(&folder).unwrap();
-        assert_eq!(folder_in(shared, user), folder);
+        assert_ne!(control_directory_in(shared, user + 1), taken);
+        std::os::unix::fs::symlink(&taken, control_directory_in(shared, user)).unwrap();
+        let directory = control_directory_in(shared, user);
+        prepare(&directory).unwrap();
+        assert_eq!(control_directory_in(shared, user), directory);
     }
 
     #[test]
     fn other_users_cannot_take_the_control_folder_of_root() {
         let is_root = rustix::process::geteuid().is_root();
-        assert_eq!(folder_for(None).starts_with("/run"), is_root && cfg!(target_os = "linux"));
+        assert_eq!(
+            control_directory(None).starts_with("/run"),
+            is_root && cfg!(target_os = "linux")
+        );
     }
 
     #[test]
     fn control_folder_that_is_shared_or_a_symlink_is_rejected() {
-        let folder = tempfile::tempdir().unwrap();
-        let open = folder.path().join("open");
+        let directory = tempfile::tempdir().unwrap();
+        let open = directory.path().join("open");
         fs::create_dir(&open).unwrap();
         fs::set_permissions(&open, fs::Permissions::from_mode(0o755)).unwrap();
         let text = prepare(&open).unwrap_err().to_string();
         assert!(text.contains("other users have access to it"), "{text}");
-        let link = folder.path().join("link");
-        std::os::unix::fs::symlink(folder.path(), &link).unwrap();
+        let link = directory.path().join("link");
+        std::os::unix::fs::symlink(directory.path(), &link).unwrap();
         assert!(prepare(&link).unwrap_err().to_string().contains("not a folder"));
     }
 
     #[test]
     fn only_control_sockets_of_dead_processes_are_deleted() {
-        let folder = tempfile::tempdir().unwrap();
-        let own = folder.path().join(format!("{}-0", std::process::id()));
-        let dead = folder.path().join(format!("{}-0", i32::MAX));
-        let other = folder.path().join("notes");
+        let directory = tempfile::tempdir().unwrap();
+        let own = directory.path().join(format!("{}-0", std::process::id()));
+        let dead = directory.path().join(format!("{}-0", i32::MAX));
+        let other = directory.path().join("notes");
         for file in [&own, &dead, &other] {
             fs::write(file, "").unwrap();
         }
-        sweep(folder.path());
+        remove_stale_sockets(directory.path());
         assert!(own.exists() && other.exists() && !dead.exists());
     }
 }

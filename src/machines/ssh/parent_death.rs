@@ -1,8 +1,9 @@
-//! The only unsafe module: starts child processes that die with this process, even if it is killed.
+//! Starts child processes that die with this process, even if it is killed. This is the only module of the
+//! crate with unsafe code.
 //!
 //! Linux ties the request to the *thread* that forked (`prctl(2)`, `PR_SET_PDEATHSIG`): the child gets the
-//! signal when that thread ends, not the process. So one thread starts all such children, and lives as long
-//! as the process.
+//! signal when that thread exits, not when the process does. So one thread starts all such children, and lives
+//! as long as the process.
 #![allow(unsafe_code)]
 
 use std::process::{Child, Command};
@@ -16,25 +17,26 @@ struct ForkRequest {
     reply: tokio::sync::oneshot::Sender<io::Result<Child>>,
 }
 
-/// Starts `command` so that it gets SIGKILL when this process ends for any reason.
+/// Starts `command` so that it receives SIGKILL when this process exits for any reason.
 pub(crate) async fn spawn_tied(command: Command) -> io::Result<Child> {
     let (reply, started) = tokio::sync::oneshot::channel();
     let gone = || io::Error::other("the thread that starts processes is gone");
-    starter()?.send(ForkRequest { command, reply }).map_err(|_| gone())?;
+    spawner_channel()?.send(ForkRequest { command, reply }).map_err(|_| gone())?;
     started.await.map_err(|_| gone())?
 }
 
-/// The channel to the thread that starts children.
-fn starter() -> io::Result<mpsc::Sender<ForkRequest>> {
-    static STARTER: OnceLock<Mutex<mpsc::Sender<ForkRequest>>> = OnceLock::new();
-    if let Some(sender) = STARTER.get() {
+/// Returns the channel to the thread that starts children, and starts that thread on first use.
+fn spawner_channel() -> io::Result<mpsc::Sender<ForkRequest>> {
+    static SPAWNER: OnceLock<Mutex<mpsc::Sender<ForkRequest>>> = OnceLock::new();
+    if let Some(sender) = SPAWNER.get() {
         return Ok(lock(sender).clone());
     }
     let (sender, requests) = mpsc::channel::<ForkRequest>();
-    // Two first callers may both start a thread. One of them ends with its sender and has started nothing.
+    // Two concurrent first callers may both start a thread. The surplus thread exits when its sender is
+    // dropped, before it has started any child.
     thread::Builder::new().name("ssh-starter".to_owned()).spawn(move || {
         for mut request in requests {
-            tie(&mut request.command);
+            kill_on_parent_death(&mut request.command);
             let started = request.command.spawn();
             if let Err(Ok(mut orphan)) = request.reply.send(started) {
                 let _ended = orphan.kill();
@@ -42,12 +44,12 @@ fn starter() -> io::Result<mpsc::Sender<ForkRequest>> {
             }
         }
     })?;
-    let stored = STARTER.get_or_init(|| Mutex::new(sender));
+    let stored = SPAWNER.get_or_init(|| Mutex::new(sender));
     Ok(lock(stored).clone())
 }
 
 #[cfg(target_os = "linux")]
-fn tie(command: &mut Command) {
+fn kill_on_parent_death(command: &mut Command) {
     use std::os::unix::process::CommandExt;
 
     let parent = rustix::process::getpid();
@@ -70,6 +72,6 @@ fn tie(command: &mut Command) {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn tie(_command: &mut Command) {
-    // On other systems, dropping the master ends it.
+fn kill_on_parent_death(_command: &mut Command) {
+    // Other systems have no such signal. There the child is killed only when its owner is dropped.
 }

@@ -1,5 +1,7 @@
-//! A program on a host, with only its own output: before it starts, the login, its shell files and sudo write
-//! to the same two streams.
+//! Separates the output of a command on a host from what was printed before it started.
+//!
+//! The login, its shell startup files and sudo write to the same two streams as the command. The command
+//! therefore first prints a random mark on both streams.
 
 use std::future::poll_fn;
 use std::io;
@@ -15,88 +17,100 @@ use tokio::time::Sleep;
 use crate::ssh::error::SshCause;
 use crate::ssh::host::{Channel, CommandOutput, Input, LineObserver};
 use crate::ssh::shell::{Elevation, OutputMark};
-use crate::ssh::stderr_parser::{FailedLogin, first_line, refusal};
+use crate::ssh::stderr_parser::{FailedLogin, classify_failed_login, first_line};
 
 const OUTPUT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Most bytes to keep of the text before the mark: its beginning and its end.
+/// The maximum number of bytes that are kept of the output before the mark. Beyond that, the middle is dropped.
 const BEFORE_BYTES_MAX: usize = 64 * 1024;
 
+/// How many bytes at the start of the output before the mark are always kept.
 const BEGINNING_BYTES: usize = 4 * 1024;
 
-/// Bytes to read at once until the mark is found.
+/// How many bytes are read at once while searching for the mark.
 const READ_BYTES: usize = 8 * 1024;
 
+/// One running command on a host, with its streams and its exit status.
 pub(crate) struct Session {
     pub(crate) stdin: Input,
     pub(crate) stdout: MarkedOutput,
-    errors: StderrReader,
+    stderr_reader: StderrReader,
     stderr: Option<SessionOutput>,
     status: BoxFuture<'static, Result<i32, SshCause>>,
     elevation: Elevation,
 }
 
-/// Standard error. It is read all the time, so that the program never blocks.
+/// The task that reads standard error continuously, so that the command never blocks on it.
 type StderrReader = JoinSet<Result<SessionOutput, SshCause>>;
 
+/// One output stream of a session, split at the mark.
 #[derive(Debug, Default)]
 struct SessionOutput {
+    /// What the login and sudo printed before the mark.
     before: Vec<u8>,
+    /// What the command itself printed.
     own: Vec<u8>,
 }
 
 impl Session {
-    /// Waits for `mark`, which separates the program's output from earlier text, up to a time limit.
+    /// Wraps the streams of a command that prints `mark` first. Reading fails if the mark does not arrive
+    /// within `begin_timeout`.
     pub(crate) fn new(
         channel: Channel,
         mark: &OutputMark,
         elevation: Elevation,
         begin_timeout: Duration,
     ) -> Self {
-        let mut errors = StderrReader::new();
+        let mut stderr_reader = StderrReader::new();
         let mut stderr = MarkedOutput::new(channel.stderr, mark);
-        errors.spawn(async move {
+        stderr_reader.spawn(async move {
             let own = read_bounded(&mut stderr, None).await?;
             Ok(SessionOutput { before: stderr.before, own })
         });
         let mut stdout = MarkedOutput::new(channel.stdout, mark);
         stdout.deadline = Some((Box::pin(tokio::time::sleep(begin_timeout)), begin_timeout));
-        let (stdin, status) = (channel.stdin, channel.status);
-        Self { stdin, stdout, errors, stderr: None, status, elevation }
+        Self {
+            stdin: channel.stdin,
+            stdout,
+            stderr_reader,
+            stderr: None,
+            status: channel.status,
+            elevation,
+        }
     }
 
-    /// Waits until the login shell, and sudo if it is used, have started the program.
+    /// Waits until the login shell, and sudo if it is used, have started the command.
     pub(crate) async fn started(&mut self) -> Result<(), SshCause> {
-        poll_fn(|context| self.stdout.poll_mark(context)).await.map_err(lost)?;
-        if !self.stdout.has_begun {
+        poll_fn(|context| self.stdout.poll_mark(context)).await.map_err(stream_error)?;
+        if !self.stdout.has_seen_mark {
             poll_fn(|context| self.poll_end(context)).await?;
         }
         Ok(())
     }
 
-    /// Reads both outputs to their end, then the status.
+    /// Reads both outputs to their end, and then the exit status.
     pub(crate) async fn finish(
         mut self,
         observer: Option<&LineObserver>,
     ) -> Result<CommandOutput, SshCause> {
         let stdout = read_bounded(&mut self.stdout, observer);
-        let (stdout, stderr) = tokio::try_join!(stdout, all_of(&mut self.errors))?;
+        let (stdout, stderr) = tokio::try_join!(stdout, join_stderr(&mut self.stderr_reader))?;
         let status = self.status.await?;
-        if !self.stdout.has_begun {
-            return Err(refused(&self.stdout, &stderr, status, self.elevation));
+        if !self.stdout.has_seen_mark {
+            return Err(startup_failure(&self.stdout, &stderr, status, self.elevation));
         }
         Ok(CommandOutput { status, stdout, stderr: stderr.own })
     }
 
-    /// Like [`Self::finish`], for callers that have read standard output to its end themselves: the status,
-    /// and the program's standard error.
+    /// Polls for the exit status and the standard error of the command. This replaces [`Self::finish`] for
+    /// callers that have read standard output themselves.
     pub(crate) fn poll_end(
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<CommandOutput, SshCause>> {
-        // Kept between two calls: the status may arrive later.
+        // Keep the output between polls, because the status may arrive later.
         if self.stderr.is_none() {
-            let stderr = match std::task::ready!(self.errors.poll_join_next(context)) {
+            let stderr = match std::task::ready!(self.stderr_reader.poll_join_next(context)) {
                 Some(Ok(stderr)) => stderr?,
                 _ => SessionOutput::default(),
             };
@@ -104,36 +118,43 @@ impl Session {
         }
         let status = std::task::ready!(self.status.as_mut().poll(context))?;
         let stderr = self.stderr.take().unwrap_or_default();
-        if !self.stdout.has_begun {
-            return Poll::Ready(Err(refused(&self.stdout, &stderr, status, self.elevation)));
+        if !self.stdout.has_seen_mark {
+            return Poll::Ready(Err(startup_failure(
+                &self.stdout,
+                &stderr,
+                status,
+                self.elevation,
+            )));
         }
         Poll::Ready(Ok(CommandOutput { status, stdout: Vec::new(), stderr: stderr.own }))
     }
 }
 
-fn refused(
+/// Returns why a session exited before its command had printed the mark.
+fn startup_failure(
     stdout: &MarkedOutput,
     stderr: &SessionOutput,
     status: i32,
     elevation: Elevation,
 ) -> SshCause {
-    // Without a mark, all output is the login's.
-    let errors = [stderr.before.as_slice(), &stderr.own].concat();
-    refusal(&FailedLogin {
+    // Without a mark, all output comes from the login.
+    let all_stderr = [stderr.before.as_slice(), &stderr.own].concat();
+    classify_failed_login(&FailedLogin {
         stdout: &String::from_utf8_lossy(&stdout.before),
-        stderr: &String::from_utf8_lossy(&errors),
+        stderr: &String::from_utf8_lossy(&all_stderr),
         status,
         elevation,
     })
 }
 
-async fn all_of(errors: &mut StderrReader) -> Result<SessionOutput, SshCause> {
-    match errors.join_next().await {
+async fn join_stderr(stderr_reader: &mut StderrReader) -> Result<SessionOutput, SshCause> {
+    match stderr_reader.join_next().await {
         Some(Ok(stderr)) => stderr,
         _ => Ok(SessionOutput::default()),
     }
 }
 
+/// Reads `source` to its end, and passes each line to `observer`. Fails if the output is too long.
 async fn read_bounded(
     source: &mut MarkedOutput,
     observer: Option<&LineObserver>,
@@ -141,7 +162,7 @@ async fn read_bounded(
     let mut bytes = Vec::new();
     let mut reported = 0;
     loop {
-        let length = source.read_buf(&mut bytes).await.map_err(lost)?;
+        let length = source.read_buf(&mut bytes).await.map_err(stream_error)?;
         if bytes.len() > OUTPUT_BYTES_MAX {
             return Err(SshCause::OutputTooLong { limit: OUTPUT_BYTES_MAX });
         }
@@ -157,23 +178,27 @@ async fn read_bounded(
     }
 }
 
-/// Why a stream broke: the known cause, or else a lost connection.
-pub(crate) fn lost(error: io::Error) -> SshCause {
+/// Converts the I/O error of a session's stream into the [`SshCause`] that it wraps, or else into a lost
+/// connection.
+pub(crate) fn stream_error(error: io::Error) -> SshCause {
     let other = |error: io::Error| SshCause::Disconnected { detail: error.to_string() };
     error.downcast::<SshCause>().unwrap_or_else(other)
 }
 
-/// An output without the text before its mark.
+/// An output stream of a session that skips everything up to and including the mark.
 pub(crate) struct MarkedOutput {
     source: Box<dyn AsyncRead + Send + Unpin>,
     mark: Vec<u8>,
+    /// The output before the mark, which is kept for error messages.
     before: Vec<u8>,
-    has_begun: bool,
-    /// The time limit for the mark: when it ends, and its length.
+    /// Whether the mark has arrived.
+    has_seen_mark: bool,
+    /// The timer that limits the wait for the mark, and its duration for the error message.
     deadline: Option<(Pin<Box<Sleep>>, Duration)>,
-    /// Bytes that arrived together with the mark, and how many of them were returned.
-    first: Vec<u8>,
-    handed_on: usize,
+    /// The command's output that arrived in the same read as the mark.
+    pending: Vec<u8>,
+    /// How many bytes of `pending` have already been returned to the reader.
+    pending_offset: usize,
 }
 
 impl MarkedOutput {
@@ -182,16 +207,16 @@ impl MarkedOutput {
             source,
             mark: mark.line().into_bytes(),
             before: Vec::new(),
-            has_begun: false,
+            has_seen_mark: false,
             deadline: None,
-            first: Vec::new(),
-            handed_on: 0,
+            pending: Vec::new(),
+            pending_offset: 0,
         }
     }
 
     /// Reads until the mark has arrived, or until the output is closed.
     fn poll_mark(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.has_begun {
+        while !self.has_seen_mark {
             let mut buffer = [0u8; READ_BYTES];
             let mut chunk = ReadBuf::new(&mut buffer);
             let read = Pin::new(&mut self.source).poll_read(context, &mut chunk);
@@ -215,16 +240,16 @@ impl MarkedOutput {
         Poll::Ready(Ok(()))
     }
 
-    /// Searches the mark in new bytes, and keeps some of the text before it.
+    /// Searches for the mark in newly read `bytes`, and keeps some of the output before it.
     fn find_mark(&mut self, bytes: &[u8]) {
         let length = self.mark.len();
         let start = self.before.len().saturating_sub(length);
         self.before.extend_from_slice(bytes);
         let found = self.before[start..].windows(length).position(|window| window == self.mark);
         if let Some(position) = found {
-            self.first = self.before.split_off(start + position + length);
+            self.pending = self.before.split_off(start + position + length);
             self.before.truncate(start + position);
-            self.has_begun = true;
+            self.has_seen_mark = true;
         } else if self.before.len() > BEFORE_BYTES_MAX {
             self.before.drain(BEGINNING_BYTES..self.before.len() - BEFORE_BYTES_MAX / 2);
         }
@@ -238,19 +263,20 @@ impl AsyncRead for MarkedOutput {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         std::task::ready!(self.poll_mark(context))?;
-        if !self.has_begun {
+        if !self.has_seen_mark {
             return Poll::Ready(Ok(()));
         }
 
-        let rest = &self.first[self.handed_on..];
+        let rest = &self.pending[self.pending_offset..];
         if rest.is_empty() {
             return Pin::new(&mut self.source).poll_read(context, buffer);
         }
         let length = rest.len().min(buffer.remaining());
         buffer.put_slice(&rest[..length]);
-        self.handed_on += length;
-        if self.handed_on == self.first.len() {
-            (self.first, self.handed_on) = (Vec::new(), 0);
+        self.pending_offset += length;
+        if self.pending_offset == self.pending.len() {
+            self.pending = Vec::new();
+            self.pending_offset = 0;
         }
         Poll::Ready(Ok(()))
     }
@@ -272,7 +298,7 @@ mod tests {
             }
         };
         let (output, ()) = tokio::join!(read_bounded(&mut own, None), write);
-        (own.has_begun, output.unwrap(), own.before.len())
+        (own.has_seen_mark, output.unwrap(), own.before.len())
     }
 
     #[tokio::test]
@@ -281,12 +307,12 @@ mod tests {
         for greeting in
             ["", "hello", "hi\n", "raptor-07", &mark[..mark.len() - 1], &"motd\n".repeat(50_000)]
         {
-            let (has_begun, own, before) =
+            let (has_seen_mark, own, before) =
                 read(format!("{greeting}{mark}own\nwords").as_bytes()).await;
-            assert!(has_begun && before <= BEFORE_BYTES_MAX, "{before}");
+            assert!(has_seen_mark && before <= BEFORE_BYTES_MAX, "{before}");
             assert_eq!(own, b"own\nwords");
         }
-        let (has_begun, own, before) = read(b"This account is not available.\n").await;
-        assert_eq!((has_begun, own.len(), before), (false, 0, 31));
+        let (has_seen_mark, own, before) = read(b"This account is not available.\n").await;
+        assert_eq!((has_seen_mark, own.len(), before), (false, 0, 31));
     }
 }

@@ -1,5 +1,5 @@
-//! Implements [`Host`] for any transport: runs programs and scripts, and connects streams. It also has the
-//! limits for simultaneous handshakes and sessions.
+//! Implements [`Host`] on top of any transport: runs commands and scripts, and connects streams. Also limits
+//! the number of simultaneous handshakes and sessions.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,29 +23,31 @@ use crate::ssh::host::{
 };
 use crate::ssh::session::Session;
 use crate::ssh::shell::{
-    Elevation, MarkedProgram, OutputMark, agent_bridge, bridged, guarded, program_of_command,
-    program_of_script,
+    Elevation, MarkedProgram, OutputMark, agent_bridge, bridge_program, guarded_program,
+    program_of_command, program_of_script,
 };
 use crate::ssh::sudo::{SudoAttempt, SudoAuth};
 use crate::ssh::upload::upload;
 
-/// Simultaneous handshakes. Each takes about 65 ms of processor time (OpenSSH 9.2's default key exchange),
-/// and more at once only slow each other down.
-pub const HANDSHAKES_MAX: usize = 32;
+/// The maximum number of simultaneous SSH handshakes. Each takes about 65 ms of CPU time with the default key
+/// exchange of OpenSSH 9.2, so more would only slow each other down.
+pub(crate) const HANDSHAKES_MAX: usize = 32;
 
-/// Simultaneous sessions on one connection: below sshd's default `MaxSessions` of 10, which refuses the
-/// eleventh.
-pub const SESSIONS_MAX: usize = 8;
+/// The maximum number of simultaneous sessions on one connection. This is below sshd's default `MaxSessions` of
+/// 10.
+pub(crate) const SESSIONS_MAX: usize = 8;
 
 static HANDSHAKES: Semaphore = Semaphore::const_new(HANDSHAKES_MAX);
 
-/// Simultaneous handshakes through one jump host. With the default `MaxStartups`, sshd randomly drops
-/// connections from the tenth on, and others log in there, too.
-pub(crate) const JUMPS_MAX: usize = 4;
+/// The maximum number of simultaneous handshakes through one jump host. With the default `MaxStartups`, sshd
+/// randomly drops connections from the tenth on, and other users log in there too.
+pub(crate) const JUMP_HANDSHAKES_MAX: usize = 4;
 
-/// The semaphores of the jump hosts, by name. A program uses few of them.
-static JUMPS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
+/// The semaphores that limit handshakes, keyed by jump host. Entries are never removed, because a process uses
+/// few jump hosts.
+static JUMP_SEMAPHORES: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
 
+/// A view of a host with everything needed to run commands on it.
 #[derive(Clone, Copy)]
 pub(crate) struct SessionRunner<'a> {
     pub(crate) machine: &'a str,
@@ -56,13 +58,13 @@ pub(crate) struct SessionRunner<'a> {
     pub(crate) login_timeout: Duration,
 }
 
-/// Everything with a runner is a [`Host`].
+/// A host that provides a [`SessionRunner`], and thereby implements [`Host`].
 #[async_trait]
 pub(crate) trait SessionHost: Send + Sync {
     fn runner(&self) -> SessionRunner<'_>;
 
-    /// See [`Host::reconnect`]; without a connection there is nothing to do.
-    async fn connect_anew(&self) -> Result<(), HostError> {
+    /// Implements [`Host::reconnect`]. The default does nothing, which suits a host without a connection.
+    async fn test_new_connection(&self) -> Result<(), HostError> {
         Ok(())
     }
 }
@@ -86,7 +88,7 @@ impl<T: SessionHost> Host for T {
     }
 
     async fn reconnect(&self) -> Result<(), HostError> {
-        self.connect_anew().await
+        self.test_new_connection().await
     }
 
     async fn upload(&self, file: Upload) -> Result<Uploaded, HostError> {
@@ -100,7 +102,8 @@ impl<T: SessionHost> Host for T {
     async fn connect_to_agent(&self, sudo: bool) -> Result<BoxedStream, SshCause> {
         let runner = self.runner();
 
-        // The password of `--ask-sudo-pass` may be meant for other hosts, while this login has agent access.
+        // Try without the password of `--ask-sudo-pass` first. It may be meant for other hosts, while this
+        // login can reach the agent without a password.
         if runner.sudo.has_password_for_all() {
             let passwordless = SudoAuth::default();
             let result =
@@ -131,7 +134,7 @@ impl SessionRunner<'_> {
         work.await.map_err(|cause| HostError::new(self.machine, script.name.clone(), cause))
     }
 
-    /// Connects to a program's input and output.
+    /// Starts a command, and returns its standard input and output as one stream.
     pub(crate) async fn bridge(
         self,
         argv: Vec<String>,
@@ -139,7 +142,7 @@ impl SessionRunner<'_> {
     ) -> Result<BoxedStream, HostError> {
         let step = format!("running {}", argv.first().map_or("nothing", String::as_str));
         let work = async {
-            let session = self.open(&bridged(&argv)?, sudo).await?;
+            let session = self.open(&bridge_program(&argv)?, sudo).await?;
             Ok(Box::new(SessionStream { session, has_ended: false }) as BoxedStream)
         };
         work.await.map_err(|cause| HostError::new(self.machine, step, cause))
@@ -164,7 +167,8 @@ impl SessionRunner<'_> {
         loop {
             let attempt = self.sudo.attempt(self.login);
             let mut session = self.start(program, Some(&attempt)).await?;
-            // Waiting costs a round trip, and the caller gets the same error when it reads.
+            // Without a prompt, do not wait for the start. That costs a round trip, and the caller gets the
+            // same error when it reads.
             if !self.sudo.has_prompt() {
                 return Ok(session);
             }
@@ -176,7 +180,8 @@ impl SessionRunner<'_> {
         }
     }
 
-    /// Starts a command, with the password's lines before its input: one to test it, one for sudo.
+    /// Starts a command once. A sudo password is sent twice ahead of the command's input: once to test it, and
+    /// once for the real sudo.
     async fn start(
         self,
         program: &MarkedProgram,
@@ -207,13 +212,15 @@ impl SessionRunner<'_> {
             lines.extend_from_slice(&password.line());
             lines.extend_from_slice(&password.line());
             lines.extend_from_slice(mark.line().as_bytes());
-            // A host that ends before it has read them reports the reason itself.
-            let _refused = session.stdin.write_all(&lines).await;
-            let _refused = session.stdin.flush().await;
+            // Ignore errors, because a session that exits before it has read the lines reports the reason
+            // itself.
+            let _ = session.stdin.write_all(&lines).await;
+            let _ = session.stdin.flush().await;
         }
         Ok(session)
     }
 
+    /// Runs the shell code in `program` until it exits or `limit` has passed, and returns its output.
     async fn execute(
         self,
         program: Zeroizing<String>,
@@ -221,24 +228,24 @@ impl SessionRunner<'_> {
         limit: Duration,
         observer: Option<&LineObserver>,
     ) -> Result<CommandOutput, SshCause> {
-        // The limit starts afterwards, because the operator may be typing a password.
-        let mut session = self.open(&guarded(program.len()), sudo).await?;
+        // The timeout starts after this, because the user may be typing a password.
+        let mut session = self.open(&guarded_program(program.len()), sudo).await?;
 
         let work = async {
-            // The host may end before it has read everything; its status says more than the broken pipe.
-            // Standard input stays open: closing it would end the program.
-            let _refused = session.stdin.write_all(program.as_bytes()).await;
-            let _refused = session.stdin.flush().await;
+            // Ignore write errors, because the exit status explains an early exit better than a broken pipe
+            // does. Keep standard input open, because closing it would terminate the command.
+            let _ = session.stdin.write_all(program.as_bytes()).await;
+            let _ = session.stdin.flush().await;
             session.finish(observer).await
         };
         timeout(limit, work).await.map_err(|_| SshCause::CommandTimeout { after: limit })?
     }
 }
 
-/// The streams of a session as one. Dropping it closes the program's input.
+/// The standard input and output of a session as one stream. Dropping it closes the command's input.
 struct SessionStream {
     session: Session,
-    /// Whether its status was read: that works only once.
+    /// Whether the exit status has been read, which is possible only once.
     has_ended: bool,
 }
 
@@ -259,8 +266,8 @@ impl AsyncRead for SessionStream {
 }
 
 impl SessionStream {
-    /// The program closed its output. Its status decides between a normal end and an error with a
-    /// [`SshCause`].
+    /// Polls for the exit status after the command has closed its output. A failure becomes an I/O error that
+    /// wraps an [`SshCause`].
     fn poll_ending(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.has_ended {
             return Poll::Ready(Ok(()));
@@ -271,7 +278,7 @@ impl SessionStream {
             Ok(output) if output.status == 0 => None,
             Ok(output) => {
                 let message = output.stderr_summary();
-                // When the shell cannot run a program, its message begins with the mark.
+                // If the shell cannot run a command, its message starts with the mark. Remove that prefix.
                 let message = message
                     .rsplit_once(": exec: ")
                     .map_or(message.as_str(), |(_, message)| message);
@@ -290,8 +297,8 @@ impl AsyncWrite for SessionStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         match Pin::new(&mut self.session.stdin).poll_write(context, bytes) {
-            // The program has ended. Reading gives its last output and its status, which say more than the
-            // broken pipe.
+            // The command has exited. Reading returns its last output and its status, which explain more than
+            // the broken pipe does.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
                 Poll::Ready(Ok(bytes.len()))
             }
@@ -304,36 +311,38 @@ impl AsyncWrite for SessionStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The pipe ends when it is dropped; shutting it down does nothing.
+        // Replace the pipe, because it closes only when it is dropped. Shutting it down does nothing.
         let flushed = std::task::ready!(Pin::new(&mut self.session.stdin).poll_shutdown(context));
         self.session.stdin = Input::Other(Box::new(tokio::io::sink()));
         Poll::Ready(flushed)
     }
 }
 
-/// Permission for a handshake; dropping it frees the slot.
+/// The permission to perform one SSH handshake. Dropping it lets the next handshake start.
 pub(crate) struct HandshakePermit {
     _jump: Option<OwnedSemaphorePermit>,
     _own: Option<SemaphorePermit<'static>>,
 }
 
 /// Waits for permission to start a handshake through the hosts of `via`.
-pub(crate) async fn handshake(via: &[SshDestination]) -> HandshakePermit {
+pub(crate) async fn acquire_handshake_permit(via: &[SshDestination]) -> HandshakePermit {
     // No semaphore is ever closed, so this always gets a permit.
-    let jump = match via.first().map(|first| semaphore_of(&first.to_string())) {
+    let jump = match via.first().map(|first| jump_semaphore(&first.to_string())) {
         Some(semaphore) => semaphore.acquire_owned().await.ok(),
         None => None,
     };
     HandshakePermit { _jump: jump, _own: HANDSHAKES.acquire().await.ok() }
 }
 
-fn semaphore_of(jump: &str) -> Arc<Semaphore> {
-    let mut jumps = lock(&JUMPS);
-    let semaphore =
-        jumps.entry(jump.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(JUMPS_MAX)));
+fn jump_semaphore(jump: &str) -> Arc<Semaphore> {
+    let mut jumps = lock(&JUMP_SEMAPHORES);
+    let semaphore = jumps
+        .entry(jump.to_owned())
+        .or_insert_with(|| Arc::new(Semaphore::new(JUMP_HANDSHAKES_MAX)));
     Arc::clone(semaphore)
 }
 
+/// The limit on simultaneous sessions of one SSH connection.
 #[derive(Debug, Clone)]
 pub(crate) struct SessionLimit(Arc<Semaphore>);
 
@@ -342,7 +351,7 @@ impl SessionLimit {
         Self(Arc::new(Semaphore::new(SESSIONS_MAX)))
     }
 
-    /// Waits for a free session; dropping the permit frees it.
+    /// Waits until another session may be opened. The permit must be held until that session closes.
     pub(crate) async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0).acquire_owned().await.ok()
     }

@@ -1,43 +1,45 @@
-//! The shell text that runs commands safely on the other side. Pure.
+//! Generates the shell code that runs commands safely on a host. This module does no I/O.
 //!
-//! ssh passes one string to the host's login shell, whatever shell that is. So that string is always
-//! [`WAITING`], which sh, bash, fish and csh understand alike; the real command line follows as the first
-//! line of standard input. This also works if a shell file reads a line, or starts another shell: the former
-//! gets an empty line, the latter runs the command line.
+//! ssh passes one string to the host's login shell, whichever shell that is. So that string is normally the
+//! constant `WAITING`, which sh, bash, fish and csh all understand. The real command line follows on standard
+//! input. This works even if a shell startup file reads a line, because it gets an empty one. It also works if
+//! such a file starts another shell, because that shell then runs the command line.
 //!
-//! Every program first writes a mark to both outputs. The text before it comes from the login, such as a
+//! Every program first writes a mark to both outputs. The text before the mark comes from the login, such as a
 //! greeting or a warning of sudo.
 //!
-//! All data in shell text must be quoted with [`quote`] (POSIX.1-2024, XCU 2.2).
+//! All data in shell code must be quoted with [`quote`] (POSIX.1-2024, XCU 2.2).
 
 pub use raptor_model::shell::quote;
 
 use crate::ssh::InstallPaths;
 use crate::ssh::error::SshCause;
 
-/// The end of every program: an incomplete one is not started.
-const END: &str = "#raptor-end";
+/// The last line of every script. [`GUARD`] does not start a script without it, because that script is
+/// incomplete.
+const END_MARKER: &str = "#raptor-end";
 
-/// Lines for shell files that read input before the command line arrives.
+/// The lines that precede a command line, to satisfy shell startup files that read from standard input.
 const EMPTY_LINES: &str = "\n\n\n";
 
-/// Waits for its command line.
+/// A command that reads the first non-empty line of standard input, and runs it.
 const WAITING: &str =
     "exec sh -c 'while IFS= read -r t; do test -z \"$t\" || break; done; eval \"$t\"'";
 
-/// The start of every text: `$0` is the mark. The login's umask must not apply to files that everybody should
-/// read.
-macro_rules! begun {
+/// Prefixes shell code with commands that print the mark, which is in `$0`, to both outputs. The prefix also
+/// resets the umask, because the login's umask must not apply to files that everyone should be able to read.
+macro_rules! with_mark {
     ($text:expr) => {
         concat!("umask 022; echo \"$0\"; echo \"$0\" >&2; ", $text)
     };
 }
 
-/// Runs the program of `$1` bytes on standard input in a session (process group) of its own. If standard
-/// input closes before the program is done, it ends the group: that means that the caller dropped the call,
-/// was killed, or lost the connection. `head -c` must be the only reader before the watching `read`:
-/// busybox's reads ahead.
-const GUARD: &str = begun!(concat!(
+/// Shell code that reads a script of `$1` bytes from standard input, and runs it in its own process group.
+///
+/// If standard input closes before the script has finished, the group is killed: the caller has then dropped
+/// the call, was killed, or lost the connection. `head -c` must be the only reader before the watching `read`,
+/// because busybox's `head` reads ahead.
+const GUARD: &str = with_mark!(concat!(
     "p=$(head -c \"$1\"); case $p in *\"#raptor-end\") ;; *) exit 255;; esac; exec 3<&0; ",
     "if command -v setsid >/dev/null 2>&1; then s=setsid; g=-; else s=; g=; fi; ",
     "printf %s \"$p\" | $s sh -s 3<&- & c=$!; ",
@@ -46,10 +48,12 @@ const GUARD: &str = begun!(concat!(
     "exec 3<&-; wait $c; r=$?; kill $w 2>/dev/null; exit $r",
 ));
 
-/// Receives a file: `$1` path, `$2` mode, `$3` length, `$4` SHA-256. Prints `same`; or `send`, and after it
-/// has received a line `go` and the bytes, `done`. It changes nothing before that line. With a status other
-/// than 0 it leaves nothing behind.
-const RECEIVE: &str = begun!(concat!(
+/// Shell code that receives a file. `$1` is its path, `$2` its mode, `$3` its length and `$4` its SHA-256.
+///
+/// If the host already has the file, the code sets its mode and prints `same`. Otherwise it prints `send`,
+/// waits for the line `go`, reads the bytes and prints `done`. It writes nothing before `go`, and leaves no
+/// file behind if it fails.
+const RECEIVE: &str = with_mark!(concat!(
     "d=$1; t=; ",
     "sum() { if command -v sha256sum >/dev/null 2>&1; then sha256sum <\"$1\"; ",
     "else shasum -a 256 <\"$1\"; fi | cut -c 1-64; }; ",
@@ -65,12 +69,12 @@ const RECEIVE: &str = begun!(concat!(
     "chmod \"$2\" \"$t\" && mv -f \"$t\" \"$d\" || exit 73; t=; echo done",
 ));
 
-/// Runs its arguments on the session's own streams.
-const BRIDGE: &str = begun!("exec \"$@\"");
+/// Shell code that runs its arguments as a command on the session's own streams.
+const BRIDGE: &str = with_mark!("exec \"$@\"");
 
-/// Used when sudo requires a terminal (`requiretty`): `script` provides one to `$2`, and the session's
-/// streams stay as they are.
-macro_rules! lend_terminal {
+/// Expands to shell code for hosts on which sudo requires a terminal (`requiretty`). It runs `$2` under
+/// `script`, which provides a terminal, and preserves the session's streams.
+macro_rules! run_in_terminal {
     () => {
         concat!(
             "command -v script >/dev/null 2>&1 || exit 1; ",
@@ -80,9 +84,9 @@ macro_rules! lend_terminal {
     };
 }
 
-/// Puts `SSH_CONNECTION` before the text in `$1`, because sudo drops it. The operator's address is never
-/// banned.
-macro_rules! keep_connection {
+/// Expands to shell code that exports `SSH_CONNECTION` again at the start of the code in `$1`, because sudo
+/// drops that variable. Modules need it, so that they never ban the operator's address.
+macro_rules! keep_ssh_connection {
     () => {
         concat!(
             "RAPTOR_KEPT=\"export SSH_CONNECTION=\\\"${SSH_CONNECTION-}\\\"; \"; export RAPTOR_KEPT; ",
@@ -91,33 +95,35 @@ macro_rules! keep_connection {
     };
 }
 
-/// Runs `sh -c $1` as root: directly if the login is root, otherwise through `sudo -n`. It calls sudo only
-/// once, since each call may take long.
+/// Shell code that runs `sh -c $1` as root: directly if the login user is root, or else through `sudo -n`. If
+/// all goes well, it calls sudo only once, because each call may be slow.
 const ELEVATE: &str = concat!(
     "if test \"$(id -u)\" = 0; then eval \"exec sh -c $1\"; fi; ",
     "command -v sudo >/dev/null 2>&1 || { echo raptor:no-sudo >&2; exit 251; }; ",
-    keep_connection!(),
+    keep_ssh_connection!(),
     "LC_ALL=C; export LC_ALL; eval \"sudo -n sh -c $1\"; r=$?; test $r = 1 || exit $r; ",
     "case $(sudo -n true 2>&1 </dev/null) in *\"have a tty\"*) ;; *) exit 1;; esac; ",
-    lend_terminal!(),
+    run_in_terminal!(),
 );
 
 /// The command that [`ELEVATE`] runs in a terminal.
 const IN_TERMINAL: &str = "eval \"exec sudo -n sh -c $RAPTOR_LINE\" <&3 >&4 2>&5 3<&- 4>&- 5>&-";
 
-/// Like [`ELEVATE`], with the password as the first two lines of standard input. The first line is tested
-/// with `true`: sudo would treat the next lines as further tries after a wrong password. The second line is
-/// for the real sudo, which reads byte by byte and leaves the rest to the program. `-k` makes sure that sudo
-/// reads it; if it needs no password, the program skips the line.
+/// Shell code like [`ELEVATE`] that expects the sudo password on each of the first two lines of standard input.
+///
+/// The first line is tested with `sudo true`, because after a wrong password sudo would treat the following
+/// input as further attempts. The second line is for the real sudo, which reads byte by byte and leaves the
+/// rest to the command. `-k` makes sure that sudo reads the line. If sudo needs no password, [`SKIP_PASSWORD_LINES`]
+/// skips the line.
 const ELEVATE_WITH_PASSWORD: &str = concat!(
     "IFS= read -r q; if test \"$(id -u)\" = 0; then eval \"exec sh -c $1\"; fi; ",
     "command -v sudo >/dev/null 2>&1 || { echo raptor:no-sudo >&2; exit 251; }; ",
-    keep_connection!(),
+    keep_ssh_connection!(),
     "LC_ALL=C; export LC_ALL; ",
     "e=$({ printf %s \"$q\"; echo; } | sudo -k -S -p \"\" true 2>&1) && ",
     "eval \"exec sudo -k -S -p \\\"\\\" sh -c $1\"; ",
     "echo \"$e\" >&2; case $e in *\"have a tty\"*) ;; *) exit 1;; esac; ",
-    lend_terminal!(),
+    run_in_terminal!(),
 );
 
 /// The command that [`ELEVATE_WITH_PASSWORD`] runs in a terminal.
@@ -126,19 +132,23 @@ const IN_TERMINAL_WITH_PASSWORD: &str = concat!(
     "<&3 >&4 2>&5 3<&- 4>&- 5>&-",
 );
 
-/// Skips the remaining password lines, up to the mark.
-const PASS_OVER: &str = "while IFS= read -r q; do test \"$q\" = \"$0\" && break; done; ";
+/// Shell code that discards unread password lines from standard input, up to the mark.
+const SKIP_PASSWORD_LINES: &str = "while IFS= read -r q; do test \"$q\" = \"$0\" && break; done; ";
 
+/// Whether and how a command is run as root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Elevation {
+    /// The command runs as the login user.
     None,
-    /// As root, or through sudo without a password.
+    /// The command runs as root, through sudo without a password if necessary.
     Sudo,
-    /// As root, or through sudo with the password in the first two lines of standard input.
+    /// The command runs as root, through sudo if necessary. The password is on the first two lines of standard
+    /// input.
     SudoWithPassword,
 }
 
-/// The program that runs `argv` with `stdin` as its input.
+/// Returns the script that runs `argv` with `stdin` as its input. Fails for an empty `argv`, for NUL bytes, and
+/// for input that is not UTF-8.
 pub(crate) fn program_of_command(argv: &[String], stdin: &[u8]) -> Result<String, SshCause> {
     let invalid = |detail: &str| SshCause::Invalid { detail: detail.to_owned() };
     if argv.is_empty() {
@@ -154,15 +164,15 @@ pub(crate) fn program_of_command(argv: &[String], stdin: &[u8]) -> Result<String
     program_of_script(&format!("printf %s {} | {}", quote(text), quote_all(argv)))
 }
 
-/// The program that runs `text`; the braces make the shell read all of it before it starts.
+/// Wraps `text` for [`GUARD`]. The braces make the shell read the whole script before it runs any of it.
 pub(crate) fn program_of_script(text: &str) -> Result<String, SshCause> {
     if text.contains('\0') {
         return Err(SshCause::Invalid { detail: "the script contains a NUL byte".to_owned() });
     }
-    Ok(format!("{{\n{text}\n}} </dev/null\n{END}"))
+    Ok(format!("{{\n{text}\n}} </dev/null\n{END_MARKER}"))
 }
 
-/// A unique word that marks the start of a program's own output.
+/// A random word that marks the start of a command's own output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OutputMark(String);
 
@@ -171,13 +181,14 @@ impl OutputMark {
         Self(format!("raptor-{}", data_encoding::HEXLOWER.encode(&random)))
     }
 
-    /// The line that the program writes, and that ends the password lines.
+    /// Returns the mark as a line. The command prints this line first, and it also terminates the password
+    /// lines.
     pub(crate) fn line(&self) -> String {
         format!("{}\n", self.0)
     }
 }
 
-/// A program for sessions with a [`OutputMark`]: a text for `sh -c`, and its arguments.
+/// Shell code for `sh -c` that starts by printing an [`OutputMark`], together with its arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MarkedProgram {
     text: &'static str,
@@ -186,32 +197,42 @@ pub(crate) struct MarkedProgram {
     uses_agent_access: bool,
 }
 
-/// Runs a program of `length` bytes.
-pub(crate) fn guarded(length: usize) -> MarkedProgram {
+/// Returns the program that reads a script of `length` bytes from standard input and runs it.
+pub(crate) fn guarded_program(length: usize) -> MarkedProgram {
     MarkedProgram { text: GUARD, arguments: vec![length.to_string()], uses_agent_access: false }
 }
 
-pub(crate) fn receiving(destination: &str, mode: u32, length: u64, sha256: &str) -> MarkedProgram {
+/// Returns the program that receives an upload of `length` bytes and stores it at `destination`.
+pub(crate) fn receive_program(
+    destination: &str,
+    mode: u32,
+    length: u64,
+    sha256: &str,
+) -> MarkedProgram {
     let mode = format!("{:o}", mode & 0o7777);
     let arguments = [destination, &mode, &length.to_string(), sha256].map(str::to_owned).to_vec();
     MarkedProgram { text: RECEIVE, arguments, uses_agent_access: false }
 }
 
-/// Runs `argv` on the session's own streams.
-pub(crate) fn bridged(argv: &[String]) -> Result<MarkedProgram, SshCause> {
+/// Returns the program that runs `argv` on the session's own streams. Fails if `argv` is empty or contains a
+/// NUL byte.
+pub(crate) fn bridge_program(argv: &[String]) -> Result<MarkedProgram, SshCause> {
     program_of_command(argv, b"")?;
     Ok(MarkedProgram { text: BRIDGE, arguments: argv.to_vec(), uses_agent_access: false })
 }
 
-/// Connects the session's streams to the socket of the host's agent.
+/// Returns the program that connects the session's streams to the socket of the host's agent.
 pub(crate) fn agent_bridge() -> MarkedProgram {
     let arguments = InstallPaths::default().agent_command("connect", true).argv;
     MarkedProgram { text: BRIDGE, arguments, uses_agent_access: true }
 }
 
 impl MarkedProgram {
-    /// The sudoers rule names the exact command, so that command must not be wrapped in a shell. The marker
-    /// file spares other logins a call of sudo, and `--version` notices a rule that the owner has deleted.
+    /// Returns shell code that runs the command through the passwordless sudoers rule for agent access, if the
+    /// host has that rule. Returns an empty string for other programs.
+    ///
+    /// The rule names the exact command, so the command must not be wrapped in a shell. The marker file spares
+    /// other hosts a call of sudo, and `--version` detects a rule that the host's owner has deleted.
     fn agent_access_shortcut(&self, mark: &OutputMark) -> String {
         if !self.uses_agent_access {
             return String::new();
@@ -228,9 +249,10 @@ impl MarkedProgram {
         )
     }
 
+    /// Returns the complete command line for the login shell, which runs the program with `elevation`.
     pub(crate) fn command_line(&self, mark: &OutputMark, elevation: Elevation) -> String {
         let text = match elevation {
-            Elevation::SudoWithPassword => format!("{PASS_OVER}{}", self.text),
+            Elevation::SudoWithPassword => format!("{SKIP_PASSWORD_LINES}{}", self.text),
             _ => self.text.to_owned(),
         };
         let mut words = vec![text, mark.0.clone()];
@@ -251,18 +273,22 @@ impl MarkedProgram {
     }
 }
 
-/// The command line of a session that gets its real command later.
-pub(crate) fn waiting() -> String {
+/// Returns the command for a session that receives its real command line later, on standard input.
+pub(crate) fn waiting_command() -> String {
     WAITING.to_owned()
 }
 
-/// The input that makes a [`waiting`] session run `command_line`. None if it is more than one line, or not
-/// ASCII, which shells read differently.
+/// Returns the input that makes a [`waiting_command`] session run `command_line`. Returns `None` if the command has
+/// several lines or is not ASCII, because shells read such input differently.
 pub(crate) fn line_for_waiting(command_line: &str) -> Option<String> {
     let is_plain = command_line.is_ascii() && !command_line.contains(['\n', '\0']);
-    is_plain.then(|| format!("{EMPTY_LINES}{command_line}\n"))
+    if !is_plain {
+        return None;
+    }
+    Some(format!("{EMPTY_LINES}{command_line}\n"))
 }
 
+/// Quotes each word for a POSIX shell where necessary, and joins the words with spaces.
 pub fn quote_all<Word: AsRef<str>>(argv: &[Word]) -> String {
     argv.iter().map(|word| quote(word.as_ref())).collect::<Vec<_>>().join(" ")
 }
@@ -278,8 +304,13 @@ mod tests {
     #[test]
     fn remote_scripts_have_no_characters_that_login_shells_read_differently() {
         // fish removes a backslash before a backslash or a quote.
-        let elevating =
-            [ELEVATE, ELEVATE_WITH_PASSWORD, IN_TERMINAL, IN_TERMINAL_WITH_PASSWORD, PASS_OVER];
+        let elevating = [
+            ELEVATE,
+            ELEVATE_WITH_PASSWORD,
+            IN_TERMINAL,
+            IN_TERMINAL_WITH_PASSWORD,
+            SKIP_PASSWORD_LINES,
+        ];
         for text in [GUARD, RECEIVE, BRIDGE].into_iter().chain(elevating) {
             for part in ["'", "\\\\", "\n"] {
                 assert!(!text.contains(part), "{part:?} in {text}");
@@ -294,7 +325,7 @@ mod tests {
         assert!(program_of_command(&word("a\0b"), b"").is_err());
         assert!(program_of_command(&word("cat"), &[0xff]).is_err());
         assert!(program_of_command(&word("cat"), b"a\0b").is_err());
-        assert!(bridged(&[]).is_err());
+        assert!(bridge_program(&[]).is_err());
     }
 
     fn echoed(words: &[String]) -> Vec<u8> {

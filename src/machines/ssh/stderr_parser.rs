@@ -1,7 +1,8 @@
-//! Turns the error output of `ssh`, of a login shell or of `sudo` into a [`SshCause`]. Pure.
+//! Converts the error output of `ssh`, of a login shell or of `sudo` into an [`SshCause`]. This module does no
+//! I/O.
 //!
-//! The messages of `ssh` are those of OpenSSH 7 to 10 (`ssh.c`, `sshconnect.c`, `sshconnect2.c`); unknown
-//! ones are shown unchanged.
+//! The recognised messages are those of OpenSSH 7 to 10 (`ssh.c`, `sshconnect.c`, `sshconnect2.c`). Unknown
+//! messages are shown unchanged.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,73 +23,79 @@ const LINE_LENGTH_MAX: usize = 200;
 
 /// The parts of the connection attempt that matter for the meaning of a message.
 #[derive(Debug, Clone)]
-pub struct SshAttempt {
-    /// The jump hosts, the first one first.
+pub(crate) struct SshAttempt {
+    /// The jump hosts, in the order in which they are passed.
     pub jumps: Vec<String>,
-    /// ssh's own time limit for connecting.
+    /// The value of ssh's `ConnectTimeout` option.
     pub connect_timeout: Duration,
 }
 
-/// Finds the cause when `ssh` ended before it was connected.
-pub fn classify(stderr: &str, attempt: &SshAttempt) -> SshCause {
+/// Determines the cause from the error output of an `ssh` that exited before it was connected.
+pub(crate) fn classify(stderr: &str, attempt: &SshAttempt) -> SshCause {
     // With a jump host, ssh only sees a pipe. The messages of the inner ssh, which come first, say which host
     // failed.
     if let Some(last) = attempt.jumps.last() {
         if stderr.contains("open failed: administratively prohibited") {
             return SshCause::ForwardingForbidden { jump: last.clone() };
         }
+
         let inner = text_about_jumps(stderr);
         if inner.is_empty() && stderr.contains("timed out") {
-            let (jump, after) = (last.clone(), attempt.connect_timeout);
-            return SshCause::SilentBehind { jump, after };
+            return SshCause::SilentBehind { jump: last.clone(), after: attempt.connect_timeout };
         }
-        if !inner.is_empty() && !stderr.contains("open failed:") && names_the_pipe(stderr) {
-            let jump = attempt.jumps.iter().find(|jump| is_named(jump, &inner)).unwrap_or(last);
-            let cause = direct(&inner, attempt.connect_timeout);
+        if !inner.is_empty() && !stderr.contains("open failed:") && mentions_proxy_pipe(stderr) {
+            let jump =
+                attempt.jumps.iter().find(|jump| mentions_host(jump, &inner)).unwrap_or(last);
+            let cause = classify_direct(&inner, attempt.connect_timeout);
             return SshCause::JumpHost { jump: jump.clone(), cause: Box::new(cause) };
         }
     }
-    direct(stderr, attempt.connect_timeout)
+    classify_direct(stderr, attempt.connect_timeout)
 }
 
-/// Whether the message is about a host behind a pipe.
-pub(crate) fn names_the_pipe(stderr: &str) -> bool {
+/// Returns whether the error output of `ssh` suggests that it connected through a proxy command, as it does for
+/// a jump host.
+pub(crate) fn mentions_proxy_pipe(stderr: &str) -> bool {
     ["by UNKNOWN", "to UNKNOWN", "exchange_identification:"]
         .iter()
         .any(|part| stderr.contains(part))
 }
 
-/// The message without the lines about the end of the pipe.
+/// Returns the error output without the outer `ssh`'s complaints about its closed pipe. What remains comes from
+/// the connections to jump hosts.
 fn text_about_jumps(stderr: &str) -> String {
     let mut lines: Vec<&str> =
         meaningful_lines(stderr).filter(|line| !line.contains(" UNKNOWN port")).collect();
-    let is_of_pipe = |line: &&str| {
+    let is_about_pipe = |line: &&str| {
         line.contains("exchange_identification:") || line.contains("during banner exchange")
     };
-    let last = lines.iter().rposition(is_of_pipe);
-    last.map(|last| lines.remove(last));
+    if let Some(last) = lines.iter().rposition(is_about_pipe) {
+        lines.remove(last);
+    }
     lines.join("\n")
 }
 
-/// Whether the message names this host, ignoring login and port.
-fn is_named(jump: &str, text: &str) -> bool {
+/// Returns whether `text` mentions the host name of `jump`. The user name and the port are ignored.
+fn mentions_host(jump: &str, text: &str) -> bool {
     let host = jump.parse().map_or_else(|_| jump.to_owned(), |jump: SshDestination| jump.host);
     text.split([' ', ':', '@', '\n']).any(|word| word == host)
 }
 
 fn meaningful_lines(stderr: &str) -> impl Iterator<Item = &str> {
     let lines = stderr.lines().map(str::trim);
-    let is_aside =
+    let is_noise =
         |line: &str| line.starts_with("Warning: Permanently added") || line.starts_with("debug");
-    lines.filter(move |line| !line.is_empty() && !is_aside(line))
+    lines.filter(move |line| !line.is_empty() && !is_noise(line))
 }
 
-fn direct(stderr: &str, connect_timeout: Duration) -> SshCause {
+/// Determines the cause of a failed connection without considering jump hosts.
+fn classify_direct(stderr: &str, connect_timeout: Duration) -> SshCause {
     let greeting = between(stderr, "banner line 0: ", "\n").map(str::trim);
     let text = meaningful_lines(stderr).collect::<Vec<_>>().join("\n");
     let has = |part: &str| text.contains(part);
     let detail = || detail_of(&text);
-    if let Some(cause) = refusal_of_key(&text) {
+
+    if let Some(cause) = classify_key_error(&text) {
         return cause;
     }
     if let Some(host) = between(&text, "Could not resolve hostname ", ":") {
@@ -97,6 +104,7 @@ fn direct(stderr: &str, connect_timeout: Duration) -> SshCause {
     if has("Name or service not known") {
         return SshCause::UnknownHost { host: "(according to the jump host)".to_owned() };
     }
+
     if has("timed out") && (has("during banner exchange") || has("Connection to ")) {
         return SshCause::LoginTimeout { after: connect_timeout };
     }
@@ -109,6 +117,7 @@ fn direct(stderr: &str, connect_timeout: Duration) -> SshCause {
     if has("No route to host") || has("Network is unreachable") || has("Host is down") {
         return SshCause::Unreachable { detail: detail() };
     }
+
     if has("Bad configuration option")
         || has("Bad owner or permissions")
         || has("Can't open user config file")
@@ -117,12 +126,13 @@ fn direct(stderr: &str, connect_timeout: Duration) -> SshCause {
     {
         return SshCause::Client { detail: detail() };
     }
+
     let is_closed = has("Connection closed by") || has("Connection reset by");
     if has("exchange_identification:") || is_closed {
-        // sshd's messages for connections that it drops, in all its versions.
-        let is_sshds =
+        // These are the messages with which the various versions of sshd drop a connection.
+        let is_from_sshd =
             |message: &&str| ["Not allowed at this time", "Exceeded MaxStartups"].contains(message);
-        return match greeting.filter(|message| !is_sshds(message)) {
+        return match greeting.filter(|message| !is_from_sshd(message)) {
             Some(message) => {
                 SshCause::NotSsh { message: message.chars().take(GREETING_LENGTH_MAX).collect() }
             }
@@ -136,8 +146,8 @@ fn direct(stderr: &str, connect_timeout: Duration) -> SshCause {
     SshCause::Other { detail: detail() }
 }
 
-/// What is wrong with a key of the host or the user.
-fn refusal_of_key(text: &str) -> Option<SshCause> {
+/// Returns the cause if `text` reports a problem with the host key or with the user's key.
+fn classify_key_error(text: &str) -> Option<SshCause> {
     if text.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") {
         return Some(changed_key(text));
     }
@@ -170,13 +180,13 @@ fn changed_key(stderr: &str) -> SshCause {
     }
 }
 
-/// The text between the first `start` and the next `end` (or the text's end).
+/// Returns the part of `text` between the first `start` and the next `end`, or up to the end of `text`.
 fn between<'text>(text: &'text str, start: &str, end: &str) -> Option<&'text str> {
     let (_, rest) = text.split_once(start)?;
     Some(rest.split_once(end).map_or(rest, |(inner, _)| inner))
 }
 
-/// ssh's message on one line, shortened.
+/// Returns the error output of `ssh` as one shortened line, without debug messages.
 pub(crate) fn detail_of(stderr: &str) -> String {
     let text = meaningful_lines(stderr).collect::<Vec<_>>().join("; ");
     let text = text.strip_prefix("ssh: ").unwrap_or(&text);
@@ -196,14 +206,15 @@ pub(crate) struct FailedLogin<'a> {
     pub(crate) elevation: Elevation,
 }
 
-pub(crate) fn refusal(login: &FailedLogin<'_>) -> SshCause {
+/// Determines from a session's output why its command never started.
+pub(crate) fn classify_failed_login(login: &FailedLogin<'_>) -> SshCause {
     let has = |text: &str| login.stderr.contains(text) || login.stdout.contains(text);
     if has("password has expired") || has("change your password") || has("Password change required")
     {
         return SshCause::PasswordExpired;
     }
     if login.elevation != Elevation::None
-        && let Some(cause) = sudo_refusal(login.stderr, login.elevation)
+        && let Some(cause) = classify_sudo_error(login.stderr, login.elevation)
     {
         return cause;
     }
@@ -212,8 +223,8 @@ pub(crate) fn refusal(login: &FailedLogin<'_>) -> SshCause {
     SshCause::NoShell { status: login.status, message }
 }
 
-/// The meaning of sudo's message; none if it is not sudo's.
-fn sudo_refusal(stderr: &str, elevation: Elevation) -> Option<SshCause> {
+/// Returns the cause if the error output comes from sudo, or `None` otherwise.
+fn classify_sudo_error(stderr: &str, elevation: Elevation) -> Option<SshCause> {
     let has = |text: &str| stderr.contains(text);
     if has("raptor:no-sudo") {
         return Some(SshCause::SudoMissing);
@@ -238,12 +249,15 @@ fn sudo_refusal(stderr: &str, elevation: Elevation) -> Option<SshCause> {
     if has("have a tty") {
         return Some(SshCause::SudoNeedsTerminal);
     }
-    let is_sudos =
+    let is_from_sudo =
         stderr.lines().any(|line| line.starts_with("sudo:") || line.starts_with("Sorry,"));
-    is_sudos.then(|| SshCause::SudoFailed { detail: last_lines(stderr) })
+    if !is_from_sudo {
+        return None;
+    }
+    Some(SshCause::SudoFailed { detail: last_lines(stderr) })
 }
 
-/// The last lines with content, on one line, without control characters.
+/// Returns the last non-empty lines of `text`, joined into one line and without control characters.
 pub(crate) fn last_lines(text: &str) -> String {
     let lines: Vec<String> = printable_lines(text).collect();
     lines[lines.len().saturating_sub(LINES_MAX)..].join("; ")
@@ -260,13 +274,13 @@ fn printable_lines(text: &str) -> impl Iterator<Item = String> {
     lines.filter(|line| !line.is_empty())
 }
 
-/// Removes a terminal's control sequences: from ESC to the next letter.
+/// Removes terminal escape sequences, each of which runs from ESC to the next letter.
 fn without_colours(line: &str) -> String {
     let mut parts = line.split('\u{1b}');
     let mut plain = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let order = part.trim_start_matches(|character: char| !character.is_ascii_alphabetic());
-        plain.push_str(order.get(1..).unwrap_or_default());
+        let sequence = part.trim_start_matches(|character: char| !character.is_ascii_alphabetic());
+        plain.push_str(sequence.get(1..).unwrap_or_default());
     }
     plain
 }
@@ -422,7 +436,7 @@ mod tests {
     }
 
     fn message(stdout: &str, stderr: &str, elevation: Elevation) -> String {
-        refusal(&FailedLogin { stdout, stderr, status: 1, elevation }).to_string()
+        classify_failed_login(&FailedLogin { stdout, stderr, status: 1, elevation }).to_string()
     }
 
     #[test]
@@ -443,8 +457,9 @@ mod tests {
     #[test]
     fn sudo_error_messages_are_mapped_to_causes() {
         let slow = "sudo: unable to resolve host pi: Name or service not known\n";
-        let of =
-            |text: &str, elevation| sudo_refusal(&format!("{slow}{text}\n"), elevation).unwrap();
+        let of = |text: &str, elevation| {
+            classify_sudo_error(&format!("{slow}{text}\n"), elevation).unwrap()
+        };
         let with = Elevation::SudoWithPassword;
         assert!(matches!(
             of("sudo: sorry, you must have a tty to run sudo", with),
@@ -463,6 +478,6 @@ mod tests {
         let asks = "sudo: a password is required";
         assert!(matches!(of(asks, Elevation::Sudo), SshCause::SudoNeedsPassword { .. }));
         assert!(matches!(of("sudo: the clock is odd", with), SshCause::SudoFailed { .. }));
-        assert!(sudo_refusal("bash: hello: not found", with).is_none());
+        assert!(classify_sudo_error("bash: hello: not found", with).is_none());
     }
 }

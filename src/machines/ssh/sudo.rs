@@ -1,4 +1,4 @@
-//! Where the password for `sudo` comes from (decision 56).
+//! Provides the passwords for `sudo`, from the command line or from a prompt (decision 56).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -7,13 +7,13 @@ use raptor_sys::sync::lock;
 
 use crate::ssh::host::SudoPassword;
 
-/// As many attempts as sudo itself allows by default.
+/// How often the user is asked for the password of one login. This is also sudo's default.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// How a login gets its sudo password. The default has none, and asks nobody.
+/// The source of sudo passwords. The default value has no password, and never prompts.
 ///
-/// Clones share the passwords that the operator has typed. A typed password is sent only to the login for which
-/// it was typed, because a hostile host could use it on the others.
+/// Clones share the passwords that the user has typed. A typed password is sent only to the login for which it
+/// was typed, because a hostile host could use it on the others.
 #[derive(Debug, Clone, Default)]
 pub struct SudoAuth {
     for_all: Option<SudoPassword>,
@@ -21,12 +21,14 @@ pub struct SudoAuth {
     typed: Arc<Mutex<TypedPasswords>>,
 }
 
-/// Asks the operator, and blocks meanwhile. Returns `None` if the operator gives up.
+/// A callback that asks the user for a sudo password, and blocks meanwhile. It returns `None` if the user gives
+/// up.
 pub type SudoPrompt = fn(&SudoQuestion<'_>) -> Option<SudoPassword>;
 
+/// What a prompt for a sudo password needs to tell the user.
 #[derive(Debug)]
 pub struct SudoQuestion<'a> {
-    /// `[USER@]HOST[:PORT]`.
+    /// The login that needs the password, as `[USER@]HOST[:PORT]`.
     pub login: &'a str,
     /// Whether sudo has rejected the previous password.
     pub is_retry: bool,
@@ -41,6 +43,7 @@ struct TypedPasswords {
     has_given_up: bool,
 }
 
+/// The password to try for one login, and how many prompts preceded it.
 #[derive(Debug, Clone)]
 pub(crate) struct SudoAttempt {
     pub(crate) password: Option<SudoPassword>,
@@ -65,10 +68,12 @@ impl SudoAuth {
         Self { prompt: None, ..self.clone() }
     }
 
+    /// Returns whether the user can be asked for a password.
     pub fn has_prompt(&self) -> bool {
         self.prompt.is_some()
     }
 
+    /// Returns whether a password for `login` is known without asking.
     pub fn has_password(&self, login: &str) -> bool {
         self.attempt(login).password.is_some()
     }
@@ -82,11 +87,11 @@ impl SudoAuth {
         typed.unwrap_or_else(|| SudoAttempt { password: self.for_all.clone(), number: 0 })
     }
 
-    /// Asks for another password after the attempt `failed`. Returns `false` if there is none to try.
+    /// Asks the user for another password after the attempt `failed`. Returns `false` if there is none to try.
     pub(crate) fn ask(&self, login: &str, failed: &SudoAttempt) -> bool {
         let Some(prompt) = self.prompt else { return false };
 
-        // The lock is held during the question, because there is only one terminal.
+        // The lock is held during the prompt, because there is only one terminal.
         let mut typed = lock(&self.typed);
         if typed.by_login.get(login).is_some_and(|current| current.number > failed.number) {
             return true;

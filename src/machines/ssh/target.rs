@@ -1,4 +1,4 @@
-//! Where and how to connect, and the resulting `ssh` command line. Pure.
+//! Describes where and how to connect, and builds the command line for `ssh`. This module does no I/O.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -14,44 +14,50 @@ use crate::ssh::sudo::SudoAuth;
 /// The default of `ssh.connect_timeout_ms`. A name server that does not respond delays a login by about 20 s.
 pub(crate) const LOGIN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 
-/// A host that does not even accept a TCP connection is probably off, so it gets only a sixth of the login
-/// timeout, but no less than this.
+/// The minimum timeout for a host that sends nothing. Such a host is probably switched off, so it normally gets
+/// only a sixth of the login timeout.
 const TCP_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
 const KEEPALIVE_INTERVAL_S: u64 = 5;
 
-/// A host to connect to. The user's `ssh_config`, agent and keys apply, too.
+/// A host to connect to, and the options for doing so. The user's `ssh_config`, ssh-agent and keys apply too.
 #[derive(Debug, Clone)]
 pub struct SshTarget {
     /// The user's name for the machine, for all messages.
     pub name: String,
+    /// The user name, host and port to log in to.
     pub destination: SshDestination,
-    /// Jump hosts, the first one first.
+    /// The jump hosts, in the order in which they are passed. Empty for a direct connection, or if `ssh_config`
+    /// sets them.
     pub via: Vec<SshDestination>,
+    /// The private key file to use instead of the user's default keys.
     pub identity_file: Option<PathBuf>,
-    /// Another secret key, which exists only in memory.
+    /// An additional private key in a temporary file, such as the cluster's key or an unlocked one.
     pub secret_key: Option<Arc<SecretFile>>,
-    /// Replaces the user's `ssh_config` (`-F`).
+    /// A file that replaces the user's `ssh_config` (`-F`).
     pub config_file: Option<PathBuf>,
-    /// More options, in the format of `-o`.
+    /// Additional ssh options, each as `Name=value`.
     pub options: Vec<String>,
-    /// raptor's own file of known host keys.
+    /// The path of raptor's own `known_hosts` file.
     pub known_hosts: PathBuf,
-    /// The name under which the host's key is known. It distinguishes two machines that used the same address
-    /// one after the other.
+    /// The name under which the host key is recorded, instead of the address. It distinguishes machines that
+    /// had the same address one after the other.
     pub host_key_alias: Option<String>,
-    /// Keys (`TYPE BASE64`) known beforehand: if there are any, no other is accepted.
+    /// The host keys that are known in advance, each as `TYPE BASE64`. Unless the list is empty, no other key
+    /// is accepted.
     pub host_keys: Vec<String>,
     /// How long authentication may take, and how long the login shell and sudo may take to start a command.
     pub login_timeout: Duration,
     /// Whether the host has accepted a connection and then stalled, so that ssh must wait longer.
     pub is_slow: bool,
+    /// The source of the sudo password, for commands that need root.
     pub sudo: SudoAuth,
-    /// Whether ssh prints the messages of a host that refuses the login.
+    /// Whether ssh logs debug messages, which include what a host sends before it drops the connection.
     pub is_verbose: bool,
 }
 
 impl SshTarget {
+    /// Returns a target with default options, whose host key is recorded in the file `known_hosts`.
     pub fn new(destination: SshDestination, known_hosts: PathBuf) -> Self {
         Self {
             name: destination.to_string(),
@@ -71,7 +77,7 @@ impl SshTarget {
         }
     }
 
-    /// How long ssh waits for a host that sends nothing.
+    /// Returns how long ssh waits for a host that sends nothing.
     pub(crate) fn stall_timeout(&self) -> Duration {
         if self.is_slow {
             return self.login_timeout;
@@ -79,6 +85,7 @@ impl SshTarget {
         (self.login_timeout / 6).max(TCP_TIMEOUT_MIN).min(self.login_timeout)
     }
 
+    /// Returns the name of the host in `known_hosts`: its alias, or else `host` or `[host]:port`.
     pub fn key_name(&self) -> String {
         let host = &self.destination.host;
         match (&self.host_key_alias, self.destination.port) {
@@ -88,7 +95,8 @@ impl SshTarget {
         }
     }
 
-    /// Arguments of the `ssh` that keeps the connection open and serves sessions on `socket`.
+    /// Returns the arguments for the `ssh` master process, which keeps the connection open and serves sessions
+    /// on `socket`.
     pub(crate) fn master_arguments(&self, socket: &Path) -> Vec<OsString> {
         let mut arguments = vec!["-M".into(), "-N".into(), "-T".into(), "-S".into()];
         // ssh expands percent signs in the path of a socket.
@@ -108,7 +116,8 @@ impl SshTarget {
         arguments
     }
 
-    /// An `ssh` command for a person, which logs in with the same keys and trusts the same host keys.
+    /// Returns an `ssh` command for interactive use, which logs in with the same keys and trusts the same host
+    /// keys.
     pub fn command_line(&self) -> Vec<String> {
         let mut options = vec![known_hosts_option(&self.known_hosts, self.host_keys.is_empty())];
         options.extend(self.options.iter().cloned().chain(self.own_options()));
@@ -119,7 +128,7 @@ impl SshTarget {
         words
     }
 
-    /// Arguments that make `ssh` print its configuration for this target.
+    /// Returns the arguments that make `ssh` print its effective configuration for this target.
     pub(crate) fn query_arguments(&self) -> Vec<String> {
         let mut words = vec!["-G".to_owned()];
         words.extend(self.file_arguments());
@@ -128,7 +137,7 @@ impl SshTarget {
         words
     }
 
-    /// Options for this target only, not for jump hosts.
+    /// Returns the options that apply to the target itself, but not to its jump hosts.
     fn own_options(&self) -> Vec<String> {
         let alias = self.host_key_alias.as_ref().map(|alias| format!("HostKeyAlias={alias}"));
         let only = self.identity_file.as_ref().map(|_| "IdentitiesOnly=yes".to_owned());
@@ -136,6 +145,7 @@ impl SshTarget {
         [alias, only, proxy].into_iter().flatten().collect()
     }
 
+    /// Returns the arguments that name the configuration file and the private keys.
     fn file_arguments(&self) -> Vec<String> {
         let mut words = Vec::new();
         if let Some(file) = &self.config_file {
@@ -150,6 +160,8 @@ impl SshTarget {
         words
     }
 
+    /// Returns the options for both the target and its jump hosts. Host key checking is strict unless
+    /// `host_keys` is empty.
     fn common_options(&self, host_keys: &[String]) -> Vec<String> {
         let mut options = vec![
             "BatchMode=yes".to_owned(),
@@ -158,7 +170,7 @@ impl SshTarget {
             "PermitLocalCommand=no".to_owned(),
             format!("LogLevel={}", if self.is_verbose { "DEBUG1" } else { "INFO" }),
             known_hosts_option(&self.known_hosts, host_keys.is_empty()),
-            strictness(host_keys),
+            host_key_checking_option(host_keys),
             "HashKnownHosts=no".to_owned(),
             "UpdateHostKeys=no".to_owned(),
             "CheckHostIP=no".to_owned(),
@@ -173,8 +185,8 @@ impl SshTarget {
         options
     }
 
-    /// The command that connects through the last of `hops`. `ProxyJump` would be shorter, but does not apply
-    /// our known hosts and our key to jump hosts.
+    /// Returns the `ProxyCommand` that connects through `hops`, or `None` if there are none. `ProxyJump` would
+    /// be shorter, but would not apply raptor's known hosts and key to the jump hosts.
     fn proxy_command(&self, hops: &[SshDestination]) -> Option<String> {
         let (last, earlier) = hops.split_last()?;
         let mut options = self.common_options(&[]);
@@ -187,18 +199,20 @@ impl SshTarget {
         let mut words = vec!["ssh".to_owned()];
         words.extend(self.file_arguments());
         words.extend(as_arguments(&options));
-        let (before, after) = (quote_all(&words), quote_all(&destination_arguments(last)));
+
+        let before = quote_all(&words);
+        let after = quote_all(&destination_arguments(last));
         Some(format!("{} -W '[%h]:%p' {}", escape_percent(&before), escape_percent(&after)))
     }
 }
 
-fn known_hosts_option(own: &Path, with_the_users: bool) -> String {
+fn known_hosts_option(own: &Path, includes_user_files: bool) -> String {
     let own = escape_percent(&own.to_string_lossy());
-    let users = if with_the_users { " ~/.ssh/known_hosts ~/.ssh/known_hosts2" } else { "" };
+    let users = if includes_user_files { " ~/.ssh/known_hosts ~/.ssh/known_hosts2" } else { "" };
     format!("UserKnownHostsFile=\"{own}\"{users}")
 }
 
-fn strictness(host_keys: &[String]) -> String {
+fn host_key_checking_option(host_keys: &[String]) -> String {
     let mode = if host_keys.is_empty() { "accept-new" } else { "yes" };
     format!("StrictHostKeyChecking={mode}")
 }
@@ -234,8 +248,8 @@ mod tests {
     #[test]
     fn command_for_a_person_has_the_port_the_user_the_jump_host_and_the_own_known_hosts() {
         let mut target = target("ann@10.0.0.1:23");
-        (target.host_key_alias, target.host_keys) =
-            (Some("id".into()), vec!["ssh-ed25519 A".into()]);
+        target.host_key_alias = Some("id".into());
+        target.host_keys = vec!["ssh-ed25519 A".into()];
         assert_eq!(
             target.command_line().join(" "),
             "ssh -o UserKnownHostsFile=\"/h/known_hosts\" -o HostKeyAlias=id -p 23 -l ann -- 10.0.0.1"

@@ -16,7 +16,7 @@ const SSHD: &str = "/usr/sbin/sshd";
 
 /// A running `sshd` with its own host key and an accepted client key.
 pub(crate) struct Sshd {
-    folder: TempDir,
+    directory: TempDir,
     port: u16,
     child: Child,
     shell: Option<TempDir>,
@@ -27,39 +27,42 @@ impl Sshd {
         Self::start_with("")
     }
 
-    /// With a login that first runs this shell text, like a shell file; `$SSH_ORIGINAL_COMMAND` is the
-    /// requested command.
-    pub(crate) fn greeting(text: &str) -> Self {
-        let folder = tempfile::Builder::new().prefix("login").tempdir().unwrap();
-        let path = folder.path().join("shell");
+    /// Starts a server whose logins first run the shell code `text`, like a shell startup file.
+    /// `$SSH_ORIGINAL_COMMAND` is the requested command.
+    pub(crate) fn with_startup_script(text: &str) -> Self {
+        let directory = tempfile::Builder::new().prefix("login").tempdir().unwrap();
+        let path = directory.path().join("shell");
         let text = format!("#!/bin/bash\n{text}\nexec sh -c \"$SSH_ORIGINAL_COMMAND\"\n");
         write_script(&path, &text);
         let mut sshd = Self::start_with(&format!("ForceCommand {}\n", path.display()));
-        sshd.shell = Some(folder);
+        sshd.shell = Some(directory);
         sshd
     }
 
     pub(crate) fn start_with(extra: &str) -> Self {
         assert!(Path::new(SSHD).exists(), "{SSHD} is missing: install openssh-server");
-        let folder = tempfile::Builder::new().prefix("sshd").tempdir().unwrap();
-        make_key(&folder.path().join("host"));
-        make_key(&folder.path().join("client"));
-        // sshd needs this folder, and only its package's start script creates it.
+        let directory = tempfile::Builder::new().prefix("sshd").tempdir().unwrap();
+        make_key(&directory.path().join("host"));
+        make_key(&directory.path().join("client"));
+        // sshd needs this directory, and only its package's start script creates it.
         let _there_or_not_root = fs::create_dir_all("/run/sshd");
         for _attempt in 0..10 {
             let port = free_port();
-            if let Some(child) = launch(folder.path(), port, extra) {
-                return Self { folder, port, child, shell: None };
+            if let Some(child) = launch(directory.path(), port, extra) {
+                return Self { directory, port, child, shell: None };
             }
         }
-        panic!("sshd does not start: {}", fs::read_to_string(folder.path().join("log")).unwrap());
+        panic!(
+            "sshd does not start: {}",
+            fs::read_to_string(directory.path().join("log")).unwrap()
+        );
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
-    /// What it has logged since it began to listen.
+    /// Returns what the server has logged since it began to listen.
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(self.path("log")).unwrap()
     }
@@ -73,7 +76,7 @@ impl Sshd {
         text.split_whitespace().take(2).collect::<Vec<_>>().join(" ")
     }
 
-    /// A target without the tester's own `ssh_config`.
+    /// Returns a target for this server that ignores the user's own `ssh_config`.
     pub(crate) fn target(&self) -> SshTarget {
         // `USER` is not set in containers.
         let user =
@@ -86,14 +89,14 @@ impl Sshd {
         target
     }
 
-    /// Processes (except `sshd`) with this server's folder in their command line.
+    /// Returns the command lines of the running `ssh` clients that use this server's files.
     pub(crate) fn ssh_processes(&self) -> Vec<String> {
-        let folder = self.folder.path().to_str().unwrap().to_owned();
+        let directory = self.directory.path().to_str().unwrap().to_owned();
         let entries = fs::read_dir("/proc").unwrap().flatten();
         entries
             .filter_map(|entry| fs::read(entry.path().join("cmdline")).ok())
             .map(|line| String::from_utf8_lossy(&line).replace('\0', " "))
-            .filter(|line| line.contains(&folder) && line.starts_with("ssh "))
+            .filter(|line| line.contains(&directory) && line.starts_with("ssh "))
             .collect()
     }
 
@@ -123,32 +126,32 @@ pub(crate) fn eventually(what: &str, mut done: impl FnMut() -> bool) {
 }
 
 pub(crate) fn make_key(path: &Path) {
-    let made = Command::new("ssh-keygen")
+    let status = Command::new("ssh-keygen")
         .args(["-q", "-t", "ed25519", "-N", "", "-f"])
         .arg(path)
         .status()
         .expect("ssh-keygen is missing: install openssh-client");
-    assert!(made.success());
+    assert!(status.success());
 }
 
 pub(crate) fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
-fn launch(folder: &Path, port: u16, extra: &str) -> Option<Child> {
-    let place = folder.display();
+fn launch(directory: &Path, port: u16, extra: &str) -> Option<Child> {
+    let place = directory.display();
     // sshd uses the first value of a setting, but the last one of MaxStartups.
     let configuration = format!(
         "MaxStartups 100\n{extra}ListenAddress 127.0.0.1:{port}\nHostKey {place}/host\nPidFile none\n\
          StrictModes no\nAuthorizedKeysFile {place}/client.pub\nPasswordAuthentication no\n\
          KbdInteractiveAuthentication no\nPermitRootLogin yes\nUsePAM no\n"
     );
-    fs::write(folder.join("sshd_config"), configuration).unwrap();
-    fs::write(folder.join("ssh_config"), "").unwrap();
+    fs::write(directory.join("sshd_config"), configuration).unwrap();
+    fs::write(directory.join("ssh_config"), "").unwrap();
     #[expect(clippy::zombie_processes, reason = "`Sshd` waits for it when it is dropped")]
     let mut child = Command::new(SSHD)
         .args(["-D", "-e", "-f"])
-        .arg(folder.join("sshd_config"))
+        .arg(directory.join("sshd_config"))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -159,13 +162,13 @@ fn launch(folder: &Path, port: u16, extra: &str) -> Option<Child> {
     loop {
         let before = log.len();
         if lines.read_line(&mut log).unwrap() == 0 {
-            fs::write(folder.join("log"), log).unwrap();
+            fs::write(directory.join("log"), log).unwrap();
             let _reaped = child.wait();
             return None;
         }
         if log[before..].contains("Server listening") {
             // Something must read the output, or sshd would block on a full pipe.
-            let mut file = fs::File::create(folder.join("log")).unwrap();
+            let mut file = fs::File::create(directory.join("log")).unwrap();
             thread::spawn(move || std::io::copy(&mut lines, &mut file));
             return Some(child);
         }

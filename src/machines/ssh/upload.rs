@@ -1,4 +1,4 @@
-//! Copies files to a host in one session: compares the SHA-256 first, and sends only what differs.
+//! Copies a file to a host in one session. The file is sent only if the host has none with the same SHA-256.
 
 use std::fs::File;
 use std::io;
@@ -14,25 +14,36 @@ use tokio::time::timeout;
 
 use crate::ssh::error::{HostError, SshCause};
 use crate::ssh::host::{self, CommandOutput, FileContent, Input, Upload, Uploaded};
-use crate::ssh::session::{MarkedOutput, lost};
+use crate::ssh::session::{MarkedOutput, stream_error};
 use crate::ssh::session_runner::SessionRunner;
-use crate::ssh::shell::receiving;
+use crate::ssh::shell::receive_program;
 
-/// Time limit of the host for one chunk, or for its answer.
-const STALL: Duration = Duration::from_secs(60);
+/// How long the host may take to accept one chunk, or to respond.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-const PIECE: usize = 64 * 1024;
+/// The size of the chunks that are copied through memory, in bytes.
+const CHUNK_BYTES: usize = 64 * 1024;
 
-const MOVE: usize = 1024 * 1024;
+/// The maximum number of bytes for one call of `splice(2)`.
+const SPLICE_BYTES_MAX: usize = 1024 * 1024;
 
-const ANSWER_LENGTH_MAX: usize = 64;
+const RESPONSE_LENGTH_MAX: usize = 64;
 
-/// Tells the host to accept the following bytes.
+/// The line that tells the host to accept the bytes that follow.
 const GO: &[u8] = b"go\n";
 
 enum UploadSource {
     Memory(Arc<[u8]>),
     File(File),
+}
+
+/// The content of an upload, ready to be sent.
+struct OpenedSource {
+    content: UploadSource,
+    /// The size in bytes.
+    length: u64,
+    /// The SHA-256 in hexadecimal.
+    sha256: String,
 }
 
 fn sha256_of_bytes(bytes: &[u8]) -> String {
@@ -56,104 +67,112 @@ async fn send(runner: SessionRunner<'_>, upload: &Upload) -> Result<Uploaded, Ss
     if !path.starts_with('/') || path.ends_with('/') || path.contains(['\0', '\n']) {
         return Err(SshCause::Invalid { detail: format!("{path:?} is not the path of a file") });
     }
-    let (bytes, length, sha256) = open(&upload.source, upload.sha256.clone()).await?;
-    let receiver = receiving(path, upload.mode, length, &sha256);
+
+    let OpenedSource { content: bytes, length, sha256 } =
+        open(&upload.source, upload.sha256.clone()).await?;
+    let receiver = receive_program(path, upload.mode, length, &sha256);
     let mut session = runner.open(&receiver, upload.sudo).await?;
     session.started().await?;
-    let answer = within(first_line(&mut session.stdout)).await??;
-    if answer == "send" {
+
+    let response = with_stall_timeout(first_line(&mut session.stdout)).await??;
+    if response == "send" {
         if let Some(permission) = &upload.permission {
             permission.notified().await;
         }
         stream(&mut session.stdin, bytes, length, upload).await?;
     }
-    let output = within(session.finish(None)).await??;
+
+    let output = with_stall_timeout(session.finish(None)).await??;
     if output.status != 0 {
-        return Err(refusal(path, &output));
+        return Err(upload_failure(path, &output));
     }
-    Ok(Uploaded { skipped: answer == "same" })
+    Ok(Uploaded { skipped: response == "same" })
 }
 
-/// The host's answer: `same`, `send`, or nothing if it failed.
+/// Reads the host's response to the offer of a file: `same`, `send`, or an empty string if the receiver has
+/// failed.
 async fn first_line(stdout: &mut MarkedOutput) -> Result<String, SshCause> {
-    let mut answer = String::new();
-    // Without a buffered reader: the rest belongs to others.
-    while answer.len() < ANSWER_LENGTH_MAX {
+    let mut response = String::new();
+    // Read byte by byte, because a buffered reader would consume output that is read later.
+    while response.len() < RESPONSE_LENGTH_MAX {
         let mut character = [0];
-        if stdout.read(&mut character).await.map_err(lost)? == 0 || character[0] == b'\n' {
+        if stdout.read(&mut character).await.map_err(stream_error)? == 0 || character[0] == b'\n' {
             break;
         }
-        answer.push(char::from(character[0]));
+        response.push(char::from(character[0]));
     }
-    Ok(answer)
+    Ok(response)
 }
 
-/// Sends all bytes. If the host ends early, this is not an error: its status says why.
+/// Sends the content of the file. It is not an error if the receiver exits early, because its exit status
+/// reports the reason.
 async fn stream(
     stdin: &mut Input,
     bytes: UploadSource,
     length: u64,
     upload: &Upload,
 ) -> Result<(), SshCause> {
-    if within(stdin.write_all(GO)).await?.is_err() {
+    if with_stall_timeout(stdin.write_all(GO)).await?.is_err() {
         return Ok(());
     }
+
     let mut rest: Box<dyn AsyncRead + Send + Unpin> = match bytes {
         UploadSource::Memory(bytes) => Box::new(io::Cursor::new(bytes)),
-        UploadSource::File(file) => match move_into(stdin, &file, length, upload).await? {
-            SpliceResult::All => return Ok(()),
-            SpliceResult::Nothing => Box::new(tokio::fs::File::from_std(file)),
+        UploadSource::File(file) => match splice_into(stdin, &file, length, upload).await? {
+            SpliceResult::Finished => return Ok(()),
+            SpliceResult::Unsupported => Box::new(tokio::fs::File::from_std(file)),
         },
     };
-    let mut piece = vec![0u8; PIECE];
+
+    let mut chunk = vec![0u8; CHUNK_BYTES];
     let mut sent = 0u64;
     while sent < length {
-        let read = rest.read(&mut piece).await.map_err(|source| unreadable(upload, source))?;
+        let read = rest.read(&mut chunk).await.map_err(|source| source_error(upload, source))?;
         if read == 0 {
-            return Err(unreadable(upload, io::ErrorKind::UnexpectedEof.into()));
+            return Err(source_error(upload, io::ErrorKind::UnexpectedEof.into()));
         }
-        if within(stdin.write_all(&piece[..read])).await?.is_err() {
+        if with_stall_timeout(stdin.write_all(&chunk[..read])).await?.is_err() {
             return Ok(());
         }
         sent += read as u64;
         report_progress(upload, sent);
     }
-    let _early_end = within(stdin.flush()).await?;
+    let _early_end = with_stall_timeout(stdin.flush()).await?;
     Ok(())
 }
 
 enum SpliceResult {
-    /// Everything was moved, or the host ended.
-    All,
-    /// This file or session does not support it.
-    Nothing,
+    /// The whole file was moved, or the receiver has exited.
+    Finished,
+    /// Nothing was moved, because the file or the session does not support splicing.
+    Unsupported,
 }
 
-/// Lets the system move a file into the session's pipe.
-async fn move_into(
+/// Moves a file into the session's pipe with `splice(2)`, which avoids copying it through this process.
+async fn splice_into(
     stdin: &mut Input,
     file: &File,
     length: u64,
     upload: &Upload,
 ) -> Result<SpliceResult, SshCause> {
-    let Input::Pipe(pipe) = stdin else { return Ok(SpliceResult::Nothing) };
+    let Input::Pipe(pipe) = stdin else { return Ok(SpliceResult::Unsupported) };
     let mut sent = 0u64;
     while sent < length {
-        let left = usize::try_from(length - sent).unwrap_or(MOVE).min(MOVE);
-        match within(host::move_into(pipe, file, left)).await? {
-            Ok(0) => return Err(unreadable(upload, io::ErrorKind::UnexpectedEof.into())),
+        let left = usize::try_from(length - sent).unwrap_or(SPLICE_BYTES_MAX).min(SPLICE_BYTES_MAX);
+        match with_stall_timeout(host::splice_into(pipe, file, left)).await? {
+            Ok(0) => return Err(source_error(upload, io::ErrorKind::UnexpectedEof.into())),
             Ok(moved) => sent += moved as u64,
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-                return Ok(SpliceResult::All);
+                return Ok(SpliceResult::Finished);
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidInput && sent == 0 => {
-                return Ok(SpliceResult::Nothing);
+                return Ok(SpliceResult::Unsupported);
             }
-            Err(source) => return Err(unreadable(upload, source)),
+            Err(source) => return Err(source_error(upload, source)),
         }
         report_progress(upload, sent);
     }
-    Ok(SpliceResult::All)
+    Ok(SpliceResult::Finished)
 }
 
 fn report_progress(upload: &Upload, sent: u64) {
@@ -162,14 +181,16 @@ fn report_progress(upload: &Upload, sent: u64) {
     }
 }
 
-async fn open(
-    source: &FileContent,
-    known: Option<String>,
-) -> Result<(UploadSource, u64, String), SshCause> {
+/// Opens the content of an upload, and computes its SHA-256 unless that is `known`.
+async fn open(source: &FileContent, known: Option<String>) -> Result<OpenedSource, SshCause> {
     match source {
         FileContent::Bytes(bytes) => {
             let sha256 = known.unwrap_or_else(|| sha256_of_bytes(bytes));
-            Ok((UploadSource::Memory(bytes.clone()), bytes.len() as u64, sha256))
+            Ok(OpenedSource {
+                content: UploadSource::Memory(bytes.clone()),
+                length: bytes.len() as u64,
+                sha256,
+            })
         }
         FileContent::File(path) => {
             let local = |source| SshCause::LocalFile { path: path.clone(), source };
@@ -184,19 +205,20 @@ async fn open(
             };
             let file = File::open(path).map_err(local)?;
             let length = file.metadata().map_err(local)?.len();
-            Ok((UploadSource::File(file), length, sha256))
+            Ok(OpenedSource { content: UploadSource::File(file), length, sha256 })
         }
     }
 }
 
-fn unreadable(upload: &Upload, source: io::Error) -> SshCause {
+fn source_error(upload: &Upload, source: io::Error) -> SshCause {
     match &upload.source {
         FileContent::File(path) => SshCause::LocalFile { path: path.clone(), source },
         FileContent::Bytes(_) => SshCause::Other { detail: source.to_string() },
     }
 }
 
-fn refusal(path: &str, output: &CommandOutput) -> SshCause {
+/// Determines the cause of a failed upload from the receiver's output and exit status.
+fn upload_failure(path: &str, output: &CommandOutput) -> SshCause {
     let text = String::from_utf8_lossy(&output.stderr);
     let path = path.to_owned();
     if text.contains("No space left on device") || text.contains("Disk quota exceeded") {
@@ -212,6 +234,8 @@ fn refusal(path: &str, output: &CommandOutput) -> SshCause {
     }
 }
 
-async fn within<Work: Future>(work: Work) -> Result<Work::Output, SshCause> {
-    timeout(STALL, work).await.map_err(|_| SshCause::CommandTimeout { after: STALL })
+async fn with_stall_timeout<Work: Future>(work: Work) -> Result<Work::Output, SshCause> {
+    timeout(STALL_TIMEOUT, work)
+        .await
+        .map_err(|_| SshCause::CommandTimeout { after: STALL_TIMEOUT })
 }

@@ -1,3 +1,5 @@
+//! Tests how the steps of a plan are grouped and performed when machines are removed.
+
 use std::sync::Mutex;
 
 use raptor_api::member_overview::{self, AdmittedMember, ObservedMember};
@@ -63,7 +65,8 @@ fn tombstone_names_the_rule_and_creation_time_of_the_machine() {
     plan.push(destroy("a", 1), "test");
     plan.push(evict("a", node(1)), "test");
     plan.push(destroy("b", 2), "test");
-    let (requested, now) = (Timestamp::from_millis(1_000), Timestamp::from_millis(9_000));
+    let requested = Timestamp::from_millis(1_000);
+    let now = Timestamp::from_millis(9_000);
     let record: MachineRecord = serde_json::from_value(serde_json::json!({
         "name": "a", "compute_type": "local", "server_type": "headless", "created_at": requested,
         "rule": "default",
@@ -79,7 +82,8 @@ fn tombstone_names_the_rule_and_creation_time_of_the_machine() {
     assert_eq!((unknown.rule, unknown.created_at), (None, now));
 }
 
-/// A cluster of three members that joined by themselves. The third has the given status.
+/// A fake cluster of three members without SSH access. The first two are alive, and the third has the given
+/// status.
 struct ThreeMembers {
     third: Status,
     evicted: Mutex<Vec<String>>,
@@ -96,7 +100,8 @@ impl ThreeMembers {
                 added_at: Timestamp::default(),
             };
             let observed = ObservedMember { status: Some(status), ..ObservedMember::default() };
-            let (dc, names) = ("default".parse().unwrap(), std::collections::BTreeMap::new());
+            let dc = "default".parse().unwrap();
+            let names = BTreeMap::new();
             member_overview::member(node(number), &dc, &admitted, &observed, &names)
         });
         members.collect()
@@ -113,17 +118,17 @@ impl Transport for ThreeMembers {
             self.evicted.lock().unwrap().push(request.path().to_owned());
             return json_response(&());
         }
-        // Agents that answer uninstall raptor, and are gone then.
+        // A reachable agent runs the uninstall script, and is gone afterwards.
         let ExecRequest { on, argv, .. } = request.parse().unwrap();
-        let answers = !on.matches(&self.members()[2]) || self.third == Status::Alive;
-        let exit_status = (answers && argv[0] == "sh").then_some(0);
+        let is_reachable = !on.matches(&self.members()[2]) || self.third == Status::Alive;
+        let exit_status = (is_reachable && argv[0] == "sh").then_some(0);
         let event = ExecEvent::Finished { node: "m".parse().unwrap(), exit_status, error: None };
         Ok(RawResponse::new(format!("{}\n", serde_json::json!(event)).into()))
     }
 }
 
-/// Destroys all three members. Returns the failed ones, and how many were evicted.
-async fn end(third: Status, has_rules: bool) -> (Vec<String>, usize) {
+/// Destroys all three members. Returns the names of those that failed, and the number of evictions.
+async fn destroy_cluster(third: Status, has_rules: bool) -> (Vec<String>, usize) {
     remove(third, has_rules, 1..=3).await
 }
 
@@ -187,14 +192,14 @@ async fn remove_with(
 #[tokio::test(start_paused = true)]
 async fn cluster_ends_only_when_raptor_is_off_all_its_machines() {
     // The last member takes the document with it.
-    assert_eq!(end(Status::Alive, true).await, (vec![], 2));
-    // The member that was asked stays, too: it tells the missing one when that returns.
+    assert_eq!(destroy_cluster(Status::Alive, true).await, (vec![], 2));
+    // The connected member stays too, so that it can inform the missing member when that returns.
     for has_rules in [true, false] {
         let failed = vec!["m3".to_owned(), "m1".to_owned()];
-        assert_eq!(end(Status::Failed, has_rules).await, (failed, 1));
+        assert_eq!(destroy_cluster(Status::Failed, has_rules).await, (failed, 1));
     }
     // A member that left has no raptor any more.
-    assert_eq!(end(Status::Left, false).await, (vec![], 2));
+    assert_eq!(destroy_cluster(Status::Left, false).await, (vec![], 2));
 }
 
 #[tokio::test(start_paused = true)]
@@ -237,9 +242,10 @@ fn a_machine_is_looked_for_at_its_current_addresses() {
     let addresses = |list: &[&str]| -> Vec<IpAddr> {
         list.iter().map(|address| address.parse().unwrap()).collect()
     };
-    let looked = |host: &str, list: &[&str]| places(&at(host), &addresses(list));
-    assert_eq!(looked("10.0.0.1", &[]), [at("10.0.0.1")]);
-    assert_eq!(looked("10.0.0.1", &["10.0.0.1", "10.1.0.1"]), [at("10.0.0.1"), at("10.1.0.1")]);
-    assert_eq!(looked("10.0.0.1", &["10.0.0.2"]), [at("10.0.0.2"), at("10.0.0.1")]);
-    assert_eq!(looked("box", &["10.0.0.2"]), [at("box"), at("10.0.0.2")]);
+    let candidates =
+        |host: &str, list: &[&str]| candidate_destinations(&at(host), &addresses(list));
+    assert_eq!(candidates("10.0.0.1", &[]), [at("10.0.0.1")]);
+    assert_eq!(candidates("10.0.0.1", &["10.0.0.1", "10.1.0.1"]), [at("10.0.0.1"), at("10.1.0.1")]);
+    assert_eq!(candidates("10.0.0.1", &["10.0.0.2"]), [at("10.0.0.2"), at("10.0.0.1")]);
+    assert_eq!(candidates("box", &["10.0.0.2"]), [at("box"), at("10.0.0.2")]);
 }

@@ -1,4 +1,4 @@
-//! Tests the pure parts.
+//! Tests the parts of provisioning that do no I/O.
 
 use std::time::Duration;
 
@@ -7,30 +7,30 @@ use crate::provision::install::release_name;
 use crate::provision::probe::{HostFacts, HostProblem, Privilege, check, parse};
 use crate::provision::script::{ScriptBuilder, parse as parse_report, steps};
 use crate::provision::service::{InitSystem, Service, service};
-use crate::provision::tests::world::{fit_answer, requirements, step};
+use crate::provision::tests::world::{requirements, step, suitable_probe_output};
 use crate::ssh::InstallPaths;
 
 fn probe(change: impl Fn(String) -> String) -> HostFacts {
-    parse(change(fit_answer()).as_bytes()).unwrap()
+    parse(change(suitable_probe_output()).as_bytes()).unwrap()
 }
 
 #[test]
 fn probe_output_after_a_login_greeting_is_parsed() {
-    let probe = probe(|answer| answer);
+    let probe = probe(|output| output);
     assert_eq!((probe.hostname.as_str(), probe.privilege), ("Box.lan", Privilege::Root));
     assert_eq!((probe.init, probe.free_bytes), (InitSystem::Systemd, Some(1_024_000_000)));
-    assert!(!probe.home_there && probe.agent.is_none());
-    assert!(parse(fit_answer().replace("end=1", "").as_bytes()).is_err());
+    assert!(!probe.has_home && probe.agent.is_none());
+    assert!(parse(suitable_probe_output().replace("end=1", "").as_bytes()).is_err());
 }
 
 #[test]
 fn slow_probe_is_explained_by_an_unresolvable_hostname() {
     let [short, long] = [1, 10].map(Duration::from_secs);
-    let nameless = probe(|answer| answer);
+    let nameless = probe(|output| output);
     assert_eq!(nameless.slow_sudo_hint(short), None);
-    let why = nameless.slow_sudo_hint(long).unwrap();
-    assert!(why.contains("10 s") && why.ends_with("the machine's name, Box.lan"), "{why}");
-    let named = probe(|answer| answer.replace("user=", "names_itself=1\nuser="));
+    let hint = nameless.slow_sudo_hint(long).unwrap();
+    assert!(hint.contains("10 s") && hint.ends_with("the machine's name, Box.lan"), "{hint}");
+    let named = probe(|output| output.replace("user=", "names_itself=1\nuser="));
     assert_eq!(named.slow_sudo_hint(long), None);
 }
 
@@ -63,20 +63,20 @@ fn preflight_check_reports_why_a_machine_is_unsuitable() {
             "it is a member of another cluster (other)",
         ),
     ] {
-        let problems = check(&probe(|answer| answer.replace(from, to)), &requirements());
+        let problems = check(&probe(|output| output.replace(from, to)), &requirements());
         let reasons: Vec<String> = problems.unwrap_err().iter().map(ToString::to_string).collect();
         assert_eq!(reasons, [reason]);
     }
     let mut forced = requirements();
     forced.force = true;
-    let other = probe(|answer| answer.replace("init=systemd", "agent={\"cluster_id\":\"other\"}"));
+    let other = probe(|output| output.replace("init=systemd", "agent={\"cluster_id\":\"other\"}"));
     assert!(check(&other, &forced).is_ok());
 }
 
 #[test]
 fn clock_skew_causes_a_warning_and_then_an_error() {
     let at = |skew: u64| {
-        let mut probe = probe(|answer| answer);
+        let mut probe = probe(|output| output);
         probe.clock_s = Some(requirements().now.as_millis() / 1000 + skew);
         check(&probe, &requirements())
     };
@@ -91,7 +91,7 @@ fn steps_are_chosen_by_system_and_stamped_by_content() {
     module.steps = vec![step("all", "a"), step("deb", "b"), step("alpine", "c")];
     module.steps[1].when = vec!["fedora".to_owned(), "debian".to_owned()];
     module.steps[2].when = vec!["alpine".to_owned()];
-    let probe = probe(|answer| answer);
+    let probe = probe(|output| output);
     let before = steps(&[module.clone()], &probe).unwrap();
     let titles: Vec<String> =
         before.iter().map(crate::provision::script::ProvisionStep::title).collect();
@@ -110,9 +110,9 @@ fn module_file_paths_outside_the_module_are_rejected() {
         let mut module = ModuleInput { name: "m".to_owned(), ..ModuleInput::default() };
         module.steps = vec![step("all", "a")];
         module.files = vec![(path.to_owned(), Vec::new())];
-        let steps = steps(&[module.clone()], &probe(|answer| answer)).unwrap();
-        let mut composer = ScriptBuilder::new(&InstallPaths::default());
-        assert!(composer.add_steps(&[module], &steps, 0).is_err(), "{path}");
+        let steps = steps(&[module.clone()], &probe(|output| output)).unwrap();
+        let mut builder = ScriptBuilder::new(&InstallPaths::default());
+        assert!(builder.add_steps(&[module], &steps, 0).is_err(), "{path}");
     }
 }
 
@@ -135,10 +135,12 @@ fn service_scripts_have_valid_shell_syntax() {
     let layout = InstallPaths::default();
     for init in [InitSystem::Systemd, InitSystem::OpenRc, InitSystem::Runit, InitSystem::Other] {
         let service = service(init, &layout);
-        let Service { files, prepare, start, help, why, stop, revive, remove } = service;
+        let Service { files, prepare, start, while_waiting, diagnose, stop, revive, remove } =
+            service;
         let scripts = files.into_iter().map(|file| file.text);
         let scripts = scripts.filter(|text| text.starts_with("#!"));
-        for script in scripts.chain([prepare, start, help, why, stop, revive, remove]) {
+        for script in scripts.chain([prepare, start, while_waiting, diagnose, stop, revive, remove])
+        {
             let mut shell = std::process::Command::new("sh");
             let outcome = shell.args(["-n", "-c", &script]).output().unwrap();
             assert!(outcome.status.success(), "{script}: {outcome:?}");

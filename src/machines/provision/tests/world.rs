@@ -1,4 +1,4 @@
-//! A folder that acts as a machine, and a fake `raptor`.
+//! A temporary directory that acts as a machine, and a fake `raptor` binary.
 
 use std::fs;
 use std::ops::Deref;
@@ -19,7 +19,7 @@ use crate::provision::{
 use crate::ssh::upload::sha256_of_file;
 use crate::ssh::{Host, InstallPaths, LocalHost};
 
-/// Behaves like raptor's hidden commands and records the calls.
+/// A shell script that imitates the `raptor agent` commands, and records their calls.
 const RAPTOR: &str = r#"#!/bin/sh
 test "$1" = version && exit
 home=$2; world=$home/../../..
@@ -37,33 +37,35 @@ case $4 in
 esac
 "#;
 
-pub(super) struct World {
-    folder: TempDir,
+/// A temporary directory that is provisioned as if it were the root of a machine.
+pub(super) struct FakeMachine {
+    directory: TempDir,
     tools: TempDir,
     reply: String,
     pub(super) host: LocalHost,
 }
 
-impl World {
+impl FakeMachine {
     pub(super) fn new() -> Self {
-        let (folder, tools) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let tools = tempfile::tempdir().unwrap();
         let reply = json!({"node_id": key(0).node_id(), "endpoints": [], "later": 1}).to_string();
         write_script(&tools.path().join("id"), "#!/bin/sh\necho 0\n");
         write_script(&tools.path().join("raptor"), &RAPTOR.replace("REPLY", &reply));
         let path = format!("{}:{}", tools.path().display(), std::env::var("PATH").unwrap());
-        let host = LocalHost::new("here", folder.path()).with_variable("PATH", path);
-        Self { folder, tools, reply, host }
+        let host = LocalHost::new("here", directory.path()).with_variable("PATH", path);
+        Self { directory, tools, reply, host }
     }
 
     pub(super) fn path(&self, path: &str) -> PathBuf {
-        self.folder.path().join(path)
+        self.directory.path().join(path)
     }
 
     pub(super) fn init_reply(&self) -> &str {
         &self.reply
     }
 
-    pub(super) fn order(&self) -> ProvisionSpec {
+    pub(super) fn spec(&self) -> ProvisionSpec {
         let path = self.tools.path().join("raptor");
         let program = RaptorBinary {
             sha256: sha256_of_file(&path).unwrap(),
@@ -72,7 +74,7 @@ impl World {
         };
         let init = json!({"name": "web", "server_type": "it's"}).as_object().unwrap().clone();
         ProvisionSpec {
-            layout: InstallPaths::below(self.folder.path().to_str().unwrap()),
+            layout: InstallPaths::below(self.directory.path().to_str().unwrap()),
             requirements: requirements(),
             is_root: true,
             is_new: false,
@@ -86,13 +88,13 @@ impl World {
         text.lines().map(str::to_owned).collect()
     }
 
-    /// All files in raptor's folders, except its log and the test's own files.
-    pub(super) fn traces(&self) -> Vec<String> {
-        let files = walkdir::WalkDir::new(self.folder.path()).sort_by_file_name().into_iter();
+    /// Returns all files on the fake machine, except the provisioning log and the test's own files.
+    pub(super) fn installed_files(&self) -> Vec<String> {
+        let files = walkdir::WalkDir::new(self.directory.path()).sort_by_file_name().into_iter();
         files
             .flatten()
             .filter(|entry| !entry.file_type().is_dir())
-            .map(|entry| entry.path().strip_prefix(self.folder.path()).unwrap().to_owned())
+            .map(|entry| entry.path().strip_prefix(self.directory.path()).unwrap().to_owned())
             .map(|path| path.display().to_string())
             .filter(|path| {
                 !["calls", "broken", "refuses", "var/log/raptor/provision.log"]
@@ -123,8 +125,8 @@ pub(super) fn step(name: &str, apply: &str) -> StepSpec {
     }
 }
 
-/// The probe's output on a suitable machine.
-pub(super) fn fit_answer() -> String {
+/// Returns the probe's output for a machine that meets the requirements.
+pub(super) fn suitable_probe_output() -> String {
     let clock = Timestamp::from(SystemTime::now()).as_millis() / 1000;
     format!(
         "Welcome to box!\nraptor_probe=1\nhostname=Box.lan\nkernel=Linux\narchitecture={}\n\
@@ -155,7 +157,7 @@ pub(super) struct FinishedRun {
     pub(super) applied: Vec<String>,
 }
 
-/// Provisions a machine as the agent does. The cluster admits it at once.
+/// Provisions a machine as the executor does, with a cluster that admits it at once.
 pub(super) async fn provision(
     host: &dyn Host,
     spec: &ProvisionSpec,

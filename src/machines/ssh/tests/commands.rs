@@ -52,10 +52,10 @@ async fn prewarmed_ssh_sessions_behave_like_new_ones() {
     let words = ["sh", "-c", "read -r x; echo \"$x\""].map(str::to_owned).to_vec();
     let mut stream = host.bridge(words, false).await.unwrap();
     stream.write_all(b"through\n").await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert_eq!(answer, "through\n");
-    // One process is left, and ends with the host.
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert_eq!(response, "through\n");
+    // One spare session is left, which must close together with the host.
     assert_eq!(host.run(parent).await.unwrap().status, 0);
     host.prewarm(2);
     drop(stream);
@@ -125,7 +125,7 @@ async fn timed_out_and_dropped_scripts_are_stopped_on_the_host() {
     };
     eventually("the timed out script ends", ended);
 
-    // On a busy computer it may have been stopped before it started.
+    // On a busy host, the script may have been stopped before it created the file.
     let _never_made = std::fs::remove_file(&pids);
     let dropped = host.script(Script::new("sleeping", text));
     let started = async {

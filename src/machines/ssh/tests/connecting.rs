@@ -11,7 +11,7 @@ use crate::ssh::openssh::OpenSshHost;
 use crate::ssh::target::SshTarget;
 use crate::ssh::testing::{Sshd, eventually, free_port, make_key};
 
-async fn refused(target: SshTarget) -> HostError {
+async fn connect_error(target: SshTarget) -> HostError {
     match OpenSshHost::connect(target).await {
         Ok(_) => panic!("the connection succeeded"),
         Err(error) => error,
@@ -41,11 +41,12 @@ async fn host_key_is_recorded_under_its_alias() {
 #[tokio::test]
 #[ignore = "needs sshd: run by ./runtests.sh"]
 async fn changed_host_key_is_rejected_with_file_and_line() {
-    let (sshd, other) = (Sshd::start(), Sshd::start());
+    let sshd = Sshd::start();
+    let other = Sshd::start();
     let known = KnownHosts::new(sshd.path("known_hosts"));
     known.set("elsewhere", &[other.host_key()]).unwrap();
     known.set(&sshd.key_name(), &[other.host_key()]).unwrap();
-    let error = refused(sshd.target()).await;
+    let error = connect_error(sshd.target()).await;
     assert_eq!(error.to_string(), "box: connecting failed");
     let path = sshd.path("known_hosts");
     assert_eq!(
@@ -59,12 +60,13 @@ async fn changed_host_key_is_rejected_with_file_and_line() {
 #[tokio::test]
 #[ignore = "needs sshd: run by ./runtests.sh"]
 async fn only_given_host_keys_are_accepted() {
-    let (sshd, other) = (Sshd::start(), Sshd::start());
+    let sshd = Sshd::start();
+    let other = Sshd::start();
     let mut target = sshd.target();
     target.host_keys = vec![sshd.host_key()];
     OpenSshHost::connect(target.clone()).await.unwrap();
     target.host_keys = vec![other.host_key()];
-    assert!(matches!(refused(target).await.cause, SshCause::HostKeyNotRecorded));
+    assert!(matches!(connect_error(target).await.cause, SshCause::HostKeyNotRecorded));
 }
 
 #[tokio::test]
@@ -74,7 +76,7 @@ async fn refused_login_lists_the_accepted_login_methods() {
     make_key(&sshd.path("stranger"));
     let mut target = sshd.target();
     target.identity_file = Some(sshd.path("stranger"));
-    let error = refused(target).await;
+    let error = connect_error(target).await;
     assert_eq!(error.cause.to_string(), "the login was refused; the host accepts: publickey");
     assert!(error.hint().contains("authorized_keys"));
 }
@@ -99,10 +101,10 @@ async fn refused_connection_and_unknown_host_have_separate_errors() {
     let sshd = Sshd::start();
     let mut target = sshd.target();
     target.destination.port = Some(free_port());
-    let error = refused(target.clone()).await;
+    let error = connect_error(target.clone()).await;
     assert!(matches!(error.cause, SshCause::Refused { .. }), "{:?}", error.cause);
     target.destination.host = "no-such-host.invalid".to_owned();
-    let error = refused(target).await;
+    let error = connect_error(target).await;
     assert_eq!(error.cause.to_string(), "cannot resolve the host name no-such-host.invalid");
 }
 
@@ -112,16 +114,18 @@ async fn invalid_ssh_option_is_reported_as_a_client_error() {
     let sshd = Sshd::start();
     let mut target = sshd.target();
     target.options = vec!["Nonsense=1".to_owned()];
-    assert!(matches!(refused(target).await.cause, SshCause::Client { .. }));
+    assert!(matches!(connect_error(target).await.cause, SshCause::Client { .. }));
 }
 
 #[tokio::test]
 #[ignore = "needs sshd: run by ./runtests.sh"]
 async fn host_behind_a_jump_host_is_reached_and_has_its_own_errors() {
-    let (hop, behind) = (Sshd::start(), Sshd::start());
+    let hop = Sshd::start();
+    let behind = Sshd::start();
     let mut target = behind.target();
     std::fs::copy(hop.path("client"), behind.path("hop")).unwrap();
-    let (key, known) = (hop.path("client"), behind.path("known_to_hop"));
+    let key = hop.path("client");
+    let known = behind.path("known_to_hop");
     let configuration =
         format!("IdentityFile {}\nUserKnownHostsFile {}\n", key.display(), known.display());
     std::fs::write(behind.path("ssh_config"), configuration).unwrap();
@@ -134,11 +138,11 @@ async fn host_behind_a_jump_host_is_reached_and_has_its_own_errors() {
 
     let mut beyond = target.clone();
     beyond.destination.port = Some(free_port());
-    let error = refused(beyond).await;
+    let error = connect_error(beyond).await;
     assert!(matches!(error.cause, SshCause::Refused { .. }), "{:?}", error.cause);
 
     target.via[0].port = Some(free_port());
-    let error = refused(target).await;
+    let error = connect_error(target).await;
     let SshCause::JumpHost { jump, cause } = &error.cause else { panic!("{:?}", error.cause) };
     assert!(jump.contains("127.0.0.1") && matches!(**cause, SshCause::Refused { .. }));
 }
@@ -146,11 +150,13 @@ async fn host_behind_a_jump_host_is_reached_and_has_its_own_errors() {
 #[tokio::test]
 #[ignore = "needs sshd: run by ./runtests.sh"]
 async fn new_host_key_of_a_jump_host_in_ssh_config_is_recorded() {
-    let (hop, behind) = (Sshd::start(), Sshd::start());
+    let hop = Sshd::start();
+    let behind = Sshd::start();
     let mut target = behind.target();
     let port = target.destination.port.take().unwrap();
     target.destination.host = "behind".to_owned();
-    let (key, known) = (hop.path("client"), behind.path("known_to_hop"));
+    let key = hop.path("client");
+    let known = behind.path("known_to_hop");
     let configuration = format!(
         "IdentityFile {}\nUserKnownHostsFile {}\nHost behind\n  HostName 127.0.0.1\n  Port {port}\n  \
          ProxyJump {}\n",
@@ -195,17 +201,18 @@ async fn lost_ssh_connection_is_reported_at_once() {
     assert!(matches!(error.cause, SshCause::Disconnected { .. }), "{:?}", error.cause);
 }
 
-/// The next test runs this in another process, with the server's folder in the environment.
+/// Connects and then blocks. The next test runs this in another process, and passes the server's address and
+/// directory in the environment.
 #[tokio::test]
 #[ignore = "a part of killed_raptor_process_leaves_no_ssh_process_behind"]
 async fn connect_and_wait() {
     // When all ignored tests run, it has nothing to connect to and nothing to test.
     let Ok(target) = std::env::var("RAPTOR_TEST_TARGET") else { return };
-    let (destination, folder) = serde_json::from_str::<(String, String)>(&target).unwrap();
-    let folder = std::path::PathBuf::from(folder);
-    let mut target = SshTarget::new(destination.parse().unwrap(), folder.join("known_hosts"));
-    target.config_file = Some(folder.join("ssh_config"));
-    target.identity_file = Some(folder.join("client"));
+    let (destination, directory) = serde_json::from_str::<(String, String)>(&target).unwrap();
+    let directory = std::path::PathBuf::from(directory);
+    let mut target = SshTarget::new(destination.parse().unwrap(), directory.join("known_hosts"));
+    target.config_file = Some(directory.join("ssh_config"));
+    target.identity_file = Some(directory.join("client"));
     let _host = OpenSshHost::connect(target).await.unwrap();
     println!("connected");
     std::io::stdin().read_to_end(&mut Vec::new()).unwrap();

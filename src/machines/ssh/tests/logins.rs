@@ -12,13 +12,13 @@ use crate::ssh::host::{Command, FileContent, Host, Script, Upload};
 use crate::ssh::openssh::OpenSshHost;
 use crate::ssh::testing::{Sshd, eventually};
 
-async fn refused(sshd: &Sshd) -> HostError {
+async fn command_error(sshd: &Sshd) -> HostError {
     let host = OpenSshHost::connect(sshd.target()).await.unwrap();
     host.run(Command::new(["true"])).await.unwrap_err()
 }
 
 /// Runs every kind of operation and checks that only the command's own output comes back.
-async fn all_works(sshd: &Sshd) {
+async fn assert_all_operations_work(sshd: &Sshd) {
     let host = OpenSshHost::connect(sshd.target()).await.unwrap();
     host.prewarm(1);
     let output =
@@ -59,21 +59,24 @@ async fn shell_startup_files_that_read_or_write_do_not_break_commands() {
         // Starts a shell that reads commands from standard input.
         "exec bash",
     ] {
-        all_works(&Sshd::greeting(text)).await;
+        assert_all_operations_work(&Sshd::with_startup_script(text)).await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs sshd: run by ./runtests.sh"]
 async fn login_that_cannot_run_commands_reports_the_output_of_the_host() {
-    let error = refused(&Sshd::greeting("echo 'go away' >&2; exit 4")).await;
+    let error = command_error(&Sshd::with_startup_script("echo 'go away' >&2; exit 4")).await;
     let expected = "the login cannot run commands: it ended with status 4, and said: go away";
     assert_eq!(error.cause.to_string(), expected);
     assert!(error.hint().contains(".bashrc"), "{}", error.hint());
-    let error = refused(&Sshd::greeting("[ -t 0 ] || exit 0")).await;
+    let error = command_error(&Sshd::with_startup_script("[ -t 0 ] || exit 0")).await;
     assert!(matches!(error.cause, SshCause::NoShell { status: 0, .. }), "{:?}", error.cause);
     let expired = "echo 'WARNING: Your password has expired.' >&2; exit 1";
-    assert!(matches!(refused(&Sshd::greeting(expired)).await.cause, SshCause::PasswordExpired));
+    assert!(matches!(
+        command_error(&Sshd::with_startup_script(expired)).await.cause,
+        SshCause::PasswordExpired
+    ));
 }
 
 #[tokio::test]
@@ -94,12 +97,12 @@ async fn ssh_bridge_reports_why_its_program_did_not_run() {
 #[ignore = "needs sshd: run by ./runtests.sh"]
 async fn host_with_one_session_per_connection_runs_parallel_commands() {
     let sshd = Sshd::start_with("MaxSessions 1\n");
-    all_works(&sshd).await;
+    assert_all_operations_work(&sshd).await;
     let host = OpenSshHost::connect(sshd.target()).await.unwrap();
     let runs = (0..5).map(|_| host.run(Command::new(["sleep", "0.1"])));
     assert!(join_all(runs).await.iter().all(Result::is_ok));
     let none = Sshd::start_with("MaxSessions 0\n");
-    assert!(matches!(refused(&none).await.cause, SshCause::SessionRefused));
+    assert!(matches!(command_error(&none).await.cause, SshCause::SessionRefused));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

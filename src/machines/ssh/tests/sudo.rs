@@ -12,8 +12,8 @@ use crate::ssh::error::SshCause;
 use crate::ssh::host::{Command, FileContent, Host, SudoPassword, Upload};
 use crate::ssh::local::LocalHost;
 
-/// Behaves like sudo: `-n` fails when a password is needed, and `-S` reads one line byte by byte. It records
-/// every command line.
+/// A script that imitates sudo: `-n` fails if a password is needed, and `-S` reads one line byte by byte. It
+/// records every command line.
 const SUDO: &str = r#"#!/bin/bash
 echo "$@" >>"$FOLDER/calls"
 quiet=; stdin=
@@ -29,26 +29,27 @@ test "$typed" = "$(cat "$FOLDER/needs")" || { echo "Sorry, try again." >&2; exit
 exec env AS_ROOT=1 "$@"
 "#;
 
-fn tool(folder: &Path, name: &str, text: &str) {
-    write_script(&folder.join(name), text);
+fn tool(directory: &Path, name: &str, text: &str) {
+    write_script(&directory.join(name), text);
 }
 
+/// Returns a host whose sudo requires the password `needs`, and to which raptor sends the password `given`.
 fn host(needs: Option<&str>, given: Option<&str>) -> (TempDir, LocalHost) {
-    let folder = tempfile::tempdir().unwrap();
-    tool(folder.path(), "id", "#!/bin/sh\necho 1000\n");
-    tool(folder.path(), "sudo", SUDO);
+    let directory = tempfile::tempdir().unwrap();
+    tool(directory.path(), "id", "#!/bin/sh\necho 1000\n");
+    tool(directory.path(), "sudo", SUDO);
     if let Some(password) = needs {
-        fs::write(folder.path().join("needs"), password).unwrap();
+        fs::write(directory.path().join("needs"), password).unwrap();
     }
-    let path = format!("{}:{}", folder.path().display(), std::env::var("PATH").unwrap());
-    let mut host = LocalHost::new("here", folder.path())
+    let path = format!("{}:{}", directory.path().display(), std::env::var("PATH").unwrap());
+    let mut host = LocalHost::new("here", directory.path())
         .with_variable("PATH", path)
-        .with_variable("FOLDER", folder.path().display().to_string());
+        .with_variable("FOLDER", directory.path().display().to_string());
     if let Some(password) = given {
         let password = SudoPassword::new(Zeroizing::new(password.to_owned())).unwrap();
         host = host.with_sudo(SudoAuth::with_password(password));
     }
-    (folder, host)
+    (directory, host)
 }
 
 fn who() -> Command {
@@ -61,7 +62,7 @@ fn who() -> Command {
 #[tokio::test]
 async fn sudo_runs_commands_as_root_without_a_password() {
     for given in [None, Some("never asked for")] {
-        let (_folder, host) = host(None, given);
+        let (_directory, host) = host(None, given);
         let output = host.run(who()).await.unwrap();
         assert_eq!(String::from_utf8_lossy(&output.stdout), "root=1\ninput\n");
         let mut command = who();
@@ -72,32 +73,32 @@ async fn sudo_runs_commands_as_root_without_a_password() {
 
 #[tokio::test]
 async fn sudo_that_asks_for_a_terminal_gets_one() {
-    let (folder, host) = host(None, None);
-    fs::write(folder.path().join("terminal"), "").unwrap();
+    let (directory, host) = host(None, None);
+    fs::write(directory.path().join("terminal"), "").unwrap();
     let output = host.run(who()).await.unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stdout), "root=1\ninput\n");
 }
 
 #[tokio::test]
 async fn sudo_is_called_once_per_command() {
-    let (folder, host) = host(None, None);
+    let (directory, host) = host(None, None);
     host.run(who()).await.unwrap();
-    let calls = fs::read_to_string(folder.path().join("calls")).unwrap();
+    let calls = fs::read_to_string(directory.path().join("calls")).unwrap();
     assert_eq!(calls.lines().count(), 1, "{calls}");
 }
 
 #[tokio::test]
 async fn sudo_password_is_used_without_being_exposed() {
     let password = r"it's a \n secret";
-    let (folder, host) = host(Some(password), Some(password));
+    let (directory, host) = host(Some(password), Some(password));
     let output = host.run(who()).await.unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stdout), "root=1\ninput\n");
     assert_eq!(output.stderr, b"");
-    let calls = fs::read_to_string(folder.path().join("calls")).unwrap();
+    let calls = fs::read_to_string(directory.path().join("calls")).unwrap();
     assert!(!calls.contains("secret"), "{calls}");
     assert!(!format!("{host:?}").contains("secret"));
 
-    let destination = folder.path().join("deep/file");
+    let destination = directory.path().join("deep/file");
     let upload = Upload {
         source: FileContent::Bytes(b"bytes\n"[..].into()),
         destination: destination.display().to_string(),
@@ -113,16 +114,16 @@ async fn sudo_password_is_used_without_being_exposed() {
 
 #[tokio::test]
 async fn missing_and_wrong_sudo_passwords_have_separate_errors() {
-    let (_folder, needing) = host(Some("right"), None);
+    let (_directory, needing) = host(Some("right"), None);
     let error = needing.run(who()).await.unwrap_err();
     assert_eq!(error.cause.to_string(), "sudo needs a password (sudo: a password is required)");
     assert!(error.hint().contains("--ask-sudo-pass"));
 
-    let (folder, refusing) = host(Some("right"), Some("wrong"));
+    let (directory, refusing) = host(Some("right"), Some("wrong"));
     let error = refusing.run(who()).await.unwrap_err();
     assert!(matches!(error.cause, SshCause::SudoRefused), "{:?}", error.cause);
     // Only one try: a second one would have read the program as the next password.
-    let calls = fs::read_to_string(folder.path().join("calls")).unwrap();
+    let calls = fs::read_to_string(directory.path().join("calls")).unwrap();
     assert_eq!(calls.lines().filter(|line| line.contains("-S")).count(), 1);
 }
 

@@ -28,8 +28,8 @@ fn upload(bytes: &[u8], destination: &Path) -> Upload {
     }
 }
 
-fn names_in(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).unwrap().flatten();
+fn names_in(directory: &Path) -> Vec<String> {
+    let entries = fs::read_dir(directory).unwrap().flatten();
     entries.map(|entry| entry.file_name().into_string().unwrap()).collect()
 }
 
@@ -59,42 +59,42 @@ async fn file_is_uploaded_completely_and_only_once() {
 
 #[tokio::test]
 async fn upload_with_a_wrong_checksum_keeps_the_old_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let host = LocalHost::new("here", folder.path());
-    let destination = folder.path().join("file");
+    let directory = tempfile::tempdir().unwrap();
+    let host = LocalHost::new("here", directory.path());
+    let destination = directory.path().join("file");
     fs::write(&destination, "old").unwrap();
     let mut wrong = upload(b"new", &destination);
     wrong.sha256 = Some("0".repeat(64));
     let error = host.upload(wrong).await.unwrap_err();
     assert!(matches!(error.cause, SshCause::Damaged { .. }), "{:?}", error.cause);
     assert_eq!(fs::read(&destination).unwrap(), b"old");
-    assert_eq!(names_in(folder.path()), ["file"]);
+    assert_eq!(names_in(directory.path()), ["file"]);
 }
 
 #[tokio::test]
 async fn upload_to_a_full_disk_fails_and_leaves_no_file() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let tools = tempfile::tempdir().unwrap();
     // Replaces `head` on the host to imitate a full disk.
     let head =
         "#!/bin/sh\necho half\necho 'head: write error: No space left on device' >&2\nexit 1\n";
     write_script(&tools.path().join("head"), head);
     let path = format!("{}:{}", tools.path().display(), std::env::var("PATH").unwrap());
-    let host = LocalHost::new("here", folder.path()).with_variable("PATH", path);
-    let destination = folder.path().join("file");
+    let host = LocalHost::new("here", directory.path()).with_variable("PATH", path);
+    let destination = directory.path().join("file");
     let error = host.upload(upload(&vec![7; 1_000_000], &destination)).await.unwrap_err();
     let shown = destination.display();
     assert_eq!(error.to_string(), format!("here: copying to {shown} failed"));
     assert_eq!(error.cause.to_string(), format!("the disk is full: cannot write {shown}"));
-    assert_eq!(names_in(folder.path()), Vec::<String>::new());
+    assert_eq!(names_in(directory.path()), Vec::<String>::new());
 }
 
 #[tokio::test]
 async fn upload_fails_when_its_folder_cannot_be_created() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("file"), "").unwrap();
-    let host = LocalHost::new("here", folder.path());
-    let error = host.upload(upload(b"x", &folder.path().join("file/below"))).await.unwrap_err();
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("file"), "").unwrap();
+    let host = LocalHost::new("here", directory.path());
+    let error = host.upload(upload(b"x", &directory.path().join("file/below"))).await.unwrap_err();
     assert!(matches!(error.cause, SshCause::NotWritable { .. }), "{:?}", error.cause);
     let error = host.upload(upload(b"x", Path::new("relative"))).await.unwrap_err();
     assert!(matches!(error.cause, SshCause::Invalid { .. }));
