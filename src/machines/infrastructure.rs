@@ -1,4 +1,4 @@
-//! How the executor reaches the world in which machines are created: the drivers, and the agents of local machines.
+//! Abstracts how the executor opens drivers and starts the agents of local machines.
 //!
 //! [`RealInfrastructure`] is the only implementation in the binary. The simulation in `tests/sim` has a fake cloud.
 

@@ -154,7 +154,7 @@ pub struct StepSpec {
     pub files: Vec<FileSpec>,
     /// The script that performs the step.
     pub apply: Option<String>,
-    /// The script that undoes the step if a later one fails.
+    /// The script that undoes the step if provisioning is rolled back.
     pub undo: Option<String>,
     /// How long each script of the step may run.
     pub timeout: Duration,

@@ -31,7 +31,7 @@ use crate::recovery_key;
 
 /// The result of adding a batch of machines with [`MachineExecutor::build`].
 pub struct BatchReport {
-    /// One outcome per job, in the order of the jobs.
+    /// The outcome of each job, in the order of the jobs.
     pub outcomes: Vec<MachineOutcome>,
     /// The cluster's genesis. `None` if the cluster was unreachable, or if an agent performed the batch.
     pub genesis: Option<Genesis>,
@@ -463,7 +463,7 @@ impl BootstrapGate {
 pub(super) struct InFlight(Arc<AtomicUsize>);
 
 impl InFlight {
-    /// Counts one machine until the returned guard is dropped.
+    /// Counts one machine as in progress until the returned guard is dropped.
     pub(super) fn enter(&self) -> InFlightGuard {
         self.0.fetch_add(1, Ordering::Relaxed);
         InFlightGuard { in_flight: self.clone(), permit: None }
@@ -677,7 +677,7 @@ pub struct MachineOutcome {
     pub access: Option<MachineAccess>,
     /// The result in a word or two, such as `joined`, `repaired` or `destroyed`.
     pub summary: String,
-    /// Warnings about a machine that succeeded.
+    /// Warnings for the user that did not make the work on the machine fail.
     pub notes: Vec<String>,
     /// Why the work failed, or `None` if it succeeded.
     pub failure: Option<MachineFailure>,

@@ -68,7 +68,7 @@ pub(super) struct RollbackState {
     pub(super) membership: Option<Membership>,
     /// The lock that is held while a blocking thread writes to the machine's home directory.
     pub(super) home_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Warnings about a machine that succeeded.
+    /// Warnings for the user that did not make the work on the machine fail.
     pub(super) notes: Vec<String>,
     /// A summary of the changes to a machine that was already a member. `None` for a new member.
     pub(super) repair_summary: Option<String>,

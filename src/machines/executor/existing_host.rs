@@ -110,7 +110,7 @@ impl BatchContext {
         let was_member = state.membership.as_ref().is_some_and(|membership| membership.was_member);
         state.repair_summary = if was_member { Some(provisioned.changes) } else { None };
         state.name.get_or_insert(provisioned.name);
-        // Drivers already wait for the boot of machines that they create.
+        // The warnings are reported only for machines that the user has added.
         if job.origin != MachineSource::Created {
             let renamed = state.membership.as_ref().and_then(|membership| membership.note.clone());
             let advice = newcomer.relay().advice();

@@ -140,7 +140,7 @@ impl AgentSetup<'_> {
 
         builder.add("title 'starting the agent'");
         for file in &self.service.files {
-            // Without cron, nobody would read its file.
+            // Skip the cron entry on a machine without a cron directory, where nothing would read it.
             if file.path.contains("/cron.d/") {
                 builder.add("if [ -d \"$root/etc/cron.d\" ]; then");
                 builder.write_file(&file.path, file.mode, &file.text);
@@ -388,7 +388,7 @@ pub(crate) fn rollback_actions(
     actions
 }
 
-/// Prefix of the lines in the output of [`uninstall_script`] that name what could not be removed.
+/// The prefix of the lines in the output of [`uninstall_script`] that name what could not be removed.
 const LEFT_PREFIX: &str = "@raptor left ";
 
 /// The prefix of the lines in the output of [`uninstall_script`] that name what was kept on purpose.
@@ -416,24 +416,24 @@ const AGENT_SSH_ENTRIES: [&str; 3] = ["known_hosts", "known_hosts.lock", "ssh"];
 
 /// Returns all paths that raptor may create on a machine. The `raptor` command is left out, because it belongs
 /// to the installation only if it links to the installed binary.
-pub(crate) fn installed_paths(layout: &InstallPaths) -> Vec<String> {
-    let mut installed_paths = all_service_files(layout);
+pub fn traces(layout: &InstallPaths) -> Vec<String> {
+    let mut traces = all_service_files(layout);
     let library = format!("{}/", layout.library());
-    installed_paths.retain(|path| !path.starts_with(&library));
-    installed_paths.extend([layout.library(), log_directory(layout), layout.path(JOURNAL_LIMIT)]);
-    installed_paths.extend([layout.path("/run/raptor"), layout.agent_access_rules()]);
-    installed_paths.extend(HOME_ENTRIES.map(|name| format!("{}/{name}", layout.home())));
-    installed_paths
+    traces.retain(|path| !path.starts_with(&library));
+    traces.extend([layout.library(), log_directory(layout), layout.path(JOURNAL_LIMIT)]);
+    traces.extend([layout.path("/run/raptor"), layout.agent_access_rules()]);
+    traces.extend(HOME_ENTRIES.map(|name| format!("{}/{name}", layout.home())));
+    traces
 }
 
 /// Returns a script that stops the agent and removes raptor. It continues after errors, and
 /// [`UninstallReport::parse`] reads its output.
 ///
-/// The script removes [`installed_paths`], the `redundant` snapshot repositories, the `raptor` command if it links to
+/// The script removes [`traces`], the `redundant` snapshot repositories, the `raptor` command if it links to
 /// the installed binary, and the home directory if that is then empty.
-pub(crate) fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<StoreId>) -> String {
+pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<StoreId>) -> String {
     let home = quote(&layout.home());
-    let mut all: Vec<String> = installed_paths(layout).iter().map(|path| quote(path)).collect();
+    let mut all: Vec<String> = traces(layout).iter().map(|path| quote(path)).collect();
     all.extend(
         redundant.iter().map(|store| quote(&format!("{}/snapshots/{store}", layout.home()))),
     );
@@ -557,7 +557,7 @@ mod tests {
 
     fn installed(root: &Path) -> InstallPaths {
         let layout = InstallPaths::below(root.display().to_string());
-        for path in installed_paths(&layout) {
+        for path in traces(&layout) {
             write(if path.contains(".lock") || path.contains("/etc/") {
                 path
             } else {

@@ -52,7 +52,7 @@ const STDERR_BYTES_MAX: usize = 16 * 1024;
 /// commands.
 pub struct OpenSshHost {
     target: SshTarget,
-    /// The target's destination as text.
+    /// The destination as `[USER@]HOST[:PORT]`, under which its sudo password is kept.
     login: String,
     connection: Connection,
 }

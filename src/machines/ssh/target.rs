@@ -11,7 +11,8 @@ use crate::ssh::keys::SecretFile;
 use crate::ssh::shell::quote_all;
 use crate::ssh::sudo::SudoAuth;
 
-/// The default of `ssh.connect_timeout_ms`. A name server that does not respond delays a login by about 20 s.
+/// The default of the setting `ssh.connect_timeout_ms`. It allows for an unresponsive name server, which delays a
+/// login by about 20 s.
 pub(crate) const LOGIN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 
 /// The minimum timeout for a host that sends nothing. Such a host is probably switched off, so it normally gets
