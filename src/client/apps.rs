@@ -1,7 +1,7 @@
-//! Apps: what `deploy`, `run`, `service` and `drain` have in common.
+//! Operations on apps, and the lookups that `deploy`, `run`, `service` and `drain` share.
 //!
-//! A service is named `APP/SERVICE` on the command line, or by one of both if that is unique. A service of
-//! the current folder's app goes before all others.
+//! On the command line, a service is named `APP/SERVICE`, or by either part alone if that is unambiguous. A service
+//! of the app in the current directory takes precedence over all others.
 
 mod app_secrets;
 pub mod change;
@@ -36,14 +36,14 @@ use serde_json::Value;
 use crate::connect::agent::Connection;
 use crate::error::CommandError;
 
-/// Refuses to go on if a newer version has written an app that `is_meant`: this one would take the secrets
-/// and volumes of revisions that it cannot read for unused.
+/// Fails if an app whose name passes `is_selected` was written by a newer version of raptor. This version would
+/// mistake the secrets and volumes of the revisions that it cannot read for unused ones.
 pub(crate) fn check_readable(
     document: &Value,
-    is_meant: impl Fn(&str) -> bool,
+    is_selected: impl Fn(&str) -> bool,
 ) -> Result<(), CommandError> {
     let mut apps =
-        raptor_api::deploy::records(document).into_iter().filter(|(name, _)| is_meant(name));
+        raptor_api::deploy::records(document).into_iter().filter(|(name, _)| is_selected(name));
     match apps.find(|(_, app)| {
         app.unreadable.is_some() || app.all_specs().count() < app.intent.revisions.len()
     }) {
@@ -55,8 +55,12 @@ pub(crate) fn check_readable(
     }
 }
 
-/// All apps with their services and tasks. Published ports have the address at which this computer reaches
+/// Returns all apps with their services and tasks. Published ports show the address at which this host reaches
 /// them.
+///
+/// # Errors
+///
+/// Fails if the agent is unreachable or cannot report the apps.
 pub async fn list_apps(connection: &Connection) -> Result<Vec<AppStatus>, CommandError> {
     let mut apps = connection.client.apps().await?;
     for app in &mut apps {
@@ -65,6 +69,11 @@ pub async fn list_apps(connection: &Connection) -> Result<Vec<AppStatus>, Comman
     Ok(apps)
 }
 
+/// Checks that `apps` contains an app called `name`.
+///
+/// # Errors
+///
+/// Fails with an "unknown app" error if it does not.
 pub fn check_app(apps: &[AppStatus], name: &str) -> Result<(), CommandError> {
     if apps.iter().any(|app| app.app == name) {
         return Ok(());
@@ -73,7 +82,7 @@ pub fn check_app(apps: &[AppStatus], name: &str) -> Result<(), CommandError> {
     Err(CommandError::unknown("app", name, known, "`raptor services` lists all apps"))
 }
 
-/// Keeps a command from taking unknown tasks for missing tasks.
+/// Checks that the tasks of `app` are known, so that a command does not mistake unknown tasks for missing tasks.
 ///
 /// # Errors
 ///
@@ -88,13 +97,15 @@ pub fn check_tasks_known(app: &AppStatus) -> Result<(), CommandError> {
         .with_hint("try again, or run `raptor doctor` to check the members"))
 }
 
-/// The selector for the app of the current folder. No app has this name.
+/// The selector for the app in the current directory. It is not a valid app name.
 pub const CURRENT_APP: &str = ".";
 
-/// An app or one of its services, as the user wrote it.
+/// A command-line argument that names an app or one of its services: `APP`, `SERVICE` or `APP/SERVICE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceSelector {
+    /// The part before the slash, or the whole argument. Without a slash, it may name an app or a service.
     first: String,
+    /// The part after the slash, if there is one.
     service: Option<String>,
 }
 
@@ -114,7 +125,8 @@ impl FromStr for ServiceSelector {
 }
 
 impl ServiceSelector {
-    /// The service that is meant if `app` has it.
+    /// Returns the name of the service that this selector would name in `app`, without checking that it exists.
+    /// Returns `None` if the selector names a service of another app.
     pub fn service_of(&self, app: &str) -> Option<String> {
         match &self.service {
             Some(service) => (self.first == app).then(|| service.clone()),
@@ -122,26 +134,33 @@ impl ServiceSelector {
         }
     }
 
-    /// The app, and the service if one is meant.
+    /// Looks up the selected app in `apps`. The service is `None` if the selector names a whole app.
+    ///
+    /// # Errors
+    ///
+    /// Fails if nothing matches, if several apps have a service of that name, or if the selector is `.` and the
+    /// current directory has no deployed app.
     pub fn find<'a>(
         &self,
         apps: &'a [AppStatus],
     ) -> Result<(&'a AppStatus, Option<&'a ServiceReport>), CommandError> {
-        let current = self.service.is_none().then(current::current_app).flatten();
-        let here = apps.iter().find(|app| Some(&app.app) == current.as_ref());
+let current = if self.service.is_none() { current::current_app() } else { None };
+let current_status = apps.iter().find(|app| Some(&app.app) == current.as_ref());
         if self.first == CURRENT_APP {
             let error = CommandError::usage("name an app: there is no Compose file in this folder");
             let name =
                 current.ok_or_else(|| error.with_hint("`raptor services` lists all apps"))?;
             let error =
                 CommandError::user(format!("{name}, the app of this folder, is not deployed"));
-            return Ok((here.ok_or_else(|| error.with_hint("`raptor deploy` starts it"))?, None));
+            return Ok((current_status.ok_or_else(|| error.with_hint("`raptor deploy` starts it"))?, None));
         }
-        if let Some(app) = here
-            && let Some(service) = app.services.iter().find(|it| it.service == self.first)
+
+        if let Some(app) = current_status
+            && let Some(service) = app.services.iter().find(|service| service.service == self.first)
         {
             return Ok((app, Some(service)));
         }
+
         if let Some(app) = apps.iter().find(|app| app.app == self.first) {
             let Some(name) = &self.service else { return Ok((app, None)) };
             let service = app.services.iter().find(|service| service.service == *name);
@@ -150,17 +169,18 @@ impl ServiceSelector {
             let unknown = || CommandError::unknown("service", name, known, hint);
             return service.map(|service| (app, Some(service))).ok_or_else(unknown);
         }
+
         let services =
             apps.iter().flat_map(|app| app.services.iter().map(move |service| (app, service)));
         let mut found = services.filter(|(_, service)| service.service == self.first);
         match (found.next(), found.next()) {
             (Some((app, service)), None) if self.service.is_none() => Ok((app, Some(service))),
-            (Some((one, _)), Some((other, _))) if self.service.is_none() => {
+            (Some((first, _)), Some((other, _))) if self.service.is_none() => {
                 let error =
                     CommandError::user(format!("several apps have a service {:?}", self.first));
                 Err(error.with_hint(format!(
                     "write {}/{name} or {}/{name}",
-                    one.app,
+                    first.app,
                     other.app,
                     name = self.first
                 )))
@@ -173,7 +193,11 @@ impl ServiceSelector {
         }
     }
 
-    /// The same, if a service is needed: the only one of an app is meant by the app's name.
+    /// Looks up the selected service in `apps`. The name of an app selects its only service.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::find`], or if the selector names an app that has several services.
     pub fn find_service<'a>(
         &self,
         apps: &'a [AppStatus],

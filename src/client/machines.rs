@@ -1,6 +1,7 @@
-//! What the commands about machines share: the executor of their plans, and the report of each machine.
+//! Operations on machines. This file has what they share: the executor of their plans, and the report for each
+//! machine.
 
-pub mod addition;
+pub(crate) mod addition;
 pub mod clean;
 pub mod cluster_snapshot;
 pub mod compute_types;
@@ -14,9 +15,9 @@ pub mod expiry;
 pub mod first_remote;
 pub mod inventory;
 pub mod join;
-pub mod keep;
+mod keep;
 pub mod machine_shell;
-pub mod needs;
+pub(crate) mod needs;
 pub mod plugins;
 pub mod pool;
 pub mod protection;
@@ -48,9 +49,11 @@ use crate::journal::{self, AuditEvent};
 use crate::machines::cluster_snapshot::ClusterSnapshot;
 use crate::session::Session;
 
+/// A planned change of machines, which produces a result for each machine when it is performed.
 pub type MachineChange<'a> = PlannedChange<'a, Plan, RunReport>;
 
-/// A change of machines. `perform` gets the plan that `--dry-run` prints.
+/// Wraps `plan` in a change that calls `perform` with the same plan that `--dry-run` prints. An empty plan is not
+/// performed.
 pub fn change<'a>(
     session: &'a Session,
     plan: Plan,
@@ -65,7 +68,7 @@ pub fn change<'a>(
     })
 }
 
-/// Records a plan before it runs, so that a command that is killed leaves a trace.
+/// Records `plan` in the journal before it runs, so that a killed command leaves a trace.
 async fn record_start(session: &Session, client: Option<&ApiClient>, command: &str, plan: &Plan) {
     let Some(client) = client else { return };
     let steps: Vec<String> = plan.steps.iter().map(|step| step.action.to_string()).collect();
@@ -73,17 +76,27 @@ async fn record_start(session: &Session, client: Option<&ApiClient>, command: &s
     journal::record(session, client, vec![AuditEvent::new(EventKind::Machine, "", &text)]).await;
 }
 
-/// Records for each machine what was done. `verbs` are for one that raptor creates, and for an existing one.
+/// The past-tense verbs with which the journal describes what a command did to a machine.
+#[derive(Clone, Copy)]
+struct OutcomeVerbs {
+/// The verb for a machine that raptor has created.
+spawned: &'static str,
+/// The verb for a machine that existed before raptor added it.
+adopted: &'static str,
+}
+
+/// Records one journal event for each of `outcomes`. Does nothing without a `client`.
 async fn record_outcomes(
-    session: &Session,
-    client: Option<&ApiClient>,
-    verbs: [&str; 2],
-    outcomes: &[MachineOutcome],
+session: &Session,
+client: Option<&ApiClient>,
+verbs: OutcomeVerbs,
+outcomes: &[MachineOutcome],
 ) {
     let Some(client) = client else { return };
     let event = |MachineOutcome { machine, is_adopted, failure, .. }: &MachineOutcome| {
-        let text = format!("{} {machine}", verbs[usize::from(*is_adopted)]);
-        // Only the step: the output of a module may contain a secret.
+let verb = if *is_adopted { verbs.adopted } else { verbs.spawned };
+let text = format!("{verb} {machine}");
+        // Record only the name of the step, because the output of a module may contain a secret.
         let step = failure.as_ref().map(|failure| executor::failed_step(&failure.error));
         AuditEvent::new(EventKind::Machine, machine, &text).with_error(step.as_deref())
     };
@@ -93,10 +106,11 @@ async fn record_outcomes(
 /// A plan that is only a list of sentences.
 #[derive(Debug, Serialize)]
 pub struct TextPlan {
+    /// One sentence for each step, in order.
     pub steps: Vec<String>,
 }
 
-/// The settings of a command that has no options for them.
+/// Returns the default executor settings, which a command may override with its options.
 pub fn settings(session: &Session, known: &ClusterSnapshot) -> ExecutorSettings {
     ExecutorSettings {
         concurrent: usize::from(known.config.spawn.concurrent),
@@ -108,6 +122,11 @@ pub fn settings(session: &Session, known: &ClusterSnapshot) -> ExecutorSettings 
     }
 }
 
+/// Creates the executor that performs machine plans for the cluster in `known`.
+///
+/// # Errors
+///
+/// Fails if the cluster's secrets cannot be opened.
 pub fn executor(
     session: &Session,
     known: &ClusterSnapshot,
@@ -127,21 +146,25 @@ pub fn executor(
     }))
 }
 
+/// The result of a command for one machine.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct MachineResult {
-    /// Its name, or its address if it has no name yet.
+    /// The name of the machine, or its address if it has no name yet.
     pub machine: String,
-    /// What was done, or the step that failed.
+    /// A summary of what was done, or the step that failed.
     pub step: String,
+    /// The cause of the failure. `None` on success.
     pub error: Option<String>,
+    /// Advice on how to fix the failure, if there is any.
     pub hint: Option<String>,
-    /// After a failure: exit status, last lines of output, what was rolled back. After a success: notes
-    /// for the user. One line each.
+    /// Further lines for the user. After a failure, these are the exit status, the last lines of output and what
+    /// was rolled back. After a success, they are notes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub details: Vec<String>,
+    /// Whether the user interrupted the work on this machine.
     #[serde(skip)]
     pub is_interrupted: bool,
-    /// True if nothing is left of an attempt that failed.
+    /// Whether a failed attempt was rolled back completely.
     #[serde(skip)]
     pub is_rolled_back: bool,
 }
@@ -157,13 +180,17 @@ impl From<MachineOutcome> for MachineResult {
                 ..Self::default()
             };
         };
+
         let (exit_status, last_lines) = executor::error_output(&error);
         let mut details = Vec::new();
-        details.extend(exit_status.map(|status| format!("exit status {status}")));
+if let Some(status) = exit_status {
+details.push(format!("exit status {status}"));
+}
         details.extend(last_lines.iter().map(|line| format!("| {line}")));
         details.extend(rollback.log_end.iter().map(|line| format!("| {line}")));
         details.extend(rollback.undone.iter().map(|what| format!("rolled back: {what}")));
         details.extend(rollback.left.iter().map(|what| format!("not rolled back: {what}")));
+
         Self {
             machine,
             step: executor::failed_step(&error),
@@ -176,17 +203,19 @@ impl From<MachineOutcome> for MachineResult {
     }
 }
 
+/// The result of a command that changes machines.
 #[derive(Debug, Serialize)]
 #[serde(transparent)]
 pub struct RunReport {
+    /// The result for each machine.
     pub outcomes: Vec<MachineResult>,
-    /// The members afterwards, or why none answers; none if they are not to be shown.
+    /// The members after the command, or the error from listing them. `None` if the members should not be shown.
     #[serde(skip)]
     pub members: Option<Result<Vec<Member>, CommandError>>,
-    /// Nobody is invited to destroy a cluster that existed before.
+    /// Whether this command founded the cluster. Only then may the output suggest how to destroy it.
     #[serde(skip)]
     pub is_new_cluster: bool,
-    /// A note that follows the members.
+    /// A note to print after the list of members.
     #[serde(skip)]
     pub advice: Option<String>,
 }
@@ -198,12 +227,13 @@ impl From<Vec<MachineResult>> for RunReport {
 }
 
 impl RunReport {
-    /// Tells whether all, some or none of the machines have succeeded.
+    /// Returns the exit status that says whether all, some or none of the machines have succeeded.
     pub fn overall_status(&self) -> ExitStatus {
         exit_status(&self.outcomes)
     }
 
-    /// Adds the members, after machines have joined. If the executor has `seen` them, that saves a login.
+    /// Adds the current members to the report, after machines have joined. If the executor has already `seen` them,
+    /// no further login is needed.
     pub async fn with_members(mut self, session: &Session, seen: Option<Vec<Member>>) -> Self {
         // A run that failed completely has nothing to show.
         let has_failed =
@@ -211,18 +241,18 @@ impl RunReport {
         if !has_failed && session.ui.wants_overview() {
             self.members = Some(match seen {
                 Some(members) => Ok(members),
-                None => ask_members(session).await,
+                None => fetch_members(session).await,
             });
         }
         self
     }
 }
 
-async fn ask_members(session: &Session) -> Result<Vec<Member>, CommandError> {
+async fn fetch_members(session: &Session) -> Result<Vec<Member>, CommandError> {
     Ok(agent::open(session).await?.client.members().await?)
 }
 
-pub fn exit_status(outcomes: &[MachineResult]) -> ExitStatus {
+fn exit_status(outcomes: &[MachineResult]) -> ExitStatus {
     if outcomes.iter().any(|outcome| outcome.is_interrupted) {
         return ExitStatus::INTERRUPTED;
     }
@@ -230,6 +260,7 @@ pub fn exit_status(outcomes: &[MachineResult]) -> ExitStatus {
     ExitStatus::of_failures(failed, outcomes.len())
 }
 
+/// The maximum number of machines that are checked or destroyed at the same time.
 const DESTROY_CONCURRENT: usize = 32;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Operations on volumes. This module has what they share: it records which machines have data.
+//! Operations on volumes. This file has what they share, mainly the records of which machines have data.
 
 pub mod history;
 pub mod lifecycle;
@@ -40,8 +40,8 @@ use crate::session::Session;
 use crate::volumes::history::NAMES_MAX;
 use crate::volumes::offsite::groups;
 
-/// The volumes that only `app` has, and that `docker compose down --volumes` would delete. Those whose member
-/// does not answer come last.
+/// Returns the volumes that only `app` uses, which `docker compose down --volumes` would delete. Volumes on
+/// unreachable members come last.
 pub(crate) fn own_volumes(
     document: &Value,
     app: &str,
@@ -54,21 +54,23 @@ pub(crate) fn own_volumes(
         let mut users = used.iter().filter(|volume| volume.name == report.name).peekable();
         users.peek().is_some() && users.all(|volume| volume.app == app && !volume.is_external)
     };
-    let is_left = |report: &VolumeReport| {
+    let has_history_there = |report: &VolumeReport| {
         let member = members.iter().find(|member| Some(&member.name) == report.node.as_ref());
         let history =
             apps.get(app).and_then(|record| record.ownership.data.histories.get(&report.name));
         member.zip(history).is_some_and(|(member, history)| history.has_been_on(member.id))
     };
-    let of_app = known.iter().filter(|it| it.apps.iter().any(|user| user == app) || is_left(it));
+
+let of_app = known.iter().filter(|report| report.apps.iter().any(|user| user == app) || has_history_there(report));
     let mut own: Vec<VolumeReport> = of_app.filter(is_own).cloned().collect();
     own.retain(|report| report.name != project_volume(app));
     own.sort_by_key(|report| report.error.is_some());
     own
 }
 
-/// The change that records which `volumes` the removal of `app` is going to delete. Every removal writes it, so
-/// that a removal without `--volumes` cancels an earlier deletion. Returns `None` for an unknown app.
+/// Returns the change that records which `volumes` the removal of `app` is going to delete, or `None` for an
+/// unknown app. Every removal writes this change, so that a removal without `--volumes` cancels an earlier
+/// deletion.
 pub(crate) fn record_deletions(
     apps: &AppRecords,
     app: &str,
@@ -92,7 +94,8 @@ pub(crate) fn record_deletions(
     Some(HistoryWriter { app, record }.set_pending_deletions(&pending))
 }
 
-/// The volumes that an interrupted `service rm --volumes` has left of `app`. `apps` includes the removed apps.
+/// Returns the volumes of `app` that an interrupted `service rm --volumes` has left behind. `apps` must include the
+/// removed apps.
 pub(crate) fn undeleted_volumes(
     apps: &AppRecords,
     app: &str,
@@ -119,59 +122,62 @@ pub(crate) fn undeleted_volumes(
     volumes
 }
 
-/// What even `service rm --volumes` leaves of an app, as sentences.
-pub(crate) fn kept_folders(document: &Value, app: &str, members: &[Member]) -> Vec<String> {
-    let sentence = |(id, name): (NodeId, String)| {
-        let node = &members.iter().find(|member| member.id == id)?.name;
-        if name.starts_with('/') {
-            let held = leave(document, id, &name, app).map(|_| {
-                format!(
-                    ". No rule removes the machine until `raptor volume rm {}`",
-                    hint_argument(&name)
-                )
-            });
-            let held = held.unwrap_or_default();
-            return Some(format!("{name} stays on {node}; only you delete it there{held}"));
-        }
-        (name == project_volume(app)).then(|| {
-            format!("the project folder stays on {node}: `raptor volume rm {name} --node {node}` deletes it")
-        })
-    };
-    let Some(record) = records(document).remove(app) else { return Vec::new() };
-    // Compose finds these only through its old containers, which a prune removes.
-    let unnamed =
-        record.ownership.unnamed_volumes.iter().filter(|_| record.intent.takeover.is_some());
-    let unnamed = unnamed.map(|(name, volume)| {
-        format!(
-            "{} of {} is the volume {name}; if Compose's old container is gone, mount it by that name",
-            volume.target, volume.service
-        )
-    });
-    app_data(app, &record).into_iter().filter_map(sentence).chain(unnamed).collect()
+/// Returns sentences for the user about the directories and unnamed volumes of `app` that even `service rm
+/// --volumes` keeps.
+pub(crate) fn describe_kept_data(document: &Value, app: &str, members: &[Member]) -> Vec<String> {
+let Some(record) = records(document).remove(app) else { return Vec::new() };
+
+let mut sentences = Vec::new();
+for (id, name) in app_data(app, &record) {
+let Some(member) = members.iter().find(|member| member.id == id) else { continue };
+let node = &member.name;
+if name.starts_with('/') {
+let held = if record_left_data(document, id, &name, app).is_some() {
+format!(". No rule removes the machine until `raptor volume rm {}`", hint_argument(&name))
+} else {
+String::new()
+};
+sentences.push(format!("{name} stays on {node}; only you delete it there{held}"));
+} else if name == project_volume(app) {
+sentences.push(format!("the project folder stays on {node}: `raptor volume rm {name} --node {node}` deletes it"));
+}
 }
 
-/// The changes that keep rules from removing the machines with the data of an app whose record goes.
+// Compose finds unnamed volumes only through its old containers, which a prune removes.
+if record.intent.takeover.is_some() {
+for (name, volume) in &record.ownership.unnamed_volumes {
+sentences.push(format!(
+"{} of {} is the volume {name}; if Compose's old container is gone, mount it by that name",
+volume.target, volume.service
+));
+}
+}
+sentences
+}
+
+/// Returns the changes that mark the machines which keep data of `app` after its removal, so that no rule destroys
+/// them.
 pub(crate) fn leave_app_data(document: &Value, app: &str) -> Vec<FieldChange> {
-    let data = records(document).get(app).map(|record| app_data(app, record));
-    data.into_iter()
-        .flatten()
-        .filter_map(|(node, name)| leave(document, node, &name, app))
-        .collect()
+let apps = records(document);
+let Some(record) = apps.get(app) else { return Vec::new() };
+app_data(app, record).into_iter().filter_map(|(node, name)| record_left_data(document, node, &name, app)).collect()
 }
 
-/// None for a member without a machine's record: no rule removes that.
-pub fn leave(document: &Value, node: NodeId, name: &str, app: &str) -> Option<FieldChange> {
+/// Returns the change that records that `app` has left the data `name` on the machine of `node`. Returns `None` for
+/// a member without a machine record, because no rule removes such a member.
+fn record_left_data(document: &Value, node: NodeId, name: &str, app: &str) -> Option<FieldChange> {
     leave_data(&machines(document), node, name, app)
 }
 
-/// The machine on which a removed app has left an absolute path, and the change that forgets that.
+/// Finds the machine on which a removed app has left the absolute `path`. Returns the machine's name, and the
+/// change that removes the record of that path.
 fn forget_path(
     machines: &MachineRecords,
     path: &str,
     node: Option<&Name>,
 ) -> Result<(Name, FieldChange), CommandError> {
     let mut found: Vec<_> =
-        machines.iter().filter(|(_, it)| node.is_none_or(|node| it.name == *node)).collect();
+        machines.iter().filter(|(_, machine)| node.is_none_or(|node| machine.name == *node)).collect();
     found.retain(|(_, machine)| machine.lifecycle.left_data.contains_key(path));
     match found[..] {
         [(id, machine)] => {
@@ -183,14 +189,14 @@ fn forget_path(
                 .with_hint("a deployed app keeps its paths; `raptor services` lists the apps"))
         }
         _ => {
-            let names: Vec<&str> = found.iter().map(|(_, it)| it.name.as_str()).collect();
+            let names: Vec<&str> = found.iter().map(|(_, machine)| machine.name.as_str()).collect();
             Err(CommandError::usage(format!("several machines have {path}: {}", names.join(", ")))
                 .with_hint("name one: --node NAME"))
         }
     }
 }
 
-/// Deletes a volume with its data, and what the document says about it.
+/// Deletes a volume with its data, and removes its records from the document.
 pub(crate) async fn remove_volume(
     session: &Session,
     client: &ApiClient,
@@ -211,13 +217,13 @@ pub(crate) async fn remove_volume(
         &client.sections(&[APPS, MACHINES, VOLUMES]).await?,
         &members,
         name,
-        |holder| holder == node.as_ref(),
+        |owner| owner == node.as_ref(),
     );
     write_forgetting(session, client, name, changes).await
 }
 
-/// The changes that forget the volume `name` wherever it no longer exists. `is_absent` gets the name of
-/// each member, and `None` for the members that have left.
+/// Returns the changes that remove the records of the volume `name` from each member for which `is_absent` is true.
+/// `is_absent` gets the member's name, or `None` for a member that has left the cluster.
 fn forget_absent(
     document: &Value,
     members: &[Member],
@@ -253,8 +259,8 @@ async fn write_forgetting(
         .await?)
 }
 
-/// Adds the data that a removal of machines takes from the cluster to its plan or question.
-pub fn with_lost_data(text: String, data: &[String]) -> String {
+/// Extends the confirmation prompt `text` with the `data` that a removal of machines would lose, if there is any.
+pub(crate) fn with_lost_data(text: String, data: &[String]) -> String {
     if data.is_empty() {
         return text;
     }
@@ -265,34 +271,37 @@ pub fn with_lost_data(text: String, data: &[String]) -> String {
     )
 }
 
-/// `shop_db (1.2 GB), shop_media (size unknown)`.
+/// Formats `volumes` with their sizes, as in `shop_db (1.2 GB), shop_media (size unknown)`.
 pub fn describe(volumes: &[VolumeReport]) -> String {
-    let one = |volume: &VolumeReport| {
-        let size = volume.size_bytes.map_or_else(|| "size unknown".to_owned(), bytes);
-        let has_twin = volumes.iter().any(|it| it.name == volume.name && it.node != volume.node);
-        match volume.node.as_ref().filter(|_| has_twin) {
-            Some(node) => format!("{} on {node} ({size})", volume.name),
-            None => format!("{} ({size})", volume.name),
-        }
-    };
-    volumes.iter().map(one).collect::<Vec<_>>().join(", ")
+let describe_one = |volume: &VolumeReport| {
+let size = volume.size_bytes.map_or_else(|| "size unknown".to_owned(), bytes);
+let is_ambiguous = volumes.iter().any(|other| other.name == volume.name && other.node != volume.node);
+match &volume.node {
+Some(node) if is_ambiguous => format!("{} on {node} ({size})", volume.name),
+_ => format!("{} ({size})", volume.name),
+}
+};
+volumes.iter().map(describe_one).collect::<Vec<_>>().join(", ")
 }
 
-/// How the apps of the document use the volume `name`.
-pub fn uses(apps: &AppRecords, name: &str) -> Vec<AppVolume> {
+/// Returns one entry for each use that `apps` make of the volume `name`.
+pub(crate) fn uses(apps: &AppRecords, name: &str) -> Vec<AppVolume> {
     app_volumes(apps).into_iter().filter(|volume| volume.name == name).collect()
 }
 
+/// The dry-run plan of a volume command: one action and its object.
 #[derive(Debug, Serialize)]
 pub struct VolumePlan {
+    /// The action, such as "delete volume".
     pub plan: &'static str,
+    /// The name of the volume, or a longer description of what the action applies to.
     pub volume: String,
 }
 
-/// Fails if there is none.
+/// Returns the groups of replicated volumes that contain `volume`. Fails if the volume is not replicated.
 fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, CommandError> {
     let mut groups = groups(document);
-    groups.retain(|group| group.volumes.iter().any(|it| it.name == volume));
+    groups.retain(|group| group.volumes.iter().any(|other| other.name == volume));
     if groups.is_empty() {
         return Err(CommandError::user(format!("raptor does not copy the volume {volume}")).with_hint(
             "it copies those of deployed apps, unless they are external, have a driver, belong to a global \
@@ -302,7 +311,7 @@ fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, Comma
     Ok(groups)
 }
 
-pub fn find_member<'a>(members: &'a [Member], name: &Name) -> Result<&'a Member, CommandError> {
+pub(crate) fn find_member<'a>(members: &'a [Member], name: &Name) -> Result<&'a Member, CommandError> {
     members.iter().find(|member| member.name == *name).ok_or_else(|| {
         let known = members.iter().map(|member| member.name.as_str());
         CommandError::unknown("member", name.as_str(), known, "`raptor members` lists them")
@@ -317,6 +326,8 @@ fn name_with_paths(name: &str, keys: &BTreeSet<String>) -> String {
     name.to_owned()
 }
 
+/// Awaits a request to the agent, and fails if the user interrupts first. `what` tells the user what the command is
+/// waiting for.
 async fn until_interrupted<T>(
     what: &str,
     work: impl Future<Output = Result<T, raptor_api::ClientError>>,

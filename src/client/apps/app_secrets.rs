@@ -1,4 +1,5 @@
-//! What a deploy stores encrypted: the file's secrets, the values of each service, and the key of its files.
+//! The values that a deploy stores encrypted: the secrets of the Compose file, the sensitive settings of each
+//! service, and the key of the app's project files.
 //!
 //! The name of each secret depends on its value. A new value therefore makes a new revision, and every
 //! revision finds its own values after a rollback or a merge.
@@ -29,25 +30,30 @@ use crate::error::CommandError;
 use crate::secrets;
 use crate::session::Session;
 
-/// Most keys for members that a deploy adds with the values of services. They take half of its one write.
-const KEYS_MAX: usize = 1000;
+/// The maximum number of per-member keys that one deploy adds with the secrets of its services. That many keys take
+/// up half of the deploy's single write.
+const MAX_RECIPIENT_KEYS: usize = 1000;
 
+/// The secrets of one app during a deploy: those that the cluster has, and those that the deploy will add.
 pub struct AppSecrets {
     app: String,
-    /// The number of full members.
-    readers: usize,
+    /// The number of full members, each of which can decrypt every secret.
+    recipient_count: usize,
+    /// The app's key, from which the names of its secrets are derived.
     key: AppKey,
-    /// Of all owners.
+    /// The records of all secrets in the cluster, including those of other apps.
     records: SecretRecords,
-    /// The revisions that the document keeps, the current ones first.
+    /// The revisions that the document still has, with the current revisions first.
     kept: Vec<AppSpec>,
-    /// The app's own, as far as they can be read.
+    /// The decrypted values of the app's existing secrets, by name. Secrets that cannot be decrypted are missing.
     stored: BTreeMap<String, Zeroizing<String>>,
+    /// The values that this deploy needs, by secret name. Some of them may already be stored.
     new: BTreeMap<Name, Zeroizing<String>>,
 }
 
 impl AppSecrets {
-    pub async fn ask(
+    /// Fetches the key and the existing secrets of `app`. Fails if the connected member is a worker.
+    pub async fn load(
         session: &Session,
         connection: &Connection,
         document: &Value,
@@ -60,29 +66,31 @@ impl AppSecrets {
             ));
             return Err(error.with_hint("run this where a full member answers"));
         }
+
         check_readable(document, |name| name == app)?;
-        let answer = connection.client.call(&GetAppSecrets { app: app.to_owned() }).await?;
-        let key = AppKey::from_text(&answer.key)
+        let response = connection.client.call(&GetAppSecrets { app: app.to_owned() }).await?;
+        let key = AppKey::from_text(&response.key)
             .ok_or_else(|| CommandError::bug("the app has no key"))?;
         let mut stored: BTreeMap<_, _> =
-            answer.values.into_iter().map(|(name, text)| (name, Zeroizing::new(text))).collect();
-        let (records, open) = (
-            secrets::records(document),
-            secrets::open(session, document, connection.status.cluster_id)?,
-        );
-        for (name, _) in records.iter().filter(|(_, record)| record.app() == Some(app)) {
-            if !stored.contains_key(name.as_str()) {
-                stored.extend(open(name.as_str()).ok().map(|text| (name.to_string(), text)));
-            }
-        }
+            response.values.into_iter().map(|(name, text)| (name, Zeroizing::new(text))).collect();
+
+let records = secrets::records(document);
+let decrypt = secrets::open(session, document, connection.status.cluster_id)?;
+for (name, _) in records.iter().filter(|(_, record)| record.app() == Some(app)) {
+if !stored.contains_key(name.as_str()) && let Ok(text) = decrypt(name.as_str()) {
+stored.insert(name.to_string(), text);
+}
+}
+
         let record = deploy::records(document).remove(app).unwrap_or_default();
         let kept = record.current_specs().chain(record.all_specs()).cloned().collect();
-        let readers = full_members(document).len();
-        Ok(Self { app: app.to_owned(), readers, key, records, kept, stored, new: BTreeMap::new() })
+        let recipient_count = full_members(document).len();
+        Ok(Self { app: app.to_owned(), recipient_count, key, records, kept, stored, new: BTreeMap::new() })
     }
 
-    /// Gives the app in `reading` the names that hold the values of its secrets.
-    pub fn name_files(&mut self, reading: &mut Reading) -> Result<(), CommandError> {
+    /// Chooses a value-dependent name for each secret of the Compose file, and makes the services and routes in
+    /// `reading` refer to those names.
+    pub fn name_compose_secrets(&mut self, reading: &mut Reading) -> Result<(), CommandError> {
         check_route_secrets(reading)?;
 
         let stored: BTreeMap<&str, &str> =
@@ -93,6 +101,7 @@ impl AppSecrets {
             self.new.insert(name.clone(), new.value.clone());
             chosen.insert(new.name.clone(), name.to_string());
         }
+
         for service in reading.app.services.values_mut() {
             let routes = service.ports.iter_mut().filter_map(|port| port.http.as_mut());
             let files = service.secrets.iter_mut().map(|mount| &mut mount.secret);
@@ -105,7 +114,8 @@ impl AppSecrets {
         Ok(())
     }
 
-    /// The key of the app's files, which `spec` then names. It stays, so that unchanged files do.
+    /// Returns the key that encrypts the app's project files, and records the name of its secret in `spec`. The key
+    /// of an earlier revision is reused, so that unchanged files need no new upload.
     pub fn files_key(&mut self, spec: &mut AppSpec) -> AppKey {
         let mut kept =
             self.kept.iter().filter_map(|spec| self.stored.get(spec.files_key.as_ref()?));
@@ -116,8 +126,11 @@ impl AppSecrets {
         key
     }
 
-    /// Seals the services in `only`; all if it is empty. A value that a kept revision has keeps its id, also
-    /// after the key has changed: its tasks must stay.
+    /// Moves the sensitive settings of the services in `only` (of all services if it is empty) out of `spec` into
+    /// encrypted secrets.
+    ///
+    /// A value that an earlier revision has keeps its id, even if the app's key has changed. A new id would replace
+    /// the tasks of the service.
     pub fn seal(&mut self, spec: &mut AppSpec, only: &[String]) -> Result<(), CommandError> {
         let mut ids = BTreeMap::new();
         let services = self.kept.iter().flat_map(|spec| spec.services.values());
@@ -126,6 +139,7 @@ impl AppSecrets {
                 ids.entry(value).or_insert(id);
             }
         }
+
         let id_of = |place: &str, text: &str| {
             let known = ids.get(&(place.to_owned(), text.to_owned())).cloned();
             known.unwrap_or_else(|| {
@@ -134,17 +148,19 @@ impl AppSecrets {
         };
         let sealed = spec.seal(|name| only.is_empty() || only.contains(name), id_of);
         self.store_values(spec, sealed);
+
         match spec.secrets().into_iter().find_map(|name| refusal(&self.records, name, &self.app)) {
-            Some(why) => Err(CommandError::user(format!("{} cannot be deployed: {why}", self.app))
+            Some(reason) => Err(CommandError::user(format!("{} cannot be deployed: {reason}", self.app))
                 .with_hint("store a value that apps share with `raptor secret set NAME`")),
             None => Ok(()),
         }
     }
 
-    /// Gives each service the secret with its values. Each secret has a key for each member, so many new
-    /// services of a large cluster share some.
+    /// Puts the `sealed` values, keyed by service, into secrets, and names each service's secret in `spec`. A
+    /// secret contains one key per member, so in a large cluster several new services share a secret.
     fn store_values(&mut self, spec: &mut AppSpec, sealed: BTreeMap<String, SealedValues>) {
-        let (mut groups, mut shared) = (Vec::new(), Vec::new());
+let mut groups = Vec::new();
+let mut shared = Vec::new();
         for (name, values) in sealed {
             let service = spec.services.entry(name.clone()).or_default();
             // A worker gets the secrets of the services that it may run, and must not get more.
@@ -157,8 +173,10 @@ impl AppSecrets {
                 shared.push((name, values));
             }
         }
-        let size = shared.len().div_ceil((KEYS_MAX / self.readers.max(1)).max(1));
-        groups.extend(shared.chunks(size.max(1)).map(<[_]>::to_vec));
+
+        let group_size = shared.len().div_ceil((MAX_RECIPIENT_KEYS / self.recipient_count.max(1)).max(1));
+        groups.extend(shared.chunks(group_size.max(1)).map(<[_]>::to_vec));
+
         for group in groups {
             let (names, values): (Vec<String>, Vec<SealedValues>) = group.into_iter().unzip();
             let values: SealedValues = values.into_iter().flatten().collect();
@@ -174,31 +192,29 @@ impl AppSecrets {
         }
     }
 
-    /// The secret in which a kept revision has the same values of a service. With another one, its tasks
-    /// would be replaced.
+    /// Returns the name of the secret in which an earlier revision has the same `values` for `service`. Using a
+    /// different secret would replace the tasks of the service.
     fn kept_secret(&self, service: &str, values: &SealedValues) -> Option<String> {
-        let own = format!("service {service} ");
-        let is_same = |secret: &&String| {
-            let stored =
-                self.stored.get(*secret).map(|it| serde_json::from_str::<SealedValues>(it));
-            stored.and_then(Result::ok).is_some_and(|stored| {
-                values.keys().all(|id| stored.contains_key(id))
-                    && stored
-                        .iter()
-                        .all(|(id, it)| !it.0.starts_with(&own) || values.contains_key(id))
-            })
-        };
-        let mut kept = self.kept.iter().filter_map(|it| it.services.get(service)?.sealed.as_ref());
-        kept.find(is_same).cloned()
+let own_prefix = format!("service {service} ");
+let is_same = |secret: &&String| {
+let Some(text) = self.stored.get(*secret) else { return false };
+let Ok(stored) = serde_json::from_str::<SealedValues>(text) else { return false };
+
+values.keys().all(|id| stored.contains_key(id))
+&& stored.iter().all(|(id, (place, _))| !place.starts_with(&own_prefix) || values.contains_key(id))
+};
+let mut kept = self.kept.iter().filter_map(|spec| spec.services.get(service)?.sealed.as_ref());
+kept.find(is_same).cloned()
     }
 
+    /// Adds a new secret whose name is made of the app's name, `part` and `id`. Returns that name.
     fn add(&mut self, part: &str, id: &str, text: Zeroizing<String>) -> String {
         let name = deploy::secret_name(&format!("{}-{part}", self.app), id);
         self.new.insert(name.clone(), text);
         name.to_string()
     }
 
-    /// The changes that store what `spec` needs and the cluster lacks.
+    /// Returns the document changes that store the secrets which `spec` needs and the cluster does not have yet.
     pub async fn changes(
         &self,
         session: &Session,
@@ -206,7 +222,8 @@ impl AppSecrets {
         document: &Value,
         spec: &AppSpec,
     ) -> Result<Vec<FieldChange>, CommandError> {
-        let (needed, mut changes) = (spec.secrets(), Vec::new());
+let needed = spec.secrets();
+let mut changes = Vec::new();
         for (name, text) in self.new.iter().filter(|(name, _)| needed.contains(name.as_str())) {
             if self.stored.get(name.as_str()) != Some(text) {
                 let record = SecretRecord {
@@ -224,8 +241,9 @@ impl AppSecrets {
         Ok(changes)
     }
 
-    /// The changes that delete the values of revisions which are gone.
-    pub fn unused(&self, spec: &AppSpec) -> Vec<FieldChange> {
+    /// Returns the document changes that delete the app's secrets which neither `spec` nor an earlier revision
+    /// uses.
+    pub fn delete_unused(&self, spec: &AppSpec) -> Vec<FieldChange> {
         let needed: BTreeSet<&str> =
             self.kept.iter().chain([spec]).flat_map(AppSpec::secrets).collect();
         let own = self.records.iter().filter(|(_, record)| record.app() == Some(&self.app));
@@ -233,12 +251,12 @@ impl AppSecrets {
         unused.map(|(name, _)| fields::secret(name.as_str()).unset()).collect()
     }
 
-    /// The secrets that exist or will, without those that no person has named.
-    pub fn shown(&self, spec: &AppSpec) -> BTreeSet<String> {
+    /// Returns the names of all existing and new secrets, except those that raptor generated for `spec`.
+    pub fn user_visible_names(&self, spec: &AppSpec) -> BTreeSet<String> {
         let mut names: BTreeSet<String> =
             self.records.keys().chain(self.new.keys()).map(Name::to_string).collect();
         for name in
-            spec.services.values().filter_map(|it| it.sealed.as_ref()).chain(&spec.files_key)
+            spec.services.values().filter_map(|service| service.sealed.as_ref()).chain(&spec.files_key)
         {
             names.remove(name);
         }
@@ -246,17 +264,17 @@ impl AppSecrets {
     }
 }
 
-/// Refuses passwords and certificates from the person's files that no gateway could use.
+/// Rejects basic-auth passwords and TLS certificates from the user's files that the gateway could not use.
 fn check_route_secrets(reading: &Reading) -> Result<(), CommandError> {
-    let value = |name: &str| reading.secrets.iter().find(|it| it.name == name).map(|it| &it.value);
+    let value = |name: &str| reading.secrets.iter().find(|secret| secret.name == name).map(|secret| &secret.value);
     for route in reading.app.services.values().flat_map(ServiceSpec::http_routes) {
         if let Some(BasicAuth { secret, .. }) = &route.options.basic_auth
-            && let Some(Err(why)) = value(secret).map(|text| BasicAuth::logins(text))
+            && let Some(Err(error)) = value(secret).map(|text| BasicAuth::logins(text))
         {
-            let error =
-                CommandError::user(format!("the secret {secret} is no use for basic_auth: {why}"));
+            let rejection =
+                CommandError::user(format!("the secret {secret} is no use for basic_auth: {error}"));
             return Err(
-                error.with_hint("write a line USER:PASSWORD for each user; it is stored encrypted")
+                rejection.with_hint("write a line USER:PASSWORD for each user; it is stored encrypted")
             );
         }
         if let Some(own) = &route.certificate
@@ -264,7 +282,7 @@ fn check_route_secrets(reading: &Reading) -> Result<(), CommandError> {
         {
             let (host, key) = (&route.host, PrivateKeyPem::new(key.to_string()));
             check_certificate(host, &TlsCertificate { chain: chain.to_string(), key }).map_err(
-                |why| CommandError::user(format!("the certificate for {host} is no use: {why}")),
+                |error| CommandError::user(format!("the certificate for {host} is no use: {error}")),
             )?;
         }
     }
@@ -290,7 +308,7 @@ mod tests {
         let new = std::mem::take(&mut secrets.new);
         secrets.stored.extend(new.into_iter().map(|(name, text)| (name.to_string(), text)));
         let names: Vec<String> =
-            spec.services.values().filter_map(|it| it.sealed.clone()).collect();
+            spec.services.values().filter_map(|service| service.sealed.clone()).collect();
         secrets.kept.insert(0, spec.clone());
         spec.open("s299", &secrets.stored[&names[299]]);
         assert_eq!(spec.services["s299"].environment["WORD"], "299");
@@ -301,7 +319,7 @@ mod tests {
     fn services_of_a_large_cluster_share_secrets_unless_they_change_or_a_worker_may_run_them() {
         let secrets = &mut AppSecrets {
             app: "shop".to_owned(),
-            readers: 100,
+            recipient_count: 100,
             key: AppKey::new(b"key", "shop"),
             records: SecretRecords::new(),
             kept: Vec::new(),

@@ -1,7 +1,7 @@
 //! Changes an app that is deployed: restarts, stops, starts or scales a service, or rolls the app back.
 //!
-//! Each change is first a value, whose `request` is its plan, and is then performed. Nothing here prints or
-//! asks.
+//! Each change is first built as a value, whose `request` field serves as its plan, and is performed afterwards.
+//! Nothing in this module prints or prompts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,58 +30,86 @@ const REPLICAS_MAX: u32 = 1_000;
 
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A service together with the app that it belongs to.
 pub type AppService<'s> = (&'s AppStatus, &'s ServiceReport);
 
-pub fn name_of((app, service): AppService<'_>) -> String {
-    format!("{}/{}", app.app, service.service)
+/// Returns the qualified name of a service, `APP/SERVICE`.
+pub fn name_of(target: AppService<'_>) -> String {
+let (app, service) = target;
+format!("{}/{}", app.app, service.service)
 }
 
-/// One write to the document, and how the service shows that it has had its effect.
+/// The words that describe a change of a service, as in "scale shop/web to 3 tasks".
+#[derive(Clone, Copy)]
+pub(crate) struct Wording<'a> {
+/// The verb for the plan, such as "scale".
+pub(crate) verb: &'a str,
+/// The verb for the journal, such as "scaled".
+pub(crate) past_tense: &'a str,
+/// The text that follows the name of the service, such as " to 3 tasks". It may be empty.
+pub(crate) suffix: &'a str,
+}
+
+/// A change of one service: a write to the document, and the condition under which the write has taken effect.
 pub struct ServiceWrite {
     app: String,
     service: String,
+    /// The write to the document, which a dry run shows as the plan.
     pub request: WriteRequest,
     event: AuditEvent,
-    /// The run of a job that it asks for.
+    /// The timestamp of the job run that this change requests. `None` if the change does not run a job.
     trigger: Option<Timestamp>,
+    /// The report of the service before the change, if it is a job with zero replicas. Such a job disappears from
+    /// the app's status when its run finishes.
     dropped_job: Option<ServiceReport>,
     /// The service before the change.
     before: ServiceReport,
+    /// Returns whether a report of the service shows that the change has taken effect.
     is_done: Box<dyn Fn(&ServiceReport) -> bool + Send + Sync>,
 }
 
 impl ServiceWrite {
-    /// `verb` is for the plan, and `past` for the journal. `rest` follows the service's name in both.
-    pub fn new(
-        (app, service): AppService<'_>,
-        ([verb, past], rest): ([&str; 2], &str),
+    /// Prepares to write `change`, which has taken effect as soon as a report of the service passes `is_done`.
+    pub(crate) fn new(
+target: AppService<'_>,
+wording: Wording<'_>,
         change: FieldChange,
         is_done: impl Fn(&ServiceReport) -> bool + Send + Sync + 'static,
     ) -> Self {
-        let name = name_of((app, service));
-        let request = WriteRequest { note: format!("{verb} {name}{rest}"), changes: vec![change] };
+let (app, service) = target;
+let Wording { verb, past_tense, suffix } = wording;
+let name = name_of(target);
+let request = WriteRequest { note: format!("{verb} {name}{suffix}"), changes: vec![change] };
+let is_dropped_job = service.job.is_some() && service.replicas() == Some(0);
+
         Self {
             app: app.app.clone(),
             service: service.service.clone(),
             request,
-            event: AuditEvent::new(EventKind::Deploy, &app.app, &format!("{past} {name}{rest}")),
+            event: AuditEvent::new(EventKind::Deploy, &app.app, &format!("{past_tense} {name}{suffix}")),
             trigger: None,
-            dropped_job: service
-                .job
-                .is_some()
-                .then(|| service.clone())
-                .filter(|it| it.replicas() == Some(0)),
+dropped_job: is_dropped_job.then(|| service.clone()),
             before: service.clone(),
             is_done: Box::new(is_done),
         }
     }
 
+    /// Writes the change and its journal event, without waiting for the effect.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or rejects the write.
     pub async fn write(&self, session: &Session, client: &ApiClient) -> Result<(), CommandError> {
         Ok(journal::write_document(session, client, &self.request, Some(self.event.clone()))
             .await?)
     }
 
-    /// Writes, and waits for the effect.
+    /// Writes the change, and waits until it has taken effect.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the write fails, if the user interrupts, if the service is removed or the job fails, or if the
+    /// change has no effect within five minutes.
     pub async fn perform(
         &self,
         session: &Session,
@@ -92,12 +120,12 @@ impl ServiceWrite {
         self.wait(session, client, interrupt).await
     }
 
-    /// Like [`Self::perform`], for a move to `destination`.
+    /// Writes a move of the service to `destination`, and waits for it like [`Self::perform`].
     ///
     /// # Errors
     ///
     /// Also fails if the coordinator gives the move up, or if another move replaces it.
-    pub async fn perform_move(
+    pub(crate) async fn perform_move(
         &self,
         session: &Session,
         client: &ApiClient,
@@ -111,11 +139,12 @@ impl ServiceWrite {
         }
     }
 
-    /// Returns only if the move will not reach `destination`.
+    /// Polls the document until the move to `destination` is abandoned or replaced, and returns the error for that.
+    /// Never returns if the move succeeds.
     async fn failure_of_move(&self, client: &ApiClient, destination: NodeId) -> CommandError {
         loop {
             tokio::time::sleep(MOVE_POLL_INTERVAL).await;
-            // `wait` deals with an agent that is away, and with an app that is removed.
+            // `wait` handles an unreachable agent and a removed app.
             let Ok(document) = client.app_sections().await else { continue };
             let Some(record) = deploy::records(&document).remove(&self.app) else { continue };
 
@@ -129,6 +158,7 @@ impl ServiceWrite {
         }
     }
 
+    /// Waits until the written change has taken effect, then asks the members to confirm it.
     async fn wait(
         &self,
         session: &Session,
@@ -139,32 +169,33 @@ impl ServiceWrite {
         let mut last: Option<ServiceReport> = None;
         let waited = loop {
             let waiting = wait_for_app(client, &self.app, interrupt, CHANGE_TIMEOUT, |app| {
-                let now =
-                    app.and_then(|app| app.services.iter().find(|now| now.service == self.service));
-                let Some(now) = now else {
+                let report =
+                    app.and_then(|app| app.services.iter().find(|report| report.service == self.service));
+                let Some(report) = report else {
                     // A job that the app has dropped is listed only while it runs.
-                    let ended = self.dropped_job.clone().filter(|_| app.is_some());
-                    return Some(ended.ok_or_else(|| {
-                        CommandError::user(format!("{name} was removed meanwhile"))
-                    }));
+if app.is_some() && let Some(job) = &self.dropped_job {
+return Some(Ok(job.clone()));
+}
+return Some(Err(CommandError::user(format!("{name} was removed meanwhile"))));
                 };
-                last = Some(now.clone());
-                (self.is_done)(now).then(|| Ok(now.clone()))
+                last = Some(report.clone());
+                (self.is_done)(report).then(|| Ok(report.clone()))
             });
             let waited = waiting.await?;
             // A job may run for hours.
             let job = last.as_ref().and_then(|service| service.job.as_ref());
-            let runs = job
+            let is_running = job
                 .is_some_and(|job| job.at == self.trigger && job.state == Some(JobState::Running));
-            if !(runs && matches!(waited, Waited::TimedOut)) {
+            if !(is_running && matches!(waited, Waited::TimedOut)) {
                 break waited;
             }
         };
+
         match waited {
             Waited::Done(service) => {
                 let service = service?;
-                if let Some(Err(why)) = self.trigger.and_then(|at| jobs::outcome(&service, at)) {
-                    return Err(CommandError::user(format!("{}/{why}", self.app))
+                if let Some(Err(failure)) = self.trigger.and_then(|at| jobs::outcome(&service, at)) {
+                    return Err(CommandError::user(format!("{}/{failure}", self.app))
                         .with_hint(format!("`raptor logs {name}` shows what it wrote")));
                 }
 
@@ -183,7 +214,7 @@ impl ServiceWrite {
             }
             Waited::Interrupted => Err(interrupted()),
             Waited::TimedOut => {
-                let why = match last {
+                let message = match last {
                     Some(service) if service.replicas() == Some(0) => {
                         format!("{name} has not stopped")
                     }
@@ -192,24 +223,26 @@ impl ServiceWrite {
                     }
                     _ => format!("{name} is not ready"),
                 };
-                journal::record(session, client, vec![self.event.clone().with_error(Some(&why))])
+                journal::record(session, client, vec![self.event.clone().with_error(Some(&message))])
                     .await;
-                Err(CommandError::user(why)
+                Err(CommandError::user(message)
                     .with_hint(format!("see `raptor status` and `raptor logs {name}`")))
             }
         }
     }
 }
 
-/// Runs a job once more, and waits for its end.
-fn run_again(target @ (app, service): AppService<'_>) -> ServiceWrite {
+/// Prepares a change that runs a job once more, and is complete when that run has finished.
+fn run_again(target: AppService<'_>) -> ServiceWrite {
+let (app, service) = target;
     let at = wall_clock();
     let change = IntentFields(&app.app).stopped().entry(&service.service).unset();
-    let mut write = ServiceWrite::new(target, (["run", "ran"], ""), change, move |now| {
-        jobs::outcome(now, at).is_some()
+let wording = Wording { verb: "run", past_tense: "ran", suffix: "" };
+let mut write = ServiceWrite::new(target, wording, change, move |report| {
+        jobs::outcome(report, at).is_some()
     });
     write.request.changes = trigger(&app.app, &service.service, &app.revision, at).into();
-    // The person has decided not to wait for a member that may still run it.
+    // The user has decided not to wait for a member that may still be running the job.
     if service.job.as_ref().is_some_and(|job| job.state == Some(JobState::Unknown)) {
         write
             .request
@@ -219,27 +252,36 @@ fn run_again(target @ (app, service): AppService<'_>) -> ServiceWrite {
     ServiceWrite { trigger: Some(at), ..write }
 }
 
-pub fn restart(target @ (app, service): AppService<'_>) -> Result<ServiceWrite, CommandError> {
+/// Prepares a change that replaces all tasks of a service, or runs a job again.
+///
+/// # Errors
+///
+/// Fails if the tasks of the app are unknown, or if no id can be generated for the restart.
+pub fn restart(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
+let (app, service) = target;
     // Without the list of the old tasks, the restart would seem complete before it has begun.
     check_tasks_known(app)?;
 
     if service.job.is_some() {
         return Ok(run_again(target));
     }
+
     let nonce = clock::value_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let old: BTreeSet<String> = service.tasks.iter().map(|task| task.id.to_string()).collect();
-    let words = (["restart", "restarted"], "");
+let wording = Wording { verb: "restart", past_tense: "restarted", suffix: "" };
     let change = IntentFields(&app.app).restarts().entry(&service.service).set(&nonce);
-    Ok(ServiceWrite::new(target, words, change, move |now| {
-        now.is_ready() && now.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
+    Ok(ServiceWrite::new(target, wording, change, move |report| {
+        report.is_ready() && report.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
     }))
 }
 
-pub fn stop(target @ (app, service): AppService<'_>) -> ServiceWrite {
-    let words = (["stop", "stopped"], "");
+/// Prepares a change that stops all tasks of a service, or pauses a scheduled job.
+pub fn stop(target: AppService<'_>) -> ServiceWrite {
+let (app, service) = target;
+let wording = Wording { verb: "stop", past_tense: "stopped", suffix: "" };
     let change = IntentFields(&app.app).stopped().entry(&service.service).set(&true);
-    let mut write = ServiceWrite::new(target, words, change, |now| {
-        now.replicas() == Some(0) && now.tasks.is_empty()
+    let mut write = ServiceWrite::new(target, wording, change, |report| {
+        report.replicas() == Some(0) && report.tasks.is_empty()
     });
 
     // Otherwise a run that was skipped before the pause would be reported as missed after the pause.
@@ -250,23 +292,26 @@ pub fn stop(target @ (app, service): AppService<'_>) -> ServiceWrite {
     write
 }
 
-/// Starts a stopped service, or runs a job again.
+/// Prepares a change that starts a stopped service, or runs a job again.
 ///
 /// # Errors
 ///
 /// Fails if the state of the app is unknown, because a job would then be taken for a server.
-pub fn start(target @ (app, service): AppService<'_>) -> Result<ServiceWrite, CommandError> {
+pub fn start(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
+let (app, service) = target;
     check_tasks_known(app)?;
 
-    // A job with a schedule waits for its time again.
+    // A scheduled job is only resumed, and runs at its next scheduled time.
     if service.job.as_ref().is_some_and(|job| job.schedule.is_none()) {
         return Ok(run_again(target));
     }
-    let words = (["start", "started"], "");
+
+let wording = Wording { verb: "start", past_tense: "started", suffix: "" };
     let change = IntentFields(&app.app).stopped().entry(&service.service).unset();
-    Ok(ServiceWrite::new(target, words, change, |now| now.wants_tasks() && now.is_ready()))
+    Ok(ServiceWrite::new(target, wording, change, |report| report.wants_tasks() && report.is_ready()))
 }
 
+/// The error for a requested number of tasks that is above the limit.
 #[derive(Debug, thiserror::Error)]
 #[error("at most {REPLICAS_MAX} tasks")]
 pub struct TooManyReplicas;
@@ -280,46 +325,64 @@ pub fn checked_replicas(count: u32) -> Result<u32, TooManyReplicas> {
     if count > REPLICAS_MAX { Err(TooManyReplicas) } else { Ok(count) }
 }
 
-pub fn scale(target @ (app, service): AppService<'_>, count: u32) -> ServiceWrite {
-    let tasks = if count == 1 { "task" } else { "tasks" };
-    let rest = format!(" to {count} {tasks}");
-    let words = (["scale", "scaled"], rest.as_str());
+/// Prepares a change that sets the number of tasks of a service to `count`.
+pub fn scale(target: AppService<'_>, count: u32) -> ServiceWrite {
+let (app, service) = target;
+let tasks = if count == 1 { "task" } else { "tasks" };
+let suffix = format!(" to {count} {tasks}");
+let wording = Wording { verb: "scale", past_tense: "scaled", suffix: &suffix };
     let change = IntentFields(&app.app).scale().entry(&service.service).set(&count);
-    ServiceWrite::new(target, words, change, move |now| {
-        now.replicas() == Some(count)
-            && (now.job.is_some() || (now.is_ready() && now.tasks.len() == count as usize))
+    ServiceWrite::new(target, wording, change, move |report| {
+        report.replicas() == Some(count)
+            && (report.job.is_some() || (report.is_ready() && report.tasks.len() == count as usize))
     })
 }
 
+/// The result of a change to a service that has taken effect.
 #[derive(Debug, Serialize)]
 pub struct ServiceChanged {
+    /// The qualified name of the service, `APP/SERVICE`.
     #[serde(skip)]
     pub name: String,
+    /// The state of the service after the change.
     #[serde(flatten)]
     pub service: ServiceReport,
+    /// The members that have not confirmed the change.
     #[serde(flatten)]
     pub unconfirmed: Unconfirmed,
 }
 
-/// The return of an app to an earlier revision.
+/// A prepared rollback of an app to an earlier revision.
 pub struct Rollback {
     app: String,
     revision: Revision,
     attempt: Attempt,
+    /// The write to the document, which a dry run shows as the plan.
     pub request: WriteRequest,
 }
 
+/// The result of a successful rollback.
 #[derive(Debug, Serialize)]
 pub struct RolledBack {
+    /// The name of the app.
     pub app: String,
+    /// How the deploy of the earlier revision finished.
     pub result: DeployResult,
+    /// The revision that runs now.
     pub revision: Revision,
+    /// The members that have not confirmed the rollback.
     #[serde(flatten)]
     pub unconfirmed: Unconfirmed,
 }
 
 impl Rollback {
-    /// To the only revision that begins with `prefix`; without one, to the revision before.
+    /// Prepares a rollback to the revision whose id starts with `prefix`, or to the previous revision if `prefix`
+    /// is `None`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the app was removed, if there is not exactly one such revision, or if another app now uses one of
+    /// its ports.
     pub async fn prepare(
         client: &ApiClient,
         app: String,
@@ -328,6 +391,7 @@ impl Rollback {
         let apps = deploy::records(&client.app_sections().await?);
         let record =
             apps.get(&app).ok_or_else(|| CommandError::user(format!("{app} was removed")))?;
+
         let revision = match prefix {
             Some(prefix) => {
                 let mut found =
@@ -345,15 +409,18 @@ impl Rollback {
                     .with_hint(format!("{history}; `raptor service rm {app}` removes the app"))
             })?,
         };
+
         if let Some(spec) = record.spec(&revision) {
-            exposure::refuse_taken_port(&apps, deploy::running_spec(record), spec)?;
+            exposure::reject_taken_port(&apps, deploy::running_spec(record), spec)?;
         }
+
         let attempt = deploy::attempt_name(Some(record), &revision);
         let by = Deploy::new(operator(), wall_clock(), record.observed.last_good.clone());
         let Some(json) = record.intent.revisions.get(&revision) else {
             return Err(CommandError::user(format!("{app} no longer has the revision {revision}"))
                 .with_hint(format!("`raptor service history {app}` lists its revisions")));
         };
+
         let mut changes = deploy::desire(&app, Some(record), &attempt, json, &by, by.at);
         changes.extend(cancel_triggers(&app, record));
         let current = record.intent.desired.revision();
@@ -367,6 +434,11 @@ impl Rollback {
         AuditEvent::new(EventKind::Rollback, app, &format!("{verb} {app} back to {revision}"))
     }
 
+    /// Writes the rollback and its journal event, without waiting for the effect.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or rejects the write.
     pub async fn write(&self, session: &Session, client: &ApiClient) -> Result<(), CommandError> {
         Ok(journal::write_document(
             session,
@@ -377,7 +449,11 @@ impl Rollback {
         .await?)
     }
 
-    /// Writes, and waits until the revision is ready.
+    /// Writes the rollback, and waits until the revision is ready.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::write`] and [`Self::finish`].
     pub async fn perform(
         self,
         session: &Session,
@@ -389,7 +465,11 @@ impl Rollback {
         self.finish(session, client, progress, interrupt).await
     }
 
-    /// Waits for what was written, and records the outcome.
+    /// Waits for a rollback that was already written, and records its outcome in the journal.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the revision does not become ready, if the user interrupts, or if the agent stays unreachable.
     pub async fn finish(
         self,
         session: &Session,
@@ -415,7 +495,8 @@ impl Rollback {
     }
 }
 
-/// The revision that ran before the desired one, or runs until that is ready.
+/// Returns the default target of a rollback: the revision that still runs during a deploy, and otherwise the one
+/// that ran before the current revision.
 pub(super) fn revision_before(record: &AppRecord) -> Option<&Revision> {
     let is_under_way = !record.observed.failed.contains_key(&record.intent.desired)
         && record.observed.last_good.as_ref() != Some(record.intent.desired.revision());

@@ -1,4 +1,4 @@
-//! What a deploy does and says about the copies of an app's volumes.
+//! Snapshots an app's volumes before a deploy, and describes how the deploy changes their replication.
 
 use std::time::Duration;
 
@@ -17,57 +17,74 @@ use tokio::time::timeout;
 use crate::display::format_duration;
 use crate::error::CommandError;
 
-/// A first copy may take hours, and must not hold up a deploy.
+/// How long a command waits for an optional snapshot. A volume's first snapshot may take hours, and must not hold
+/// up a deploy.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The snapshot from before a deploy.
+/// A snapshot of an app's volumes that was taken just before a deploy.
 #[derive(Debug, Serialize)]
 pub struct PreDeploySnapshot {
+    /// The name of the snapshot, `before-deploy-REVISION`.
     pub name: String,
+    /// The names of the volumes that the snapshot contains.
     pub volumes: Vec<String>,
-    /// The commands that bring them back: one for each member.
+    /// The commands that restore the snapshot, one for each member that owns some of the volumes.
     #[serde(skip)]
     pub commands: Vec<String>,
 }
 
-/// A line for each piece of data that is new in `spec`, or whose copies begin or end with it.
+/// Returns the lines of a deploy plan that describe new data, and changes to replication and failover, when `spec`
+/// replaces the running revision of `record`.
 pub fn plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
     let running = record.and_then(running_spec);
     let before = running.map(copied_data).unwrap_or_default();
-    let line = |(name, why): (String, Option<&str>)| match why {
-        Some(why) => format!("{name} is not copied to another member ({why})"),
-        None => format!("{name} is copied"),
-    };
-    let changed = copied_data(spec).into_iter().filter(|(name, why)| before.get(name) != Some(why));
-    let is_set_anew = running.is_some_and(|old| old.copy_policies != spec.copy_policies);
-    let was_automatic = running.and_then(asked_failover).is_some();
-    let failover = match (running, asked_failover(spec).is_some()) {
-        (Some(_), true) if !was_automatic => Some("failover begins, which restarts the services"),
-        (None, true) => Some("its data fails over"),
-        (_, false) if was_automatic => Some("failover ends, which restarts the services"),
-        _ => None,
-    };
-    changed
-        .map(line)
-        .chain(failover.map(str::to_owned))
-        .chain(is_set_anew.then(|| "the settings of copies change".to_owned()))
-        .collect()
+
+let mut lines = Vec::new();
+for (name, exclusion) in copied_data(spec) {
+if before.get(&name) == Some(&exclusion) {
+continue;
+}
+lines.push(match exclusion {
+Some(reason) => format!("{name} is not copied to another member ({reason})"),
+None => format!("{name} is copied"),
+});
 }
 
-/// Takes a snapshot of all copied volumes, if `spec` changes an image of the app.
-pub(crate) async fn save_data(
+let was_automatic = running.and_then(asked_failover).is_some();
+let failover = match (running, asked_failover(spec).is_some()) {
+(Some(_), true) if !was_automatic => Some("failover begins, which restarts the services"),
+(None, true) => Some("its data fails over"),
+(_, false) if was_automatic => Some("failover ends, which restarts the services"),
+_ => None,
+};
+if let Some(line) = failover {
+lines.push(line.to_owned());
+}
+
+if running.is_some_and(|old| old.copy_policies != spec.copy_policies) {
+lines.push("the settings of copies change".to_owned());
+}
+lines
+}
+
+/// Takes a snapshot of all replicated volumes if `spec` changes an image of the app. Returns `None` if no snapshot
+/// was needed or none succeeded. A failure is only a warning.
+pub(crate) async fn snapshot_before_deploy(
     client: &ApiClient,
-    (record, spec): (Option<&AppRecord>, &AppSpec),
+record: Option<&AppRecord>,
+spec: &AppSpec,
     progress: &dyn Progress,
 ) -> Option<PreDeploySnapshot> {
-    let (record, old) =
-        record.and_then(|it| Some((it, it.spec(it.observed.last_good.as_ref()?)?)))?;
+let record = record?;
+let old = record.spec(record.observed.last_good.as_ref()?)?;
     let is_known =
         |image| old.services.values().flat_map(ServiceSpec::images).any(|old| old == image);
     if spec.services.values().flat_map(ServiceSpec::images).all(is_known) {
         return None;
     }
-    let (name, mut volumes) = (format!("before-deploy-{}", spec.revision()), Vec::new());
+
+let name = format!("before-deploy-{}", spec.revision());
+let mut volumes = Vec::new();
     let mut commands = Vec::new();
     for group in volume_groups(&spec.name, record) {
         let request = TakeSnapshot::new(group.owner, &group.app, SnapshotKind::BeforeDeploy, &name);
@@ -80,21 +97,27 @@ pub(crate) async fn save_data(
                 }
                 names.retain(|name| !receipt.left_out.contains_key(name));
                 let all = if names.len() > 1 { " --all" } else { "" };
-                let command = |first| format!("raptor volume restore {first} --at {name}{all}");
-                commands.extend(names.first().map(command));
+if let Some(first) = names.first() {
+commands.push(format!("raptor volume restore {first} --at {name}{all}"));
+}
                 volumes.extend(names);
             }
-            Err(why) => progress.warn(&format!(
-                "there is no snapshot of {} from before this deploy: {why}",
+            Err(error) => progress.warn(&format!(
+                "there is no snapshot of {} from before this deploy: {error}",
                 names.join(", ")
             )),
         }
     }
-    (!volumes.is_empty()).then_some(PreDeploySnapshot { name, volumes, commands })
+
+if volumes.is_empty() {
+return None;
+}
+Some(PreDeploySnapshot { name, volumes, commands })
 }
 
-/// Says where the volumes are copied to that were not before the deploy, and what a new `failover` does.
-pub async fn announce(
+/// Returns sentences for the user that say where newly replicated volumes are copied to, and what a changed
+/// `failover` setting does. `before` is the record of the app before the deploy.
+pub async fn describe_new_replication(
     client: &ApiClient,
     app: &str,
     before: Option<&AppRecord>,
@@ -104,18 +127,20 @@ pub async fn announce(
     };
     let before = before.filter(|record| record.observed.last_good.is_some());
     let known = before.map(|record| volume_groups(app, record)).unwrap_or_default();
-    let known: Vec<&String> = known.iter().flat_map(|it| &it.volumes).map(|it| &it.name).collect();
-    let (members, mut lines) = (client.members().await?, Vec::new());
-    let name = |node: &NodeId| members.iter().find(|it| it.id == *node).map(|it| it.name.as_str());
+let known: Vec<&String> = known.iter().flat_map(|group| &group.volumes).map(|volume| &volume.name).collect();
+let members = client.members().await?;
+let name = |node: &NodeId| members.iter().find(|member| member.id == *node).map(|member| member.name.as_str());
+
+let mut lines = Vec::new();
     for group in volume_groups(app, &record) {
-        let names = group.volumes.iter().map(|it| &it.name).filter(|it| !known.contains(it));
+let names = group.volumes.iter().map(|volume| &volume.name).filter(|name| !known.contains(name));
         let names = names.map(String::as_str).collect::<Vec<_>>().join(", ");
         if names.is_empty() {
             continue;
         }
 
-        let computers = client.call(&GetComputers).await?;
-        let standbys = protecting_standbys(&record, group.owner, &computers);
+        let hosts = client.call(&GetComputers).await?;
+        let standbys = protecting_standbys(&record, group.owner, &hosts);
         let standbys = standbys.iter().filter_map(name).collect::<Vec<_>>().join(", ");
         let owner = name(&group.owner).unwrap_or_default();
         let every = format_duration(group.interval());
@@ -135,6 +160,7 @@ pub async fn announce(
                 .to_owned(),
         );
     }
+
     let is_new = |time: &u64| {
         before.is_none_or(|old| {
             failover(old) != Some(*time) || old.ownership.grantors != record.ownership.grantors
@@ -145,8 +171,8 @@ pub async fn announce(
     };
     let after = format_duration(Duration::from_millis(after_ms));
     for VolumeGroup { owner, .. } in volume_groups(app, &record) {
-        let (grantors, owner) =
-            (record.ownership.grantors.get(&owner), name(&owner).unwrap_or_default());
+let grantors = record.ownership.grantors.get(&owner);
+let owner = name(&owner).unwrap_or_default();
         let names = grantors
             .and_then(|grantors| Some((name(&grantors.standby)?, name(&grantors.witness)?)));
         lines.push(match names {
@@ -160,16 +186,16 @@ pub async fn announce(
     Ok(lines)
 }
 
-/// One sentence for each volume of `group` that a new snapshot lacks.
+/// Returns a warning for each volume of `group` that the new snapshot left out.
 pub(crate) fn omissions(group: &VolumeGroup, receipt: &SnapshotReceipt) -> Vec<String> {
     let names = group.volumes.iter().map(|volume| &volume.name);
     let left_out = names.filter_map(|name| receipt.left_out.get_key_value(name));
     left_out
-        .map(|(name, why)| format!("the new snapshot lacks {name}: {}", why.with_remedy()))
+        .map(|(name, reason)| format!("the new snapshot lacks {name}: {}", reason.with_remedy()))
         .collect()
 }
 
-/// Why there is no new snapshot.
+/// The reason why a snapshot could not be taken.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     #[error(transparent)]

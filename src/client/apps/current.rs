@@ -1,4 +1,4 @@
-//! The app of the current folder, and which of its services are deployed.
+//! Finds the app of the current directory, and determines which of its services are deployed.
 
 use std::collections::BTreeMap;
 
@@ -9,40 +9,42 @@ use raptor_model::{AppRecord, AppSpec};
 
 use crate::apps::deploy::Project;
 
-/// The person's environment variables.
+/// Returns the environment variables of this process, skipping those that are not valid UTF-8.
 pub fn variables() -> BTreeMap<String, String> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
 }
 
-/// The app that `raptor deploy` would deploy here.
+/// Returns the name of the app that `raptor deploy` would deploy from the current directory, if there is one.
 pub(crate) fn current_app() -> Option<String> {
     let folder = std::fs::canonicalize(".").ok()?.to_string_lossy().into_owned();
     find_app(&Request { folder, variables: variables(), ..Request::default() }, &Project)
 }
 
-/// A service that has no replicas, as after `service run`, does not count.
+/// Returns whether `service` is part of the app's running revision. A service that was deployed with zero replicas
+/// and never scaled, as after `service run`, does not count.
 pub fn is_deployed(record: Option<&AppRecord>, service: &str) -> bool {
     let Some(record) = record else { return false };
     let spec = running_spec(record).and_then(|spec| spec.services.get(service));
-    spec.is_some_and(|it| {
-        it.replicas != Replicas::Count(0) || record.intent.scale.contains_key(service)
+    spec.is_some_and(|spec| {
+        spec.replicas != Replicas::Count(0) || record.intent.scale.contains_key(service)
     })
 }
 
-/// The services in `only`, and those that they need and that are not deployed.
-pub fn with_dependencies(
+/// Returns the services in `only`, plus their transitive dependencies that are not deployed yet.
+pub(crate) fn with_dependencies(
     record: Option<&AppRecord>,
     app: &AppSpec,
     only: &[String],
 ) -> Vec<String> {
-    let (mut chosen, mut open) = (only.to_vec(), only.to_vec());
-    while let Some(name) = open.pop() {
-        for other in app.services.get(&name).into_iter().flat_map(|it| it.depends_on.keys()) {
-            if !chosen.contains(other) && !is_deployed(record, other) {
-                chosen.push(other.clone());
-                open.push(other.clone());
+let mut chosen = only.to_vec();
+let mut pending = only.to_vec();
+    while let Some(name) = pending.pop() {
+        for dependency in app.services.get(&name).into_iter().flat_map(|service| service.depends_on.keys()) {
+            if !chosen.contains(dependency) && !is_deployed(record, dependency) {
+                chosen.push(dependency.clone());
+                pending.push(dependency.clone());
             }
         }
     }
@@ -64,7 +66,8 @@ mod tests {
             "api": {"depends_on": {"db": {}}},
             "cache": {}, "db": {}, "mail": {},
         }));
-        let (file, web) = (file.unwrap(), ["web".to_owned()]);
+let file = file.unwrap();
+let web = ["web".to_owned()];
         assert_eq!(with_dependencies(None, &file, &web), ["web", "api", "cache", "db"]);
         let running = app(json!({"api": {}, "cache": {"replicas": {"count": 0}}})).unwrap();
         let revisions = [("a".into(), running.to_canonical_json().into())].into();

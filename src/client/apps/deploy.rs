@@ -1,5 +1,5 @@
-//! Deploys an app: prepares a revision from the person's files, plans or performs it, and waits for its
-//! effect. The rules are in [`raptor_api::deploy`].
+//! Deploys an app: prepares a revision from the user's files, plans or performs it, and waits for its effect. The
+//! rules are in [`raptor_api::deploy`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -30,12 +30,12 @@ use tokio::time::Instant;
 
 use crate::apps::app_secrets::AppSecrets;
 use crate::apps::copies::{self, PreDeploySnapshot};
-use crate::apps::effects::Effects;
+use crate::apps::effects::ObservedEffects;
 use crate::apps::exposure::{self, Networks};
 use crate::apps::failover::require_witness;
 use crate::apps::images::{LocalImage, pin_images, push_image};
-use crate::apps::jobs::{unknown_outcomes, wait_for_jobs};
-use crate::apps::project_folder::{FileChanges, ProjectFolder};
+use crate::apps::jobs::{RequestedJobs, unknown_outcomes, wait_for_jobs};
+use crate::apps::project_folder::{FileChanges, MountedFiles};
 use crate::apps::survey::{find_data, wait_for_compose};
 use crate::apps::unreachable::Unconfirmed;
 use crate::apps::waiting::{Waited, wait_for_app};
@@ -47,104 +47,143 @@ use crate::machines::machine_shell::Targets;
 use crate::network::port_check::{self, PortCheck};
 use crate::session::Session;
 
-/// A revision that is ready to be deployed. Nothing of it is in the cluster yet.
+/// A revision of an app that is prepared for deployment. Nothing has been written to the cluster yet.
 pub struct Deployment {
     connection: Connection,
     started: Instant,
+    /// The app's record before this deploy. `None` if the app is new or was removed.
     record: Option<AppRecord>,
     spec: AppSpec,
     attempt: Attempt,
+    /// The member on which the app's host directories are. See [`home_member`].
     node: NodeId,
+    /// The document changes that store the revision and its secrets, and trigger its jobs.
     writes: Vec<FieldChange>,
     /// The changes that record where the app's data is.
     data_writes: Vec<FieldChange>,
     /// The deletions of old revisions and their secrets. See [`deploy::prune_revisions`].
     pruning: Vec<FieldChange>,
-    pub files: ProjectFolder,
+    /// The project files that the services mount, and how they differ from the deployed ones.
+    pub files: MountedFiles,
+    /// The images that come from this host's Docker, and must be pushed to the cluster.
     images: Vec<LocalImage>,
-    /// The jobs that it runs, and when they were asked for.
-    jobs: (BTreeSet<String>, Timestamp),
-    /// True if `writes` change nothing but who wanted the revision.
-    is_same: bool,
+jobs: RequestedJobs,
+    /// Whether `writes` change nothing except the record of who deployed the revision.
+    is_unchanged: bool,
+    /// Where the app's data is, and whether the deploy takes over a Docker Compose project.
     pub data: DataPlan,
     networks: Networks,
-    /// The names of the secrets that people know.
+    /// The names of the secrets that users know, without those that raptor generates.
     secrets: BTreeSet<String>,
-    /// The plan for a new app, from before its values were sealed.
+    /// The changes as if every service were new, computed before the values were encrypted so that they can be
+    /// shown.
     added: Vec<ServiceChange>,
+    /// Where the ports will be open, and which of them need the user's consent.
     pub exposure: ExposurePlan,
+    /// The warnings to show before the deploy starts.
     pub warnings: Vec<String>,
 }
 
+/// A description of what a deploy will do, for confirmation or a dry run.
 #[derive(Debug, Serialize)]
 pub struct DeployPlan {
+    /// The name of the app.
     pub app: String,
+    /// The revision that will be deployed.
     pub revision: Revision,
+    /// How each service will change.
     pub changes: Vec<ServiceChange>,
-    /// The volumes, folders and containers that it finds on the members.
+    /// Descriptions of the existing volumes, directories and containers that were found on the members.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<String>,
-    /// Whether its new data is copied.
+    /// Sentences about changes to the replication and failover of the app's data.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<String>,
+    /// The changes to project files in paths that services write to.
     #[serde(skip_serializing_if = "FileChanges::is_empty")]
     pub files: FileChanges,
-    /// By service, where its ports will be open.
+    /// Where the ports of each service will be open, keyed by service name.
     pub open: BTreeMap<String, Vec<OpenPorts>>,
-    /// What a person must agree to open to the internet.
+    /// Descriptions of the ports that are opened to the internet only if the user agrees.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub needs_consent: Vec<String>,
-    /// By name, what each worker gets of the app.
+    /// Descriptions of the tasks, traffic and secrets that each worker will receive, keyed by the worker's name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub workers: BTreeMap<Name, Vec<String>>,
+    /// The scheduler's steps, in order. Empty in the result of [`Deployment::summary`].
     pub steps: Vec<Step>,
 }
 
+/// The result of a deploy, whether it succeeded or failed.
 #[derive(Debug, Serialize)]
 pub struct Deployed {
+    /// The name of the app.
     pub app: String,
+    /// The revision that the deploy tried to run.
     pub revision: Revision,
+    /// How the deploy finished.
     pub result: DeployResult,
+    /// The duration of the deploy in seconds, including its preparation.
     pub seconds: f64,
+    /// The addresses at which the services are published.
     pub published: Vec<String>,
+    /// The state of each service at the end. Empty if the command did not wait.
     pub services: Vec<ServiceReport>,
+    /// The reason why the deploy failed. `None` if it did not fail.
     pub error: Option<DeployFailure>,
-    /// For each service that had no ready task for some time, how long that was.
+    /// How many seconds each service had no ready task, keyed by service name. Services without downtime are
+    /// missing.
     pub downtime_seconds: BTreeMap<String, f64>,
-    /// After a failure: the jobs, and the services with data, of which a task of the new revision has run.
+    /// The jobs and stateful services that ran a task of the failed revision, and may therefore have changed data.
+    /// Empty unless the deploy was given up.
     pub may_have_written: Vec<String>,
+    /// The snapshot that was taken before the deploy, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<PreDeploySnapshot>,
-    /// Where its new volumes are copied to, as sentences.
+    /// Sentences that say where the app's new volumes are copied to.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<String>,
-    /// After a failed takeover: whether Compose's containers were seen to run again.
+    /// Whether Compose's containers were seen running again after a failed takeover. `None` in all other cases.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_compose_back: Option<bool>,
-    /// The revision that runs, which is another one after a rollback.
+    /// The revision that runs now. It differs from `revision` after an automatic rollback.
     #[serde(skip)]
     pub running: Revision,
 }
 
+/// The details of a failed deploy.
 #[derive(Debug, Serialize)]
 pub struct DeployFailure {
+    /// The category of the failure, for scripts.
     pub kind: FailureKind,
+    /// The explanation for the user.
     pub message: String,
-    /// The last lines of the task that failed.
+    /// The last log lines of the task that failed.
     pub log: Vec<String>,
 }
 
+/// The category of a failed deploy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FailureKind {
+    /// Another deploy replaced this one before it was ready.
     Superseded,
+    /// A port to publish is already in use on a member.
     PortTaken,
+    /// No member is able to run one of the tasks.
     NoNodes,
+    /// The revision failed for any other reason, such as a task that did not become ready.
     NotReady,
 }
 
 impl Deployment {
-    /// With names in `only`, the other services stay as they are.
+    /// Builds a revision from `reading`: locates the app's data, reads the mounted files, pins the images and
+    /// encrypts the secrets. If `only` is not empty, the services that it does not name stay as they are.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster is unreachable, if a file or image cannot be read, or if the revision conflicts with
+    /// the cluster, for example over a port or a volume.
     pub async fn prepare(
         session: &Session,
         connection: Connection,
@@ -160,14 +199,16 @@ impl Deployment {
             .filter(|record| !record.is_removed())
             .map(|record| AppRecord::clone(record));
         let old = record.as_ref().and_then(deploy::running_spec);
+
         let mut secrets =
-            AppSecrets::ask(session, &connection, &document, &reading.app.name).await?;
-        secrets.name_files(&mut reading)?;
+            AppSecrets::load(session, &connection, &document, &reading.app.name).await?;
+        secrets.name_compose_secrets(&mut reading)?;
         let mut spec = deploy::choose_services(old, &reading.app, only).map_err(|name| {
             let known = reading.app.services.keys().map(String::as_str);
             CommandError::unknown("service", name, known, "the file lists them")
         })?;
-        exposure::refuse_taken_port(&apps, old, &spec)?;
+        exposure::reject_taken_port(&apps, old, &spec)?;
+
         let machines = machines(&document);
         let members = client.members().await?;
         let networks = members
@@ -175,13 +216,15 @@ impl Deployment {
             .map(|member| (member.id, MemberNetwork::of(member, &machines)))
             .collect();
         require_witness(&spec, &networks)?;
+
         let mut data = find_data(&connection, &apps, &machines, &reading, &mut spec).await?;
         let mut warnings = std::mem::take(&mut data.warnings);
         let mut surveyed = Arc::unwrap_or_clone(apps.get(&spec.name).cloned().unwrap_or_default());
         let mut data_writes = deploy::data_changes(&spec.name, &surveyed, &data);
         data_writes.extend(adoption_changes(&spec.name, &apps, &data));
         data.add_to(&mut surveyed);
-        let files = ProjectFolder::prepare(
+
+        let files = MountedFiles::prepare(
             client,
             &reading.folder,
             &surveyed,
@@ -203,6 +246,7 @@ impl Deployment {
         let node = home_member(record.as_ref(), &members).unwrap_or(connection.status.node);
         let replaces = surveyed.observed.last_good.clone();
         let by = Deploy::new(operator(), wall_clock(), replaces);
+
         let (attempt, own) = deploy::deploy_changes(record.as_ref(), &spec, node, &by);
         let selection = Selection { only, behind_profile: &reading.behind_profile };
         let jobs = due_jobs(record.as_ref(), &spec, &attempt, selection);
@@ -210,7 +254,7 @@ impl Deployment {
             jobs.iter().flat_map(|job| trigger(&spec.name, job, attempt.revision(), by.at)),
         );
         warnings.extend(unknown_outcomes(record.as_ref(), &jobs));
-        let is_same = writes.is_empty()
+        let is_unchanged = writes.is_empty()
             && files.upload.is_empty()
             && !surveyed.intent.scale.keys().any(|service| deploy::resets_scale(&spec, service));
         writes.extend(own);
@@ -218,14 +262,14 @@ impl Deployment {
         let mut pruning = deploy::prune_revisions(&spec.name, &surveyed, attempt.revision());
         // A user on the other side of a network partition may deploy a revision that needs them.
         if members.iter().all(|member| member.role.is_worker() || member.status == Status::Alive) {
-            pruning.extend(secrets.unused(&spec));
+            pruning.extend(secrets.delete_unused(&spec));
         }
 
         Ok(Self {
             connection,
             started,
             record,
-            secrets: secrets.shown(&spec),
+            secrets: secrets.user_visible_names(&spec),
             spec,
             attempt,
             node,
@@ -234,8 +278,8 @@ impl Deployment {
             pruning,
             files,
             images,
-            jobs: (jobs, by.at),
-            is_same,
+            jobs: RequestedJobs { names: jobs, at: by.at },
+            is_unchanged,
             data,
             networks,
             added,
@@ -244,12 +288,12 @@ impl Deployment {
         })
     }
 
-    /// Finds out where the ports will be open. Without this step, the deploy opens none to the internet.
-    pub async fn plan_ports(&mut self, session: &Session) {
+    /// Determines where the ports will be open. Without this step, the deploy opens no port to the internet.
+    pub(crate) async fn plan_ports(&mut self, session: &Session) {
         if self.spec.services.values().all(|service| service.ports.is_empty()) {
             return;
         }
-        // If nobody knows where the tasks will run, a person is asked about more members.
+        // If the placement of the tasks is unknown, the user is asked for consent about more members.
         let steps = self.plan().await.map(|plan| plan.steps).unwrap_or_default();
         let Self { record, spec, networks, .. } = &*self;
         self.exposure = exposure::plan(session, record.as_ref(), spec, networks, &steps);
@@ -258,13 +302,13 @@ impl Deployment {
         for ((service, node), consent) in &self.exposure.consents {
             let ports = IntentFields(&self.spec.name).public_ports();
             self.writes.push(ports.entry(service).entry(node).set(consent));
-            self.is_same = false;
+            self.is_unchanged = false;
         }
     }
 
-    /// Warns of ports that this computer cannot reach. Tries the member whose address the result shows, and
-    /// the member of a takeover.
-    pub async fn check_ports(&self, session: &Session, deployed: &Deployed) {
+    /// Warns of published ports that this host cannot reach. Checks the connected member, whose address the result
+    /// shows, and the member on which a takeover happened.
+    pub(crate) async fn check_ports(&self, session: &Session, deployed: &Deployed) {
         if deployed.error.is_some() || deployed.published.is_empty() {
             return;
         }
@@ -291,29 +335,37 @@ impl Deployment {
         }
     }
 
-    /// The result, if this revision runs and is ready.
-    pub async fn already_deployed(&self) -> Result<Option<Deployed>, CommandError> {
+    /// Returns the result of the deploy if this revision already runs unchanged and is ready. Returns `None` if
+    /// there is something to deploy.
+    pub(crate) async fn already_deployed(&self) -> Result<Option<Deployed>, CommandError> {
         let status = self.connection.client.apps().await?.into_iter().find(|status| {
             status.app == self.spec.name
                 && status.state == AppState::Ready
                 && status.revision == *self.attempt.revision()
         });
-        let outcome = DeployOutcome { result: DeployResult::AlreadyDeployed, status, error: None };
-        Ok((self.is_same && outcome.status.is_some()).then(|| self.result(outcome, false)))
+if !self.is_unchanged || status.is_none() {
+return Ok(None);
+}
+
+let outcome = DeployOutcome { result: DeployResult::AlreadyDeployed, status, error: None };
+Ok(Some(self.result(outcome, false)))
     }
 
-    /// The plan without its steps, which only the members know.
+    /// Returns the plan without the scheduler's steps, which would need a request to the cluster.
     pub fn summary(&self) -> DeployPlan {
         let record = self.record.clone().unwrap_or_default();
-        let (old, jobs) = (deploy::running_spec(&record), &self.jobs.0);
+let old = deploy::running_spec(&record);
+let jobs = &self.jobs.names;
+
         let mut changes = changes_with_order(&record, old, &self.spec, jobs);
         for change in changes.iter_mut().filter(|change| change.change == ChangeKind::Add) {
-            let clear = self.added.iter().find(|clear| clear.service == change.service);
-            change.details = clear.map(|clear| clear.details.clone()).unwrap_or_default();
+            let unsealed = self.added.iter().find(|unsealed| unsealed.service == change.service);
+            change.details = unsealed.map(|unsealed| unsealed.details.clone()).unwrap_or_default();
         }
         for job in changes.iter_mut().filter(|change| jobs.contains(&change.service)) {
             job.details.push("runs once".to_owned());
         }
+
         DeployPlan {
             app: self.spec.name.clone(),
             revision: self.attempt.revision().clone(),
@@ -328,6 +380,7 @@ impl Deployment {
         }
     }
 
+    /// Describes what each worker will receive of the app, keyed by the worker's name.
     fn grants(&self) -> BTreeMap<Name, Vec<String>> {
         let mut grants = BTreeMap::new();
         for worker in self.networks.values().filter_map(|network| network.worker.as_ref()) {
@@ -335,7 +388,7 @@ impl Deployment {
             let mut items: Vec<String> = grant
                 .services
                 .iter()
-                .map(|it| format!("tasks of {it} with their variables and files"))
+                .map(|service| format!("tasks of {service} with their variables and files"))
                 .collect();
             items.extend(grant.access.ports.iter().map(|port| format!("traffic of {port}")));
             items.extend(grant.hosts.iter().map(|host| format!("host {host}")));
@@ -349,12 +402,17 @@ impl Deployment {
         grants
     }
 
+    /// Returns the complete plan, including the steps that the scheduler would take.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster cannot be reached to plan the steps.
     pub async fn plan(&self) -> Result<DeployPlan, CommandError> {
         let plan = PlanRequest {
             app: self.spec.name.clone(),
             revision: self.spec.revision(),
             json: self.spec.to_canonical_json(),
-            jobs: self.jobs.0.clone(),
+            jobs: self.jobs.names.clone(),
             data: self.data.clone(),
             node: Some(self.node),
         };
@@ -362,8 +420,8 @@ impl Deployment {
         Ok(DeployPlan { steps, ..self.summary() })
     }
 
-    /// Records the deploy of a revision that is deployed already, and which members have its paths now.
-    pub async fn repeat(&self) -> Result<(), CommandError> {
+    /// Records a repeated deploy of the running revision, and which members have the app's data now.
+    pub(crate) async fn record_repeat(&self) -> Result<(), CommandError> {
         let mut changes = self.data_writes.clone();
         if let Some(record) = &self.record {
             changes.extend(deploy::repeated_deploy_changes(record, &self.spec, wall_clock()));
@@ -375,7 +433,13 @@ impl Deployment {
         Ok(())
     }
 
-    /// Copies files and images to the cluster, writes the revision, and follows it unless `detach` is set.
+    /// Copies files and images to the cluster, writes the revision, and waits for the result unless `detach` is
+    /// set.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an upload or a write fails, or if the user interrupts. A revision that does not become ready is
+    /// reported in [`Deployed::error`] instead.
     pub async fn perform(
         &self,
         session: &Session,
@@ -383,7 +447,8 @@ impl Deployment {
         progress: &dyn Progress,
         interrupt: &Interrupt,
     ) -> Result<Deployed, CommandError> {
-        let (client, app) = (&self.connection.client, &self.spec.name);
+let client = &self.connection.client;
+let app = &self.spec.name;
         for image in &self.images {
             push_image(session, &self.connection, image, progress).await?;
         }
@@ -393,9 +458,10 @@ impl Deployment {
             () = stop.raised() => return Err(CommandError::interrupted()),
         }
         let snapshot = tokio::select! {
-            saved = copies::save_data(client, (self.record.as_ref(), &self.spec), progress) => saved,
+            saved = copies::snapshot_before_deploy(client, self.record.as_ref(), &self.spec, progress) => saved,
             () = stop.raised() => return Err(CommandError::interrupted()),
         };
+
         if !self.pruning.is_empty() {
             let note = format!("delete old revisions of {app}");
             client.write(&WriteRequest { note, changes: self.pruning.clone() }).await?;
@@ -416,18 +482,21 @@ impl Deployment {
                 DeployOutcome { result: DeployResult::Started, status: None, error: None };
             return Ok(Deployed { snapshot, ..self.result(started, false) });
         }
-        let has_earlier = self.record.as_ref().is_some_and(|it| it.observed.last_good.is_some());
+
+        let has_earlier = self.record.as_ref().is_some_and(|record| record.observed.last_good.is_some());
         let (mut outcome, effects) =
             follow(client, app, &self.attempt, has_earlier, progress, interrupt).await?;
-        // Jobs that were named in an unchanged app are part of no attempt.
+        // Jobs that the user named in an otherwise unchanged app belong to no attempt, so `follow` has not waited
+        // for them.
         if outcome.result == DeployResult::Deployed
             && self
                 .record
                 .as_ref()
-                .is_some_and(|it| it.observed.last_good.as_ref() == Some(revision))
+                .is_some_and(|record| record.observed.last_good.as_ref() == Some(revision))
         {
             outcome = wait_for_jobs(client, app, &self.jobs, outcome, interrupt).await?;
         }
+
         let is_given_up = outcome.result.is_given_up();
         // A plan assumes that every task works, so it fails only if no member can run one.
         let has_no_member = is_given_up
@@ -441,9 +510,9 @@ impl Deployment {
         if is_given_up {
             deployed.may_have_written = effects.writers();
         } else {
-            // The deploy is done, whatever becomes of the connection.
+            // The deploy has succeeded, even if the connection fails now.
             deployed.copies =
-                copies::announce(client, app, self.record.as_ref()).await.unwrap_or_default();
+                copies::describe_new_replication(client, app, self.record.as_ref()).await.unwrap_or_default();
             // An unreachable member may still serve an old revision, even if the app was removed in between.
             if let Ok(unconfirmed) = Unconfirmed::after_update(client, app, &services).await
                 && let Some(warning) = unconfirmed.warning()
@@ -452,7 +521,8 @@ impl Deployment {
                 session.note(&format!("warning: {warning}"));
             }
         }
-        if let Some(takeover) = self.data.takeover.as_ref().filter(|_| is_given_up) {
+
+if is_given_up && let Some(takeover) = &self.data.takeover {
             session.remark("waiting for Compose's containers to run again");
             deployed.is_compose_back =
                 Some(wait_for_compose(client, app, takeover.node, interrupt).await);
@@ -464,13 +534,20 @@ impl Deployment {
         Ok(deployed)
     }
 
+    /// Builds the result of the deploy from `outcome`. `has_no_member` says that no member could run one of the
+    /// tasks.
     fn result(&self, outcome: DeployOutcome, has_no_member: bool) -> Deployed {
         let DeployOutcome { result, status, error } = outcome.checking_ports();
-        let (mut services, mut log, mut running) = (Vec::new(), Vec::new(), Revision::default());
+let mut services = Vec::new();
+let mut log = Vec::new();
+let mut running = Revision::default();
         if let Some(mut status) = status {
             self.connection.name_places(&mut status);
-            (services, log, running) = (status.services, status.log, status.revision);
+services = status.services;
+log = status.log;
+running = status.revision;
         }
+
         let kind = match result {
             DeployResult::Superseded => FailureKind::Superseded,
             DeployResult::PortTaken => FailureKind::PortTaken,
@@ -495,29 +572,34 @@ impl Deployment {
     }
 }
 
-/// Folders of the machine are on the member that the first deploy talked to.
+/// Returns the member that the app's first deploy was connected to, if it is still a member. The host directories
+/// that the app mounts are on that member.
 fn home_member(record: Option<&AppRecord>, members: &[Member]) -> Option<NodeId> {
     record?.intent.node.filter(|node| members.iter().any(|member| member.id == *node))
 }
 
-/// Waits until `attempt` is ready, has failed or is superseded. `has_earlier` says whether another revision
-/// has run before: after Ctrl-C the connection may be gone.
-pub async fn follow(
+/// Shows the progress of `attempt` until it is ready, has failed or is superseded.
+///
+/// `has_earlier` says whether another revision has run before. It selects the hint after Ctrl-C, when the
+/// connection may be gone.
+pub(crate) async fn follow(
     client: &ApiClient,
     app: &str,
     attempt: &Attempt,
     has_earlier: bool,
     progress: &dyn Progress,
     interrupt: &Interrupt,
-) -> Result<(DeployOutcome, Effects), CommandError> {
-    let (mut shown, mut effects) = (BTreeMap::new(), Effects::default());
+) -> Result<(DeployOutcome, ObservedEffects), CommandError> {
+let mut shown = BTreeMap::new();
+let mut effects = ObservedEffects::default();
     let waiting = wait_for_app(client, app, interrupt, Duration::MAX, |status| {
-        for problem in status.iter().flat_map(|it| &it.problems).filter(|it| !it.is_warning()) {
+let problems = status.iter().flat_map(|status| &status.problems);
+for problem in problems.filter(|problem| !problem.is_warning()) {
             progress.warn(&problem.to_string());
         }
         // Until the members plan the new revision, they report the old one.
         if let Some(status) = status.filter(|status| status.revision == *attempt.revision()) {
-            show(status, &mut shown, progress);
+            show_progress(status, &mut shown, progress);
         }
         if let Some(status) = status {
             effects.observe(Instant::now(), status, attempt.revision());
@@ -534,30 +616,33 @@ pub async fn follow(
     )))
 }
 
-/// Members try a taken port again only every few seconds. So one that is open on some may be free on all.
+/// Waits briefly before reporting that a port is taken. Members retry a port only every few seconds, so a port that
+/// is open on some members may soon be open on all.
 async fn confirm_taken_ports(
     client: &ApiClient,
     attempt: &Attempt,
     outcome: DeployOutcome,
     interrupt: &Interrupt,
 ) -> Result<DeployOutcome, CommandError> {
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
     let is_taken =
-        |it: &DeployOutcome| it.clone().checking_ports().result == DeployResult::PortTaken;
-    let Some(status) = outcome.status.as_ref().filter(|_| is_taken(&outcome)) else {
-        return Ok(outcome);
-    };
-    if status.services.iter().any(|it| it.published.is_empty() && !it.unpublished.is_empty()) {
+|outcome: &DeployOutcome| outcome.clone().checking_ports().result == DeployResult::PortTaken;
+let Some(status) = &outcome.status else { return Ok(outcome) };
+if !is_taken(&outcome) {
+return Ok(outcome);
+}
+    if status.services.iter().any(|service| service.published.is_empty() && !service.unpublished.is_empty()) {
         return Ok(outcome);
     }
-    let waited = wait_for_app(client, &status.app, interrupt, PATIENCE, |status| {
+
+    let waited = wait_for_app(client, &status.app, interrupt, RETRY_TIMEOUT, |status| {
         DeployOutcome::of(status, attempt).filter(|later| !is_taken(later))
     });
     Ok(if let Waited::Done(later) = waited.await? { later } else { outcome })
 }
 
-/// Shows each service whose state has changed.
-fn show(status: &AppStatus, shown: &mut BTreeMap<String, String>, progress: &dyn Progress) {
+/// Reports the state of each service to `progress` if it has changed. `shown` has the last text for each service.
+fn show_progress(status: &AppStatus, shown: &mut BTreeMap<String, String>, progress: &dyn Progress) {
     for service in &status.services {
         let Some(counts) = service.counts.filter(|counts| counts.replicas > 0) else { continue };
         let count = format!("{} / {}", counts.ready, counts.replicas);
@@ -579,8 +664,10 @@ fn show(status: &AppStatus, shown: &mut BTreeMap<String, String>, progress: &dyn
     }
 }
 
+/// The maximum size in bytes of a text file that the Compose reader may load.
 const TEXT_SIZE_MAX: u64 = 4 * 1024 * 1024;
 
+/// Gives the Compose reader access to the project's files on the local file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Project;
 
@@ -611,14 +698,15 @@ impl ProjectFiles for Project {
     }
 }
 
-/// Marks the mounts that the agents must pin, and rejects those that they cannot pin.
+/// Marks the nested mounts whose source the agents must pin so that a task cannot swap it for a link. Rejects those
+/// that cannot be pinned.
 fn protect_nested_mounts(spec: &mut AppSpec) -> Result<(), CommandError> {
     if let Some((service, mount)) = replaceable_plugin_mount(spec) {
-        let why = format!(
+        let message = format!(
             "{service}: a task could replace the source of the mount at {:?} with a link",
             mount.target
         );
-        return Err(CommandError::user(why)
+        return Err(CommandError::user(message)
             .with_hint("with a runtime plug-in, mount the whole volume or the outer path"));
     }
     mark_nested_mounts(spec).map_err(|error| {

@@ -1,4 +1,5 @@
-//! What a deploy has done to the app on its way, as far as the command that watched it saw.
+//! Tracks the side effects of a deploy, as far as the waiting command can see them: downtime, and tasks that may
+//! have written data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,15 +8,19 @@ use raptor_api::{AppStatus, ServiceKind, TaskReport};
 use raptor_model::Revision;
 use tokio::time::Instant;
 
+/// The downtime and the possible writes that were observed during a deploy.
 #[derive(Debug, Default)]
-pub struct Effects {
-    /// The services that have had a ready task, each with the time since when it has none.
+pub struct ObservedEffects {
+    /// When each service lost its last ready task, or `None` while it has one. A service is missing until it is
+    /// seen with a ready task or a task of an older revision.
     down_since: BTreeMap<String, Option<Instant>>,
+    /// The accumulated time without a ready task, keyed by service name.
     downtime: BTreeMap<String, Duration>,
     writers: BTreeSet<String>,
 }
 
-impl Effects {
+impl ObservedEffects {
+    /// Records the `status` of the app at the time `now`, during the deploy of `revision`.
     pub fn observe(&mut self, now: Instant, status: &AppStatus, revision: &Revision) {
         for service in &status.services {
             let name = &service.service;
@@ -29,14 +34,15 @@ impl Effects {
             if service.job.is_some() || !service.wants_tasks() {
                 continue;
             }
-            // The first state may already show the old task on its way out.
+            // The first status may already show the old task shutting down.
             let is_old = |task: &TaskReport| task.revision != *revision;
             let is_up = service.serving_count() > 0;
             if !is_up && !self.down_since.contains_key(name) && !service.tasks.iter().any(is_old) {
                 continue;
             }
-            if let Some(Some(since)) = self.down_since.insert(name.clone(), (!is_up).then_some(now))
-            {
+
+let down_now = if is_up { None } else { Some(now) };
+if let Some(Some(since)) = self.down_since.insert(name.clone(), down_now) {
                 *self.downtime.entry(name.clone()).or_default() += now - since;
             }
         }
@@ -46,7 +52,7 @@ impl Effects {
         self.downtime.iter().map(|(name, time)| (name.clone(), time.as_secs_f64())).collect()
     }
 
-    /// The jobs, and the services with data, that have run in the new revision.
+    /// Returns the jobs and stateful services that have started a task of the new revision.
     pub fn writers(&self) -> Vec<String> {
         self.writers.iter().cloned().collect()
     }

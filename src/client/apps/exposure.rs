@@ -1,4 +1,4 @@
-//! Where the ports of a revision will be open. [`plan_exposure`] decides.
+//! Determines where the ports of a revision will be open. The rules are in [`plan_exposure`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +12,10 @@ use raptor_planner::services::survey::DataPlan;
 use crate::error::CommandError;
 use crate::session::Session;
 
+/// The network situation of each member, keyed by its id.
 pub type Networks = BTreeMap<NodeId, MemberNetwork>;
 
-/// `steps` are those of the deploy's plan.
+/// Plans where the ports of `spec` will be open, assuming that tasks are placed as the deploy's `steps` say.
 pub fn plan(
     session: &Session,
     record: Option<&AppRecord>,
@@ -32,8 +33,8 @@ pub fn plan(
     plan_exposure(&placed, old, spec, networks, session.yes || session.ui.can_confirm())
 }
 
-/// Extends the question of a takeover on a `local` member. Compose opens a port to all by default, but such
-/// a member opens it only to loopback.
+/// Adds a note about loopback to the confirmation prompt of a takeover on a `local` member. Compose opens a port on
+/// all interfaces by default, but such a member opens it only on loopback.
 pub(crate) fn ask_about_loopback(spec: &AppSpec, networks: &Networks, plan: &mut DataPlan) {
     let member = plan.takeover.as_ref().and_then(|takeover| networks.get(&takeover.node));
     let is_local = member.is_some_and(|member| member.is_local);
@@ -50,8 +51,8 @@ pub(crate) fn ask_about_loopback(spec: &AppSpec, networks: &Networks, plan: &mut
     }
 }
 
-/// As Docker refuses a container whose port is taken.
-pub(crate) fn refuse_taken_port(
+/// Rejects `spec` if it publishes a port that another app already uses, as Docker does for a container.
+pub(crate) fn reject_taken_port(
     apps: &AppRecords,
     old: Option<&AppSpec>,
     spec: &AppSpec,
@@ -63,11 +64,12 @@ pub(crate) fn refuse_taken_port(
         .with_hint(hint))
 }
 
+/// Returns a warning for each port of `spec` that is limited to a member which does not exist.
 pub(crate) fn unknown_members(spec: &AppSpec, networks: &Networks) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     for (name, service) in &spec.services {
         let named = service.ports.iter().flat_map(|port| &port.limits.members);
-        for member in named.filter(|member| networks.values().all(|it| it.name != **member)) {
+        for member in named.filter(|member| networks.values().all(|network| network.name != **member)) {
             warnings.insert(format!("{name}: a port is limited to {member}, which is no member"));
         }
     }

@@ -12,23 +12,32 @@ use serde::Serialize;
 use crate::apps::change::revision_before;
 use crate::error::CommandError;
 
+/// One attempt to deploy a revision of an app.
 #[derive(Debug, Serialize)]
 pub struct HistoryRow {
+    /// The name of the attempt, which tells repeated deploys of one revision apart.
     pub attempt: Attempt,
+    /// The id of the deployed revision.
     pub revision: String,
+    /// When the deploy was requested.
     pub at: Timestamp,
+    /// The operator who requested the deploy.
     pub by: String,
+    /// One of `failed`, `repeated`, `running`, `deploying`, `previous` and `earlier`.
     pub state: &'static str,
+    /// The reason why the attempt failed, if it did.
     pub error: Option<String>,
-    /// Against the revision that it has replaced; empty if that is not kept.
+    /// The differences from the revision that this deploy replaced. Empty if either revision has been pruned.
     pub changes: Vec<ServiceChange>,
-    /// The image of each service that runs in a container. It is empty if the revision is not kept.
+    /// The image of each service that runs in a container, keyed by service name. Empty if the revision has been
+    /// pruned.
     pub images: BTreeMap<String, String>,
 }
 
+/// The deploy history of an app.
 #[derive(Debug, Serialize)]
 pub struct AppHistory {
-    /// Oldest first.
+    /// The recorded deploy attempts, oldest first.
     pub deploys: Vec<HistoryRow>,
     /// The revision to which `raptor service rollback` returns, if there is one.
     pub rollback_target: Option<Revision>,
@@ -54,14 +63,16 @@ fn images(spec: &AppSpec) -> BTreeMap<String, String> {
     images
 }
 
-/// The oldest first.
+/// Returns one row for each deploy attempt in `record`, oldest first.
 fn rows(record: &AppRecord) -> Vec<HistoryRow> {
     let mut deploys: Vec<_> = record.intent.deploys.iter().collect();
     deploys.sort_by_key(|(_, deploy)| deploy.at);
-    let (mut rows, mut before) = (Vec::new(), None);
+
+let mut rows = Vec::new();
+let mut before = None;
     for &(attempt, deploy) in &deploys {
-        let (revision, error) =
-            (attempt.revision(), record.observed.failed.get(attempt).map(ToString::to_string));
+let revision = attempt.revision();
+let error = record.observed.failed.get(attempt).map(ToString::to_string);
         // A revision that has become ready forgets why its earlier attempts failed.
         let is_repeated = deploys.iter().any(|(other, later)| {
             other.revision() == revision
@@ -76,6 +87,7 @@ fn rows(record: &AppRecord) -> Vec<HistoryRow> {
             good if good == record.observed.previous_good.as_ref() => "previous",
             _ => "earlier",
         };
+
         let spec = record.spec(revision);
         let mut changes = match &deploy.replaces {
             Some(old) => record.spec(old).zip(spec).map(|(old, new)| changes(Some(old), new)),
@@ -87,10 +99,8 @@ fn rows(record: &AppRecord) -> Vec<HistoryRow> {
         if error.is_none() && !is_repeated {
             before = spec;
         }
-        let (attempt, revision) = (attempt.clone(), revision.to_string());
-        let (at, by) = (deploy.at, deploy.by.clone());
-        let images = spec.map(images).unwrap_or_default();
-        rows.push(HistoryRow { attempt, revision, at, by, state, error, changes, images });
+
+rows.push(HistoryRow { attempt: attempt.clone(), revision: revision.to_string(), at: deploy.at, by: deploy.by.clone(), state, error, changes, images: spec.map(images).unwrap_or_default() });
     }
     rows
 }
@@ -109,7 +119,8 @@ mod tests {
         let services = [("web".to_owned(), ServiceSpec { environment, ..Default::default() })];
         let spec = AppSpec { services: services.into(), ..AppSpec::default() };
         record.intent.revisions.insert(revision, spec.to_canonical_json().into());
-        let (at, replaces) = (Timestamp::from_millis(millis), replaces.map(Into::into));
+let at = Timestamp::from_millis(millis);
+let replaces = replaces.map(Into::into);
         record.intent.deploys.insert(attempt, Deploy::new("ann@home".to_owned(), at, replaces));
     }
 

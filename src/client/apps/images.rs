@@ -1,4 +1,4 @@
-//! The images of an app: builds them here, pins them to their digests, and copies them to the cluster.
+//! Builds an app's images on this host, pins them to their digests, and copies them to the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,48 +33,59 @@ use crate::transfer::Transfer;
 
 const DOCKER: &str = "docker";
 
-/// An image of this computer that the cluster may lack.
+/// An image in this host's Docker, which the cluster may not have yet.
 #[derive(Debug, Clone)]
 pub struct LocalImage {
     /// The reference that services use.
     pub reference: String,
+    /// The image's metadata, as Docker reports it.
     pub image: Image,
 }
 
-/// A reference with its digest.
+/// The result of resolving an image reference to a digest.
 struct Pinned {
+    /// The reference with its digest, or the original reference if no digest was found.
     reference: String,
     policy: PullPolicy,
+    /// The image on this host, if the members must get it from here instead of a registry.
     local: Option<Image>,
-    /// The architectures for which it exists; empty if that is unknown.
+    /// The CPU architectures for which the image exists. Empty if they are unknown.
     architectures: BTreeSet<String>,
     warning: Option<String>,
 }
 
+/// Returns every image reference of `service` with its pull policy. The images of `pre_start` commands have no
+/// policy.
 fn references(service: &mut ServiceSpec) -> Vec<(&mut String, Option<&mut PullPolicy>)> {
-    let runtime = match &mut service.runtime {
-        Runtime::Docker { image, pull } => Some((image, Some(pull))),
-        Runtime::Process => None,
-    };
-    let before = service.pre_start.iter_mut().filter_map(|command| command.image.as_mut());
-    runtime.into_iter().chain(before.map(|image| (image, None))).collect()
+let mut references = Vec::new();
+if let Runtime::Docker { image, pull } = &mut service.runtime {
+references.push((image, Some(pull)));
+}
+for command in &mut service.pre_start {
+if let Some(image) = &mut command.image {
+references.push((image, None));
+}
+}
+references
 }
 
-/// The pinned references of the last revision, by the reference without a digest.
+/// Returns the pinned references and pull policies of the `last` revision, keyed by the reference without its
+/// digest.
 fn last_pins(last: Option<&AppSpec>) -> BTreeMap<String, (String, PullPolicy)> {
     let mut last = last.cloned().unwrap_or_default();
-    let images = last.services.values_mut().flat_map(references);
-    let pinned = images.filter_map(|(image, policy)| {
-        let parsed = ImageReference::parse(image);
-        parsed.digest.map(|_| {
-            (parsed.name(), (image.clone(), policy.map(|policy| *policy).unwrap_or_default()))
-        })
-    });
-    pinned.collect()
+let mut pins = BTreeMap::new();
+for (image, policy) in last.services.values_mut().flat_map(references) {
+let parsed = ImageReference::parse(image);
+if parsed.digest.is_some() {
+let policy = policy.map(|policy| *policy).unwrap_or_default();
+pins.insert(parsed.name(), (image.clone(), policy));
+}
+}
+pins
 }
 
-/// Gives each image of `app` its digest, so that all members run the same one. Returns the images that come
-/// from this computer. A dry run asks no registry: images stay as in the `last` revision.
+/// Pins each image of `app` to a digest, so that all members run the same image. Returns the images that must be
+/// pushed from this host. A dry run contacts no registry, and reuses the digests of the `last` revision.
 pub(crate) async fn pin_images(
     session: &Session,
     client: &ApiClient,
@@ -82,7 +93,7 @@ pub(crate) async fn pin_images(
     last: Option<&AppSpec>,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<LocalImage>, CommandError> {
-    let (before, last) = (last, last_pins(last));
+let previous_pins = last_pins(last);
     let mut wanted = BTreeMap::new();
     for (image, policy) in app.services.values_mut().flat_map(references) {
         if !image.is_empty() && ImageReference::parse(image).digest.is_none() {
@@ -90,9 +101,11 @@ pub(crate) async fn pin_images(
             wanted.entry(image.clone()).or_insert_with(|| policy.unwrap_or_default());
         }
     }
+
     let docker = DockerImages::new(DOCKER);
     let pins = wanted.into_iter().map(|(image, policy)| {
-        let (docker, last) = (&docker, last.get(&image));
+let docker = &docker;
+let last = previous_pins.get(&image);
         async move {
             let pinned = if session.dry_run {
                 last.map(|(reference, policy)| Pinned {
@@ -110,6 +123,7 @@ pub(crate) async fn pin_images(
         }
     });
     let pins: BTreeMap<String, Option<Pinned>> = try_join_all(pins).await?.into_iter().collect();
+
     for (image, policy) in app.services.values_mut().flat_map(references) {
         let Some(Some(pinned)) = pins.get(image) else { continue };
         image.clone_from(&pinned.reference);
@@ -118,17 +132,22 @@ pub(crate) async fn pin_images(
         }
     }
     let known = pins.values().flatten().map(|pin| (pin.reference.as_str(), &pin.architectures));
-    set_architectures(app, before, &known.collect());
+    set_architectures(app, last, &known.collect());
+
     let mut images = Vec::new();
     for Pinned { reference, local, warning, .. } in pins.into_values().flatten() {
-        images.extend(local.map(|image| LocalImage { reference, image }));
-        warnings.extend(warning);
+if let Some(image) = local {
+images.push(LocalImage { reference, image });
+}
+if let Some(warning) = warning {
+warnings.push(warning);
+}
     }
     Ok(images)
 }
 
-/// Keeps each service away from members that cannot execute its image. `found` has the architectures by
-/// pinned reference; where the registry was not asked or did not answer, those of the `last` revision hold.
+/// Restricts each service to the CPU architectures that its image supports. `found` maps pinned references to
+/// architectures. If the registry gave none, the service keeps those of the `last` revision.
 fn set_architectures(
     app: &mut AppSpec,
     last: Option<&AppSpec>,
@@ -136,7 +155,7 @@ fn set_architectures(
 ) {
     for (name, service) in &mut app.services {
         let Runtime::Docker { image, .. } = &service.runtime else { continue };
-        // Whoever names a platform may have an emulator for it.
+        // A user who names a platform may have an emulator for it.
         if service.engine_options.iter().any(|option| option.starts_with("--platform=")) {
             continue;
         }
@@ -149,6 +168,8 @@ fn set_architectures(
     }
 }
 
+/// Resolves `image` to a digest, from this host's Docker or through the agent. `last` is the pinned reference of
+/// the previous revision, which is kept if the registry is unreachable.
 async fn pin(
     client: &ApiClient,
     docker: &DockerImages,
@@ -156,7 +177,7 @@ async fn pin(
     policy: PullPolicy,
     last: Option<String>,
 ) -> Result<Pinned, CommandError> {
-    // Without Docker here, the members know.
+    // This host may have no Docker. The members can still resolve the image.
     let here = docker.inspect(image).await.ok().flatten();
     let local = here.as_ref().map(|here| here.pinned(image));
     let parsed = ImageReference::parse(image);
@@ -184,6 +205,7 @@ async fn pin(
             warning: None,
         });
     }
+
     let request = PinImage { image: image.to_owned(), last, local, is_forwarded: false };
     let pinned = match client.call(&request).await {
         Ok(pinned) => pinned,
@@ -196,6 +218,7 @@ async fn pin(
         }
         Err(error) => return Err(error.into()),
     };
+
     let is_kept = request.last.as_ref() == Some(&pinned.image);
     let warning = match &pinned.problem {
         Some(problem) if is_kept => {
@@ -207,7 +230,7 @@ async fn pin(
         _ => None,
     };
     let is_local = pinned.problem.is_some() && request.local.as_ref() == Some(&pinned.image);
-    let local = here.filter(|_| is_local);
+let local = if is_local { here } else { None };
     Ok(Pinned {
         reference: pinned.image,
         policy: PullPolicy::Missing,
@@ -217,8 +240,12 @@ async fn pin(
     })
 }
 
-/// Copies an image of this computer to the member of `connection`. Only layers that are missing there
-/// are sent. Returns the number of bytes.
+/// Copies an image from this host to the connected member, sending only the layers that the member lacks. Returns
+/// the number of bytes sent.
+///
+/// # Errors
+///
+/// Fails if Docker cannot export the image, or if the upload fails or is rejected.
 pub async fn push_image(
     session: &Session,
     connection: &Connection,
@@ -256,30 +283,32 @@ pub async fn push_image(
     }
 }
 
-/// Files of an image, in a folder that goes with them.
+/// The exported files of an image, in a temporary directory that is deleted when this value is dropped.
 struct SavedImage {
     files: ImageFiles,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
+/// Exports the configuration and the given `layers` of an image from this host's Docker.
 async fn save(
     session: &Session,
     local: &LocalImage,
     layers: &[String],
 ) -> Result<SavedImage, CommandError> {
-    // The folder for temporary files may be in memory.
+    // The system's temporary directory may be in memory, which is too small for an image.
     let parent = Home::new(&session.home).images_folder();
     let failed = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
     create_folder(&parent).map_err(|error| failed(&error))?;
-    let folder = tempfile::Builder::new().prefix(".push-").tempdir_in(&parent)?;
-    let (wanted, place) = (layers.iter().cloned().collect(), folder.path().to_owned());
-    let saved = DockerImages::new(DOCKER).save(&local.image, wanted, place).await;
+    let directory = tempfile::Builder::new().prefix(".push-").tempdir_in(&parent)?;
+let wanted = layers.iter().cloned().collect();
+let saved = DockerImages::new(DOCKER).save(&local.image, wanted, directory.path().to_owned()).await;
     let files = saved.map_err(|cause| failed(&cause).with_hint(cause.hint()))?;
-    Ok(SavedImage { files, _folder: folder })
+    Ok(SavedImage { files, _directory: directory })
 }
 
 impl SavedImage {
-    /// Sends what the member lacks. Returns the number of bytes.
+    /// Uploads the files that the member lacks, and has it load the image. Returns their uncompressed size in
+    /// bytes.
     async fn send(
         &self,
         Connection { client, endpoint, .. }: &Connection,
@@ -296,11 +325,12 @@ impl SavedImage {
         if missing.is_empty() {
             return Ok(0);
         }
+
         let compressed = accepts_compressed && !matches!(endpoint, Endpoint::Unix(_));
         let files: Vec<_> =
             layers.values().chain([config]).filter(|file| missing.contains(&file.sha256)).collect();
-        let (total, transfer) =
-            (files.iter().map(|file| file.bytes).sum::<u64>(), Transfer::default());
+let total: u64 = files.iter().map(|file| file.bytes).sum();
+let transfer = Transfer::default();
         progress.stage(name, &format!("sending {}", bytes(total)));
         for file in files {
             let opened = tokio::fs::File::open(&file.path).await.map_err(|error| {
@@ -312,15 +342,17 @@ impl SavedImage {
                 PutBlob { kind: BlobKind::ImageFile, digest: file.sha256.clone(), compressed };
             transfer.report(progress, name, Some(total), client.upload(&request, body)).await?;
         }
+
         progress.stage(name, "loading the image");
         client.call(&content).await?;
         Ok(total)
     }
 }
 
-/// Digits of an image's id in its tag.
+/// The number of hex digits of an image's id that go into its content tag.
 const TAG_DIGITS: usize = 12;
 
+/// Returns `image` with its tag replaced by the first digits of `id`, so that the tag identifies the content.
 fn content_tag(image: &str, id: &str) -> String {
     let repository = match image.rsplit_once(':') {
         Some((repository, tag)) if !tag.contains('/') => repository,
@@ -330,16 +362,16 @@ fn content_tag(image: &str, id: &str) -> String {
     format!("{repository}:{digits}")
 }
 
-/// A service with `image` and `build` runs the image if it is there or can be pulled, as under Compose. An
-/// image that raptor has built is built again, because its files may have changed.
-pub async fn drop_needless_builds(session: &Session, client: &ApiClient, reading: &mut Reading) {
+/// Removes the builds of services that have both `image` and `build` if the image exists locally or can be pulled,
+/// as Compose does. An image that raptor built earlier is built again, because its files may have changed.
+pub(crate) async fn drop_needless_builds(session: &Session, client: &ApiClient, reading: &mut Reading) {
     let docker = DockerImages::new(DOCKER);
     for (name, service) in &reading.app.services {
         let Runtime::Docker { image, pull } = &service.runtime else { continue };
         if !reading.builds.get(name).is_some_and(|build| build.is_fallback) {
             continue;
         }
-        // Without Docker here, the members know.
+        // This host may have no Docker. The members can still find the image.
         let is_found = match docker.inspect(image).await {
             Ok(Some(here)) => {
                 !matches!(docker.inspect(&content_tag(image, &here.id)).await, Ok(Some(_)))
@@ -361,7 +393,7 @@ pub async fn drop_needless_builds(session: &Session, client: &ApiClient, reading
 }
 
 /// Builds all images. Each gets a tag that names its content, so that a changed image is a changed revision.
-pub async fn build_images(
+pub(crate) async fn build_images(
     session: &Session,
     client: &ApiClient,
     app: &mut AppSpec,
@@ -381,7 +413,8 @@ pub async fn build_images(
     Ok(())
 }
 
-/// The `--platform` of each build that needs one to fit the members, unless the user has chosen it.
+/// Chooses a `--platform` for each build that needs one to run on the members, keyed by service name. Skips builds
+/// for which the user has chosen a platform.
 async fn build_platforms(
     session: &Session,
     client: &ApiClient,
@@ -394,29 +427,33 @@ async fn build_platforms(
     }
     let survey = Survey { app: app.name.clone(), ..Survey::default() };
     let docker = DockerClient::new(DOCKER);
-    let own = docker.text(&["version", "--format", "{{.Server.Arch}}"]);
-    let (members, document, own) = tokio::join!(client.call(&survey), client.app_sections(), own);
-    let (members, record) = (members?, records(&document?).remove(&app.name));
-    // The build says what is wrong with Docker.
-    let own = own.unwrap_or_default();
-    let has_default = std::env::var_os("DOCKER_DEFAULT_PLATFORM").is_some_and(|it| !it.is_empty());
-    let is_named = |options: &[String]| options.iter().any(|it| it.starts_with("--platform="));
+    let local_architecture = docker.text(&["version", "--format", "{{.Server.Arch}}"]);
+    let (members, document, local_architecture) = tokio::join!(client.call(&survey), client.app_sections(), local_architecture);
+let members = members?;
+let record = records(&document?).remove(&app.name);
+    // If Docker does not work, the build itself reports a better error.
+    let local_architecture = local_architecture.unwrap_or_default();
+    let has_default = std::env::var_os("DOCKER_DEFAULT_PLATFORM").is_some_and(|value| !value.is_empty());
+    let is_named = |options: &[String]| options.iter().any(|option| option.starts_with("--platform="));
+
     for (name, build) in builds {
         let Some(service) = app.services.get(name) else { continue };
         if is_named(&build.options) || (has_default && !is_named(&service.engine_options)) {
             continue;
         }
         let last = record.as_deref().and_then(running_spec).and_then(|app| app.services.get(name));
-        let chosen = build_platform::choose(service, last, &own, &members);
+        let chosen = build_platform::choose(service, last, &local_architecture, &members);
         if let Some(warning) = chosen.warning {
             session.note(&format!("warning: {name}: {warning}"));
         }
-        platforms.extend(chosen.platform.map(|platform| (name.clone(), platform)));
+if let Some(platform) = chosen.platform {
+platforms.insert(name.clone(), platform);
+}
     }
     Ok(platforms)
 }
 
-/// Returns the id of the image.
+/// Runs `docker build` for one service, and returns the id of the built image.
 async fn build_one(
     session: &Session,
     service: &str,
@@ -425,7 +462,9 @@ async fn build_one(
     platform: Option<&str>,
 ) -> Result<String, CommandError> {
     let mut arguments = vec!["build", "--tag", image];
-    arguments.extend(platform.into_iter().flat_map(|platform| ["--platform", platform]));
+if let Some(platform) = platform {
+arguments.extend(["--platform", platform]);
+}
     arguments.extend(build.options.iter().map(String::as_str));
     if build.dockerfile.is_some() {
         arguments.push("--file=-");
@@ -461,8 +500,8 @@ async fn build_one(
 
 async fn docker_text(service: &str, arguments: &[&str]) -> Result<String, CommandError> {
     DockerClient::new(DOCKER).text(arguments).await.map_err(|error| {
-        let why = error.refusal().map_or_else(|| chain(&error), str::to_owned);
-        CommandError::user(format!("{service}: `docker {}`: {why}", arguments.join(" ")))
+        let reason = error.refusal().map_or_else(|| chain(&error), str::to_owned);
+        CommandError::user(format!("{service}: `docker {}`: {reason}", arguments.join(" ")))
     })
 }
 
@@ -472,7 +511,7 @@ fn no_docker(error: &DockerError) -> CommandError {
 }
 
 impl LocalImage {
-    /// Looks `reference` up in this computer's Docker.
+    /// Looks `reference` up in this host's Docker.
     ///
     /// # Errors
     ///
@@ -501,8 +540,9 @@ mod tests {
             AppSpec { services: [("web".to_owned(), web)].into(), ..AppSpec::default() }
         };
         let arm = BTreeSet::from(["arm64".to_owned()]);
-        let (mut first, mut again, mut other) =
-            (app("a@sha256:0"), app("a@sha256:0"), app("a@sha256:1"));
+let mut first = app("a@sha256:0");
+let mut again = app("a@sha256:0");
+let mut other = app("a@sha256:1");
         set_architectures(&mut first, None, &[("a@sha256:0", &arm)].into());
         assert_eq!(first.services["web"].placement.architectures, arm);
         set_architectures(&mut again, Some(&first), &[("a@sha256:0", &BTreeSet::new())].into());

@@ -1,4 +1,4 @@
-//! Waits for the runs of jobs that a command has asked for.
+//! Waits for the job runs that a command has requested.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +11,15 @@ use crate::apps::waiting::{Waited, interrupted, wait_for_app};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 
-/// Why the run of a job has not succeeded. The message begins with the job's name.
+/// The job runs that a deploy requests.
+pub(crate) struct RequestedJobs {
+/// The names of the jobs.
+pub(crate) names: BTreeSet<String>,
+/// The time of the request, which identifies the runs.
+pub(crate) at: Timestamp,
+}
+
+/// The reason why the run of a job did not succeed. The message begins with the job's name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JobFailure {
     #[error("{job}: it is no job any more")]
@@ -38,22 +46,22 @@ pub(crate) fn outcome(service: &ServiceReport, at: Timestamp) -> Option<Result<(
     })
 }
 
-/// Turns the outcome of a deploy into a failure if one of its `jobs` does not succeed.
+/// Waits for the requested `jobs` of a successful deploy. Returns a failed outcome if one of them does not succeed.
 pub(crate) async fn wait_for_jobs(
     client: &ApiClient,
     app: &str,
-    (jobs, at): &(BTreeSet<String>, Timestamp),
+jobs: &RequestedJobs,
     deployed: DeployOutcome,
     interrupt: &Interrupt,
 ) -> Result<DeployOutcome, CommandError> {
-    if jobs.is_empty() {
+    if jobs.names.is_empty() {
         return Ok(deployed);
     }
     let waiting = wait_for_app(client, app, interrupt, Duration::MAX, |status| {
         let services = status.into_iter().flat_map(|status| &status.services);
-        let asked =
-            services.filter(|service| jobs.contains(&service.service) && service.wants_tasks());
-        let outcomes: Vec<_> = asked.map(|service| outcome(service, *at)).collect::<Option<_>>()?;
+        let requested =
+            services.filter(|service| jobs.names.contains(&service.service) && service.wants_tasks());
+        let outcomes: Vec<_> = requested.map(|service| outcome(service, jobs.at)).collect::<Option<_>>()?;
         let error = outcomes.into_iter().find_map(Result::err).map(|failure| failure.to_string());
         let result = if error.is_some() { DeployResult::JobFailed } else { DeployResult::Deployed };
         Some(DeployOutcome { result, status: status.cloned(), error })
@@ -64,7 +72,8 @@ pub(crate) async fn wait_for_jobs(
     }
 }
 
-/// Warnings about `jobs` whose last run may have done its work, or half of it.
+/// Returns a warning for each of `jobs` whose last run has an unknown outcome, and may have done some or all of its
+/// work.
 pub(crate) fn unknown_outcomes(record: Option<&AppRecord>, jobs: &BTreeSet<String>) -> Vec<String> {
     let runs = record.into_iter().flat_map(|record| &record.observed.job_runs);
     runs.filter(|(job, runs)| {

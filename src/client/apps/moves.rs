@@ -16,27 +16,39 @@ use crate::interrupt::Interrupt;
 use crate::machines::protection::warn_of_unprotected_snapshots;
 use crate::session::Session;
 
+/// The moves of data that a service move or a drain needs.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct DataMoves {
+    /// The moves, each of a group of services that share volumes.
     pub moves: Vec<SizedMove>,
-    /// By `APP/SERVICE`, why its data cannot move.
+    /// The reason why a service's data cannot move, keyed by `APP/SERVICE`.
     #[serde(skip)]
     pub staying: BTreeMap<String, String>,
+    /// The predicted effect of the drain on the tasks.
     #[serde(flatten)]
     pub drain: DrainForecast,
 }
 
+/// A planned move of services with their volumes, with the size of the data and, once performed, the result.
 #[derive(Debug, Clone, Serialize)]
 pub struct SizedMove {
+    /// The services and volumes that move, and their source and target members.
     #[serde(flatten)]
     pub plan: DataMove,
-    /// None if a volume has too many files to count.
+    /// The total size of the volumes. `None` if it is unknown, for example because a volume has too many files to
+    /// count.
     size_bytes: Option<u64>,
+    /// The result of the move. `None` until the move has been performed.
     #[serde(flatten)]
     moved: Option<Moved>,
 }
 
 impl DataMoves {
+    /// Asks the agent which data must move for `request`, and looks up its size.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable or cannot plan the moves.
     pub async fn plan(client: &ApiClient, request: &PlanMoves) -> Result<Self, CommandError> {
         let plan = client.call(request).await?;
         let listed =
@@ -44,7 +56,7 @@ impl DataMoves {
         let sized = |plan: DataMove| {
             let size = |name: &String| {
                 let mut all = listed.iter().flatten();
-                all.find(|it| it.name == *name && it.node.as_ref() == Some(&plan.source_name))?
+                all.find(|volume| volume.name == *name && volume.node.as_ref() == Some(&plan.source_name))?
                     .size_bytes
             };
             SizedMove { size_bytes: plan.volumes.iter().map(size).sum(), plan, moved: None }
@@ -64,11 +76,12 @@ impl From<DataMove> for SizedMove {
 }
 
 impl SizedMove {
-    /// As `APP/SERVICE`.
+    /// Returns the qualified names (`APP/SERVICE`) of the services that move.
     pub fn services(&self) -> BTreeSet<String> {
         self.plan.services.iter().map(|name| format!("{}/{name}", self.plan.app)).collect()
     }
 
+    /// Describes the move in one line, for a plan.
     pub fn describe(&self) -> String {
         let DataMove { source_name, target_name, volumes, .. } = &self.plan;
         let size = self.size_bytes.map(|size| format!(" ({})", bytes(size))).unwrap_or_default();
@@ -80,9 +93,11 @@ impl SizedMove {
         format!("move {}{data} from {source_name} to {target_name}", list(&self.services()))
     }
 
+    /// Describes the result of the move, including the data left on the source. Returns `None` if the move has not
+    /// been performed.
     pub fn summary(&self) -> Option<String> {
-        let (moved, DataMove { source_name, target_name, volumes, .. }) =
-            (self.moved.as_ref()?, &self.plan);
+let moved = self.moved.as_ref()?;
+let DataMove { source_name, target_name, volumes, .. } = &self.plan;
         let services = list(&self.services());
         let mut lines = vec![format!("moved {services} to {target_name}")];
         lines.extend(moved.restored.saved_as.iter().map(|name| {
@@ -94,17 +109,22 @@ impl SizedMove {
             ));
         }
         let old =
-            volumes.difference(&moved.restored.shared).filter(|it| !moved.removed.contains(*it));
+            volumes.difference(&moved.restored.shared).filter(|name| !moved.removed.contains(*name));
         lines.extend(old.map(|name| {
             format!("{source_name} keeps the old files until `raptor volume rm {name} --node {source_name}`")
         }));
         Some(lines.join("\n"))
     }
 
-    /// Returns when the services are ready on their new member.
+    /// Moves the data, and waits until the services are ready on their new member.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the move fails, if the user interrupts, or if a service does not become ready.
     pub async fn perform(
         &mut self,
-        (session, client): (&Session, &ApiClient),
+        session: &Session,
+        client: &ApiClient,
         interrupt: &Interrupt,
     ) -> Result<(), CommandError> {
         let request = MoveData(self.plan.clone());
@@ -153,22 +173,24 @@ impl SizedMove {
             .await;
 
         let awaited: Vec<_> =
-            self.plan.services.iter().map(|it| (app.clone(), it.clone())).collect();
-        let unready = unready_services(client, (&awaited, target_name), interrupt).await?;
-        match self.services().first().filter(|_| !unready.is_empty()) {
-            None => Ok(()),
-            Some(first) => Err(CommandError::user(format!(
+            self.plan.services.iter().map(|service| (app.clone(), service.clone())).collect();
+        let unready = unready_services(client, &awaited, target_name, interrupt).await?;
+let moved_services = self.services();
+match moved_services.first() {
+Some(first) if !unready.is_empty() => Err(CommandError::user(format!(
                 "{target_name} has the data, but {}",
                 unready.join("; ")
             ))
             .with_hint(format!(
                 "`raptor logs {first}` may say why; `raptor service move {first} {source_name}` \
                          goes back"
-            ))),
+))),
+_ => Ok(()),
         }
     }
 }
 
+/// Joins `names` with commas.
 pub fn list(names: &BTreeSet<String>) -> String {
     names.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
 }

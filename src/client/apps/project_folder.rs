@@ -1,4 +1,7 @@
-//! Makes the manifest of a new revision from the project folder and the manifests of the kept revisions.
+//! Builds the file manifest of a new revision from the project directory and the manifests of earlier revisions.
+//!
+//! A manifest lists the project files that services mount. A *written* path is one that a service may write to, so
+//! a deploy merges its changes into the member's data. Every other mount is a read-only copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -22,17 +25,19 @@ use crate::apps::project_scan::Scan;
 use crate::apps::project_upload::{Upload, pack};
 use crate::error::CommandError;
 
-/// Most deleted files that the plan names.
+/// The maximum number of deleted files that a plan lists by name.
 const LISTED_MAX: usize = 20;
 
+/// The project files that a new revision mounts, compared with those that the cluster already has.
 #[derive(Debug, Default)]
-pub struct ProjectFolder {
+pub struct MountedFiles {
+    /// The packs and the manifest that must be sent to the member.
     pub upload: Upload,
     pub changes: FileChanges,
     pub warnings: Vec<String>,
 }
 
-/// What the person has changed in the paths that services write.
+/// The changes that the user has made to project files in paths that services write to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct FileChanges {
     /// The number of new and changed files.
@@ -40,6 +45,7 @@ pub struct FileChanges {
     /// The number of files in paths that no kept revision mounts. The member may still have such a path, as after
     /// `service rm`, so only the member knows whether these files change anything.
     pub offered: usize,
+    /// The paths of the files that the deploy deletes on the member.
     pub deleted: BTreeSet<String>,
     /// Paths whose earlier files the member cannot list. The deploy may delete any of them.
     pub unknown: BTreeSet<String>,
@@ -50,19 +56,24 @@ impl FileChanges {
         *self == Self::default()
     }
 
+    /// Returns whether the deploy may delete files on the member, which needs the user's confirmation.
     pub fn removes_data(&self) -> bool {
         !self.deleted.is_empty() || !self.unknown.is_empty()
     }
 
-    /// The lines of the plan.
+    /// Formats the changes as lines of a deploy plan.
     pub fn lines(&self) -> Vec<String> {
         let count = self.changed + self.deleted.len();
         let what = if count == 1 { "file changes" } else { "files change" };
         let mut lines = Vec::new();
-        lines.extend((count > 0).then(|| format!("{count} {what} in paths that services write")));
+if count > 0 {
+lines.push(format!("{count} {what} in paths that services write"));
+}
         lines.extend(self.deleted.iter().take(LISTED_MAX).map(|path| format!("  - {path}")));
         let more = self.deleted.len().saturating_sub(LISTED_MAX);
-        lines.extend((more > 0).then(|| format!("  - and {more} more")));
+if more > 0 {
+lines.push(format!("  - and {more} more"));
+}
         lines.extend(self.unknown.iter().map(|path| {
             format!(
                 "  ? {path}: the earlier files are unknown; those that are gone here are deleted"
@@ -79,22 +90,24 @@ impl FileChanges {
     }
 }
 
-impl ProjectFolder {
-    /// Reads what the services in `only` mount from `folder`; all do if it is empty. Gives their mounts their
-    /// digests, and `spec` its manifest.
+impl MountedFiles {
+    /// Reads the files that the services in `only` (all services if it is empty) mount from `directory`. Sets the
+    /// digests of their mounts and the manifest in `spec`.
     pub async fn prepare(
         client: &ApiClient,
-        folder: &str,
+        directory: &str,
         record: &AppRecord,
         spec: &mut AppSpec,
         only: &[String],
         secrets: &mut AppSecrets,
     ) -> Result<Self, CommandError> {
-        (spec.manifest, spec.files_key) = (None, None);
+spec.manifest = None;
+spec.files_key = None;
         if spec.services.values().flat_map(project_paths).next().is_none() {
             return Ok(Self::default());
         }
-        let mut earlier = Earlier::of(record, secrets.files_key(spec));
+
+        let mut earlier = DeployedFiles::of(record, secrets.files_key(spec));
         earlier.stored = client.call(&ListProjectFiles).await?;
         for old in &earlier.specs {
             let Some(digest) = &old.manifest else { continue };
@@ -105,42 +118,51 @@ impl ProjectFolder {
                     Some(_) => earlier.key.open_manifest(&bytes),
                     None => Manifest::parse(&bytes),
                 };
-                earlier.manifests.extend(found.map(|found| (digest.clone(), found)));
+if let Some(manifest) = found {
+earlier.manifests.insert(digest.clone(), manifest);
+}
             }
         }
-        let (folder, mut new, only) = (PathBuf::from(folder), spec.clone(), only.to_vec());
+
+let directory = PathBuf::from(directory);
+let mut new = spec.clone();
+let only = only.to_vec();
         let read = spawn_blocking(move || {
-            Self::read(&folder, &mut new, &only, &earlier).map(|files| (files, new))
+            Self::read(&directory, &mut new, &only, &earlier).map(|files| (files, new))
         });
         let (files, new) = read.await.map_err(|error| CommandError::bug(error.to_string()))??;
         *spec = new;
         Ok(files)
     }
 
+    /// Does the blocking part of [`Self::prepare`]: scans and hashes the files, and builds the manifest.
     fn read(
-        folder: &Path,
+        directory: &Path,
         spec: &mut AppSpec,
         only: &[String],
-        earlier: &Earlier,
+        earlier: &DeployedFiles,
     ) -> Result<Self, CommandError> {
         let is_chosen = |name: &String| only.is_empty() || only.contains(name);
-        let mut scan = Scan::new(folder)?;
+        let mut scan = Scan::new(directory)?;
         for source in sources(spec, &is_chosen) {
             if let MountSource::Project { path, .. } = source {
                 *path = scan.resolve(path)?;
                 scan.add(path)?;
             }
         }
+
         let written = [writable_paths(spec), earlier.data_paths.clone()].concat();
         for (_, service) in spec.services.iter_mut().filter(|(name, _)| is_chosen(name)) {
             mark_written(service, &written);
         }
+
         let before = earlier.written();
         let mut manifest =
             Manifest { key: earlier.key.to_text().to_string(), ..Manifest::default() };
-        keep_others(&mut manifest, &mounts(spec, &|name| !is_chosen(name)), earlier, &before)?;
+        keep_files_of_other_services(&mut manifest, &mounts(spec, &|name| !is_chosen(name)), earlier, &before)?;
         let mut warnings =
-            take_scanned(&mut manifest, &mounts(spec, &is_chosen), &scan, earlier, &before);
+            add_written_paths(&mut manifest, &mounts(spec, &is_chosen), &scan, earlier, &before);
+
         for source in sources(spec, &is_chosen) {
             let MountSource::Project { path, digest, is_written } = source else { continue };
             let top = location(path);
@@ -152,30 +174,32 @@ impl ProjectFolder {
                 manifest.copies.insert(digest.clone(), copy.collect());
             }
         }
-        warnings.extend(follow_files(spec, &is_chosen, earlier, &before, &manifest.written));
+
+        warnings.extend(update_shared_file_mounts(spec, &is_chosen, earlier, &before, &manifest.written));
         let changes = compare(&mounts(spec, &is_chosen), &manifest.written, earlier, &before);
-        let (digest, upload) = store(manifest, &scan, earlier)?;
+        let (digest, upload) = prepare_upload(manifest, &scan, earlier)?;
         spec.manifest = Some(digest);
         Ok(Self { upload, changes, warnings: scan.warnings.into_iter().chain(warnings).collect() })
     }
 }
 
-/// What the cluster has of the app.
+/// The project files that earlier revisions of the app have brought to the cluster.
 #[derive(Debug)]
-struct Earlier {
-    /// Of the app's files.
+struct DeployedFiles {
+    /// The key that encrypts the app's project files.
     key: AppKey,
-    /// The kept revisions. The later one is, the likelier its files are those on the disk.
+    /// The revisions that the document still has. Later entries are more likely to match the files on the member's
+    /// disk.
     specs: Vec<AppSpec>,
-    /// Those of their manifests that the member has.
+    /// The manifests of those revisions that the member still has, keyed by digest.
     manifests: BTreeMap<String, Manifest>,
-    /// All manifests and packs that the member has.
+    /// The digests of all manifests and packs that the member has.
     stored: BTreeSet<String>,
-    /// The paths in which services have written.
+    /// The project paths in which services have written data.
     data_paths: Vec<String>,
 }
 
-impl Earlier {
+impl DeployedFiles {
     fn of(record: &AppRecord, key: AppKey) -> Self {
         let is_desired = |revision: &Revision| {
             revision == record.intent.desired.revision()
@@ -206,12 +230,13 @@ impl Earlier {
         }
     }
 
-    /// The digest of a mount. It is keyed: the document has it, and a small file could be guessed.
+    /// Returns the digest of the mount at `top`. The hash is keyed, because it appears in the document, and the
+    /// content of a small file could otherwise be guessed.
     fn digest(&self, tree: &Tree, top: &str) -> String {
         self.key.id::<32>(subtree_digest(tree, top).as_bytes())
     }
 
-    /// The written mounts of all kept revisions, each with its manifest if that is known.
+    /// Returns the writable mounts of all earlier revisions, each with its manifest if the member has it.
     fn mounts(&self) -> impl Iterator<Item = (ProjectPath<'_>, Option<&Manifest>)> {
         self.specs.iter().flat_map(move |spec| {
             let manifest = spec.manifest.as_ref().and_then(|digest| self.manifests.get(digest));
@@ -220,17 +245,19 @@ impl Earlier {
         })
     }
 
-    /// What deploys have brought to each written path last.
+    /// Returns the files that were most recently deployed to each writable path.
     fn written(&self) -> Tree {
-        let (mut tree, none) = (Tree::new(), Tree::new());
+let mut tree = Tree::new();
+let empty = Tree::new();
         for (mount, manifest) in self.mounts() {
-            let from = manifest.map_or(&none, |manifest| &manifest.written);
+            let from = manifest.map_or(&empty, |manifest| &manifest.written);
             replace(&mut tree, &location(mount.path), from);
         }
         tree
     }
 
-    /// Where a content is, and the size of that pack.
+    /// Finds the file content with the hash `sha256` in an existing pack. Returns its position and the pack's size
+    /// in bytes.
     fn piece(&self, sha256: &str) -> Option<(&Piece, u64)> {
         let digests = self.specs.iter().rev().filter_map(|spec| spec.manifest.as_ref());
         digests.filter_map(|digest| self.manifests.get(digest)).find_map(|manifest| {
@@ -242,27 +269,29 @@ impl Earlier {
 
 fn sources<'s>(
     spec: &'s mut AppSpec,
-    is_meant: &dyn Fn(&String) -> bool,
+    is_selected: &dyn Fn(&String) -> bool,
 ) -> Vec<&'s mut MountSource> {
-    let services = spec.services.iter_mut().filter(|(name, _)| is_meant(name));
+    let services = spec.services.iter_mut().filter(|(name, _)| is_selected(name));
     services.flat_map(|(_, service)| &mut service.mounts).map(|mount| &mut mount.source).collect()
 }
 
-fn mounts<'s>(spec: &'s AppSpec, is_meant: &dyn Fn(&String) -> bool) -> Vec<ProjectPath<'s>> {
-    let services = spec.services.iter().filter(|(name, _)| is_meant(name));
+fn mounts<'s>(spec: &'s AppSpec, is_selected: &dyn Fn(&String) -> bool) -> Vec<ProjectPath<'s>> {
+    let services = spec.services.iter().filter(|(name, _)| is_selected(name));
     services.flat_map(|(_, service)| project_paths(service)).collect()
 }
 
+/// Replaces the subtree at `top` in `tree` with the same subtree of `from`.
 fn replace(tree: &mut Tree, top: &str, from: &Tree) {
     tree.retain(|path, _| !is_within(path, top));
     tree.extend(subtree(from, top).map(|(path, entry)| (path.clone(), entry.clone())));
 }
 
-/// The files of the services that `--service` leaves as they are.
-fn keep_others(
+/// Copies into `manifest` the deployed files of `mounts`, which belong to services that `--service` leaves
+/// unchanged.
+fn keep_files_of_other_services(
     manifest: &mut Manifest,
     mounts: &[ProjectPath<'_>],
-    earlier: &Earlier,
+    earlier: &DeployedFiles,
     before: &Tree,
 ) -> Result<(), CommandError> {
     for mount in mounts {
@@ -280,12 +309,13 @@ fn keep_others(
     Ok(())
 }
 
-/// Fills the written paths. Returns warnings.
-fn take_scanned(
+/// Adds the scanned files of the writable `mounts` to `manifest`. Returns warnings about mounted paths that do not
+/// exist on this host.
+fn add_written_paths(
     manifest: &mut Manifest,
     mounts: &[ProjectPath<'_>],
     scan: &Scan,
-    earlier: &Earlier,
+    earlier: &DeployedFiles,
     before: &Tree,
 ) -> BTreeSet<String> {
     let (here, missing): (Vec<&ProjectPath<'_>>, Vec<&ProjectPath<'_>>) =
@@ -296,7 +326,7 @@ fn take_scanned(
     let mut warnings = BTreeSet::new();
     for mount in missing {
         let top = location(mount.path);
-        // Another computer need not have the data that one has deployed.
+        // The data may have been deployed from another host, so its absence here is not a deletion.
         if mount.is_written && earlier.mounts().any(|(old, _)| paths_overlap(old.path, mount.path))
         {
             replace(&mut manifest.written, &top, before);
@@ -311,12 +341,13 @@ fn take_scanned(
     warnings
 }
 
-/// Replaces the other services that mount a written file which changes: a container keeps the file with
-/// which it has started, so what it wrote later would be lost. Returns warnings.
-fn follow_files(
+/// Updates the mount digests of unselected services that mount a changed writable file, so that their tasks are
+/// replaced too. A container keeps the file that it started with, so its later writes would be lost. Returns a
+/// warning for each such mount.
+fn update_shared_file_mounts(
     spec: &mut AppSpec,
     is_chosen: &dyn Fn(&String) -> bool,
-    earlier: &Earlier,
+    earlier: &DeployedFiles,
     before: &Tree,
     new: &Tree,
 ) -> Vec<String> {
@@ -327,7 +358,7 @@ fn follow_files(
                 continue;
             };
             let top = location(path);
-            let is_file = before.get(&top).or(new.get(&top)).is_some_and(|it| !it.is_folder());
+            let is_file = before.get(&top).or(new.get(&top)).is_some_and(|entry| !entry.is_folder());
             if is_file && subtree_digest(before, &top) != subtree_digest(new, &top) {
                 *digest = earlier.digest(new, &top);
                 warnings.push(format!(
@@ -339,13 +370,15 @@ fn follow_files(
     warnings
 }
 
+/// Compares the `new` files of the writable `mounts` with those that were deployed `before`.
 fn compare(
     mounts: &[ProjectPath<'_>],
     new: &Tree,
-    earlier: &Earlier,
+    earlier: &DeployedFiles,
     before: &Tree,
 ) -> FileChanges {
-    let (mut changes, mut touched) = (FileChanges::default(), BTreeSet::new());
+let mut changes = FileChanges::default();
+let mut touched = BTreeSet::new();
     let mut offered = BTreeSet::new();
     for mount in mounts.iter().filter(|mount| mount.is_written) {
         let top = location(mount.path);
@@ -369,13 +402,14 @@ fn compare(
     FileChanges { changed: touched.len(), offered: offered.difference(&touched).count(), ..changes }
 }
 
-/// Finds a pack for each file. Returns the digest of the manifest, and what the member lacks.
-fn store(
+/// Assigns each file of `manifest` to an existing or a new pack. Returns the digest of the manifest, and what must
+/// be uploaded.
+fn prepare_upload(
     mut manifest: Manifest,
     scan: &Scan,
-    earlier: &Earlier,
+    earlier: &DeployedFiles,
 ) -> Result<(String, Upload), CommandError> {
-    // Other times alone make no new revision.
+    // A change of modification times alone must not create a new revision.
     for digest in earlier.specs.iter().rev().filter_map(|spec| spec.manifest.as_ref()) {
         if let Some(old) = earlier.manifests.get(digest).filter(|old| old.is_same(&manifest))
             && old.packs.keys().all(|pack| earlier.stored.contains(pack))
@@ -384,6 +418,7 @@ fn store(
             return Ok((digest.clone(), Upload { reused, ..Upload::default() }));
         }
     }
+
     let files = manifest.trees().flat_map(Tree::values).filter_map(Entry::file);
     let sizes: BTreeMap<String, u64> =
         files.map(|(sha256, size)| (sha256.to_owned(), size)).collect();
@@ -393,20 +428,22 @@ fn store(
             *used.entry(piece.pack.as_str()).or_default() += AppKey::sealed_size(*size);
         }
     }
+
     // One small file must not keep a large pack on all members for ever.
-    let is_worth = |pack: &str, size: u64| {
+    let is_worth_reusing = |pack: &str, size: u64| {
         earlier.stored.contains(pack) && used.get(pack).is_some_and(|used| *used >= size / 2)
     };
     let mut new = Vec::new();
     for sha256 in sizes.into_keys() {
         match (earlier.piece(&sha256), scan.files.get(&sha256)) {
-            (Some((piece, size)), local) if local.is_none() || is_worth(&piece.pack, size) => {
+            (Some((piece, size)), local) if local.is_none() || is_worth_reusing(&piece.pack, size) => {
                 manifest.packs.insert(piece.pack.clone(), size);
                 manifest.pieces.insert(sha256, piece.clone());
             }
             (_, local) => new.extend(local.cloned()),
         }
     }
+
     let reused =
         manifest.packs.keys().filter(|pack| earlier.stored.contains(*pack)).cloned().collect();
     let packs = pack(new, &mut manifest, &earlier.key)?;

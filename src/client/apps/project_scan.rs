@@ -1,4 +1,4 @@
-//! Reads the paths that services mount from the project folder on this computer.
+//! Scans and hashes the paths that services mount from the project directory on this host.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -16,6 +16,7 @@ const ENTRIES_MAX: usize = 1_000_000;
 
 const ON_A_MEMBER: &str = "to mount something of a member, write its absolute path there";
 
+/// A regular file on this host, with the hash and the size in bytes that it had during the scan.
 #[derive(Debug, Clone)]
 pub struct LocalFile {
     pub path: PathBuf,
@@ -23,12 +24,13 @@ pub struct LocalFile {
     pub size: u64,
 }
 
+/// The files found so far in the mounted paths of a project directory.
 #[derive(Debug, Default)]
 pub struct Scan {
     folder: PathBuf,
-    /// By location.
+    /// The scanned entries, keyed by their location in the manifest.
     pub tree: Tree,
-    /// One file with each content, by its SHA-256.
+    /// One file for each distinct content, keyed by its SHA-256 hash.
     pub files: BTreeMap<String, LocalFile>,
     pub warnings: Vec<String>,
 }
@@ -39,6 +41,7 @@ impl Scan {
         Ok(Self { folder, ..Self::default() })
     }
 
+    /// Converts a project-relative `path` to an absolute path, without following symbolic links.
     fn local(&self, path: &str) -> PathBuf {
         let mut local = self.folder.clone();
         for name in path.split('/').filter(|name| *name != ".") {
@@ -51,7 +54,8 @@ impl Scan {
         local
     }
 
-    /// The path of a mount without links, as Docker would follow them.
+    /// Resolves the symbolic links in the path of a mount, as Docker would. Fails if they lead out of the project
+    /// directory.
     pub fn resolve(&self, path: &str) -> Result<String, CommandError> {
         let local = self.local(path);
         let existing = local.ancestors().find(|above| above.symlink_metadata().is_ok());
@@ -66,12 +70,14 @@ impl Scan {
             return Err(CommandError::usage(reason)
                 .with_hint(format!("replace the link with what it leads to; {ON_A_MEMBER}")));
         };
-        Ok(format!("./{}", text(inside, &local)?).trim_end_matches('/').to_owned())
+        Ok(format!("./{}", utf8_name(inside, &local)?).trim_end_matches('/').to_owned())
     }
 
-    /// Reads all that is at a resolved path, if there is anything.
+    /// Scans everything at and below `path`, which must come from [`Self::resolve`]. Does nothing if the path does
+    /// not exist.
     pub fn add(&mut self, path: &str) -> Result<(), CommandError> {
-        let (local, top) = (self.local(path), location(path));
+let local = self.local(path);
+let top = location(path);
         match local.symlink_metadata() {
             _ if self.tree.contains_key(&top) => return Ok(()),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -82,6 +88,7 @@ impl Scan {
                 return Err(error.with_hint(ON_A_MEMBER));
             }
         }
+
         for found in walkdir::WalkDir::new(&local).sort_by_file_name() {
             let found = found.map_err(|error| {
                 let place = error.path().unwrap_or(&local).to_owned();
@@ -91,7 +98,7 @@ impl Scan {
                 )
             })?;
             let place = found.path();
-            let inner = text(place.strip_prefix(&local).unwrap_or(place), place)?;
+            let inner = utf8_name(place.strip_prefix(&local).unwrap_or(place), place)?;
             let Some(entry) = self.entry(place)? else {
                 self.warnings.push(format!(
                     "{path}/{inner} is left out: it is a socket, a pipe or a device"
@@ -107,13 +114,15 @@ impl Scan {
         Ok(())
     }
 
+    /// Returns the manifest entry for `path`, and remembers a regular file in `files`. Returns `None` for a socket,
+    /// pipe or device.
     fn entry(&mut self, path: &Path) -> Result<Option<Entry>, CommandError> {
         let failed = |error: io::Error| unreadable(path, &error);
         let metadata = path.symlink_metadata().map_err(failed)?;
         let content = if metadata.is_dir() {
             Content::Folder
         } else if metadata.is_symlink() {
-            Content::Link(text(&fs::read_link(path).map_err(failed)?, path)?.to_owned())
+            Content::Link(utf8_name(&fs::read_link(path).map_err(failed)?, path)?.to_owned())
         } else if !metadata.is_file() {
             return Ok(None);
         } else if metadata.len() > PACK_BYTES_MAX {
@@ -141,24 +150,25 @@ impl Scan {
     }
 }
 
-/// Fails if a link in `folder` or its Git repository leads `path` out of the folder. Other links, such as
-/// those in `/etc`, are the computer's own.
-pub(crate) fn check_links(folder: &Path, path: &Path) -> Result<(), ProjectFileError> {
-    // Nothing can be read where there is nothing.
+/// Fails if a symbolic link inside `directory` or its Git repository leads `path` out of `directory`. Other links,
+/// such as those in `/etc`, belong to the host and are trusted.
+pub(crate) fn check_links(directory: &Path, path: &Path) -> Result<(), ProjectFileError> {
+    // A path that does not exist cannot leak anything.
     let Ok(real) = fs::canonicalize(path) else { return Ok(()) };
-    let folder = fs::canonicalize(folder)?;
-    let repository = folder.ancestors().find(|it| it.join(".git").exists()).unwrap_or(&folder);
+    let directory = fs::canonicalize(directory)?;
+    let repository = directory.ancestors().find(|ancestor| ancestor.join(".git").exists()).unwrap_or(&directory);
     let is_foreign = |link: &Path| {
         let place = link.parent().and_then(|parent| fs::canonicalize(parent).ok());
         link.is_symlink() && place.is_some_and(|place| place.starts_with(repository))
     };
-    if real.starts_with(&folder) || !path.ancestors().any(is_foreign) {
+    if real.starts_with(&directory) || !path.ancestors().any(is_foreign) {
         return Ok(());
     }
     Err(ProjectFileError::LinkEscapes { target: real })
 }
 
-fn text<'p>(name: &'p Path, place: &Path) -> Result<&'p str, CommandError> {
+/// Returns `name` as a string, or an error that names `place` if it is not valid UTF-8.
+fn utf8_name<'p>(name: &'p Path, place: &Path) -> Result<&'p str, CommandError> {
     name.to_str().ok_or_else(|| {
         let error =
             CommandError::usage(format!("{} has a name that is not UTF-8", place.display()));

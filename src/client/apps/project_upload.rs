@@ -1,5 +1,5 @@
-//! Puts the contents of files into packs, and sends those to the member that the command talks to. A pack
-//! exists on this computer only as a list of files.
+//! Groups the contents of project files into encrypted packs, and uploads those to the connected member. On this
+//! host, a pack exists only as a list of files.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -24,29 +24,31 @@ use crate::display;
 use crate::error::CommandError;
 use crate::transfer::Transfer;
 
-/// A file is never split, so a larger one has a pack of its own.
+/// The target size of a pack. A file is never split, so a larger file gets a pack of its own.
 const PACK_BYTES: u64 = 64_000_000;
 
 const MEGABYTE: u64 = 1_000_000;
 
-/// Chunks that are read ahead of the connection.
+/// The number of chunks that are read ahead of the upload.
 const CHUNK_QUEUE: usize = 16;
 
-/// How long a failed upload waits to hear whether a file was the cause.
+/// How long a failed upload waits for the file reader, to learn whether a file caused the failure.
 const CAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The name under which the progress is shown.
 const NAME: &str = "files";
 
+/// The project files that a deploy must send to the member.
 #[derive(Debug, Default)]
 pub struct Upload {
     pub packs: Vec<Pack>,
     /// The digest and the bytes of a manifest that the member lacks.
     pub manifest: Option<(String, Vec<u8>)>,
-    /// What the member had, and the revision needs.
+    /// The digests of packs and manifests that the revision needs, and that the member already had.
     pub reused: Vec<String>,
 }
 
+/// A group of files that is encrypted and uploaded as one blob.
 #[derive(Debug)]
 pub struct Pack {
     key: AppKey,
@@ -55,14 +57,15 @@ pub struct Pack {
     pub files: Vec<LocalFile>,
 }
 
-/// Reads `files` again, and notes in `manifest` where each is.
+/// Groups `files` into packs, and records the position of each file in `manifest`. Reads the files again to compute
+/// the digests of the packs.
 pub fn pack(
     mut files: Vec<LocalFile>,
     manifest: &mut Manifest,
     key: &AppKey,
 ) -> Result<Vec<Pack>, CommandError> {
-    // A task waits only for the packs with its own files.
-    files.sort_by(|one, other| one.path.cmp(&other.path));
+    // Keep neighbouring files together, because a task waits only for the packs that contain its own files.
+    files.sort_by(|left, right| left.path.cmp(&right.path));
     let mut packs: Vec<Pack> = Vec::new();
     for file in files {
         let size = AppKey::sealed_size(file.size);
@@ -79,6 +82,7 @@ pub fn pack(
             }),
         }
     }
+
     for pack in &mut packs {
         let mut hash = Sha256::new();
         read_files(&pack.files, key, |bytes| {
@@ -99,7 +103,7 @@ pub fn pack(
     Ok(packs)
 }
 
-/// Gives `write` the files encrypted. Fails for one that is not what the scan has seen.
+/// Encrypts `files` and passes the bytes to `write`. Fails if a file has changed since the scan.
 pub(crate) fn read_files(
     files: &[LocalFile],
     key: &AppKey,
@@ -108,7 +112,7 @@ pub(crate) fn read_files(
     for LocalFile { path, sha256, size } in files {
         let mut sealer = key.sealer(sha256, &mut write);
         let found = File::open(path)
-            .and_then(|it| sha256_of_copy(it.take(*size), |bytes| sealer.push(bytes)));
+            .and_then(|file| sha256_of_copy(file.take(*size), |bytes| sealer.push(bytes)));
         if found.map_err(|error| unreadable(path, &error))? != *sha256 {
             let error =
                 CommandError::user(format!("{} has changed during the deploy", path.display()));
@@ -124,6 +128,8 @@ impl Upload {
         self.packs.is_empty() && self.manifest.is_none()
     }
 
+    /// Uploads the missing packs and the manifest. Fails if the member has meanwhile deleted a pack that the
+    /// revision needs.
     pub async fn send(
         &self,
         client: &ApiClient,
@@ -132,12 +138,12 @@ impl Upload {
         if self.is_empty() && self.reused.is_empty() {
             return Ok(());
         }
-        // A deploy that was interrupted has sent some.
+        // An interrupted deploy may already have sent some packs.
         let stored = client.call(&ListProjectFiles).await?;
         let packs: Vec<&Pack> =
             self.packs.iter().filter(|pack| !stored.contains(&pack.digest)).collect();
-        let (total, transfer) =
-            (packs.iter().map(|pack| pack.size).sum::<u64>(), Transfer::default());
+let total: u64 = packs.iter().map(|pack| pack.size).sum();
+let transfer = Transfer::default();
         let shown: &dyn Progress = if total > MEGABYTE { progress } else { &NoProgress };
         shown.stage(NAME, &format!("sending {}", display::bytes(total)));
         for pack in packs {
@@ -146,11 +152,13 @@ impl Upload {
             sent.inspect_err(|_| progress.failed(NAME, "not copied"))?;
         }
         shown.done(NAME, &format!("copied, {}", display::bytes(total)));
+
         if let Some((digest, bytes)) = &self.manifest {
             client
                 .upload(&PutBlob::new(BlobKind::ProjectFile, digest.clone()), bytes.clone())
                 .await?;
         }
+
         let stored = client.call(&ListProjectFiles).await?;
         let mut needed = self.reused.iter().chain(self.packs.iter().map(|pack| &pack.digest));
         if needed.all(|digest| stored.contains(digest)) {
@@ -163,21 +171,31 @@ impl Upload {
 }
 
 impl Pack {
-    /// If a file has changed, the member finds another digest and stores nothing.
+    /// Encrypts and uploads the pack. If a file has changed, the member computes a different digest and stores
+    /// nothing.
     async fn send(&self, client: &ApiClient, transfer: &Transfer) -> Result<(), CommandError> {
         let (sender, mut chunks) = mpsc::channel::<io::Result<Vec<u8>>>(CHUNK_QUEUE);
-        let (files, key, count) = (self.files.clone(), self.key.clone(), transfer.counter());
+let files = self.files.clone();
+let key = self.key.clone();
+let count = transfer.counter();
         let reading = spawn_blocking(move || {
             let read = read_files(&files, &key, |bytes| {
                 count(bytes);
                 sender.blocking_send(Ok(bytes.to_vec())).map_err(|_| ErrorKind::BrokenPipe.into())
             });
-            read.err().filter(|_| !sender.is_closed())
+// If the receiver is gone, the upload failed first, and the files are not to blame.
+match read {
+Err(error) if !sender.is_closed() => Some(error),
+_ => None,
+}
         });
         let body = Body::wrap_stream(poll_fn(move |context| chunks.poll_recv(context)));
         let request = PutBlob::new(BlobKind::ProjectFile, self.digest.clone());
         let Err(error) = client.upload(&request, body).await else { return Ok(()) };
-        let cause = tokio::time::timeout(CAUSE_TIMEOUT, reading).await;
-        Err(cause.ok().and_then(Result::ok).flatten().unwrap_or_else(|| error.into()))
+
+match tokio::time::timeout(CAUSE_TIMEOUT, reading).await {
+Ok(Ok(Some(cause))) => Err(cause),
+_ => Err(error.into()),
+}
     }
 }

@@ -14,15 +14,17 @@ const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESTARTS_MAX: u32 = 2;
 
-/// Whether a new task has been restarted so often that a command stops waiting for it.
+/// Returns whether a new task has restarted so often that a command should stop waiting for it.
 pub(crate) fn keeps_crashing(task: &TaskReport) -> bool {
     task.state != ReportedState::Ready && task.restarts > RESTARTS_MAX
 }
 
-/// `services` are pairs of app and name. Returns a sentence for each that does not become ready on `node`.
+/// Waits for `services`, given as pairs of app and service name, to become ready on `node`. Returns a message for
+/// each service that does not.
 pub(crate) async fn unready_services(
     client: &ApiClient,
-    (services, node): (&[(String, String)], &Name),
+services: &[(String, String)],
+node: &Name,
     interrupt: &Interrupt,
 ) -> Result<Vec<String>, CommandError> {
     let is_settled = |report: &ServiceReport| {
@@ -33,9 +35,9 @@ pub(crate) async fn unready_services(
     };
     let mut unready = Vec::new();
     let waited = wait_until(client, interrupt, READY_TIMEOUT, |apps: &[AppStatus]| {
-        let reports = apps.iter().flat_map(|app| app.services.iter().map(|it| (&app.app, it)));
+        let reports = apps.iter().flat_map(|app| app.services.iter().map(|report| (&app.app, report)));
         let reports: Vec<_> = reports
-            .filter(|(app, it)| services.contains(&((*app).clone(), it.service.clone())))
+            .filter(|(app, report)| services.contains(&((*app).clone(), report.service.clone())))
             .collect();
         let is_unready = |report: &ServiceReport| {
             report.job.is_none()
@@ -43,10 +45,11 @@ pub(crate) async fn unready_services(
         };
         let lines = reports.iter().filter(|(_, report)| is_unready(report));
         unready = lines
-            .map(|(app, it)| format!("{app}/{} is not ready: {}", it.service, it.note))
+            .map(|(app, report)| format!("{app}/{} is not ready: {}", report.service, report.note))
             .collect();
         reports.iter().all(|(_, report)| is_settled(report)).then_some(())
     });
+
     if services.is_empty() {
         return Ok(Vec::new());
     }
@@ -62,7 +65,7 @@ pub(crate) async fn unready_services(
     Ok(unready)
 }
 
-/// Ends only if the member fails.
+/// Polls until the member `node` has failed, and returns the error for that. Never returns otherwise.
 async fn failure_of(client: &ApiClient, node: &Name) -> CommandError {
     loop {
         sleep(MEMBER_POLL_INTERVAL).await;

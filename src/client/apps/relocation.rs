@@ -6,7 +6,7 @@ use raptor_api::snapshots::PlanMoves;
 use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_store::document::DRAINED;
 
-use crate::apps::change::{AppService, ServiceChanged, ServiceWrite, name_of};
+use crate::apps::change::{AppService, ServiceChanged, ServiceWrite, Wording, name_of};
 use crate::apps::check_tasks_known;
 use crate::apps::moves::DataMoves;
 use crate::change::PlannedChange;
@@ -14,10 +14,11 @@ use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 use crate::session::Session;
 
+/// A planned move of a service to another member.
 pub enum Relocation<'a> {
     /// The service has volumes, which move with all services that share them.
     WithData(PlannedChange<'a, DataMoves, DataMoves>),
-    /// Only tasks move.
+    /// The service has no data to move, so only its tasks are replaced.
     Tasks(PlannedChange<'a, WriteRequest, ServiceChanged>),
 }
 
@@ -43,14 +44,15 @@ pub async fn plan<'a>(
         return Err(CommandError::user(format!("{name} is a job, and a run is never moved"))
             .with_hint("`x-machines` in the file says where the next one runs"));
     }
+
     let request = PlanMoves::Service {
         app: app.app.clone(),
         service: service.service.clone(),
         target: member.node,
     };
     let mut data = DataMoves::plan(&client, &request).await?;
-    if let Some(why) = data.staying.get(&name).or(data.staying.values().next()) {
-        return Err(CommandError::user(format!("{name} cannot move to {}: {why}", member.name)));
+    if let Some(reason) = data.staying.get(&name).or(data.staying.values().next()) {
+        return Err(CommandError::user(format!("{name} cannot move to {}: {reason}", member.name)));
     }
     if !data.moves.is_empty() {
         if fields::drain(member.node).exists(&client.sections(&[DRAINED]).await?) {
@@ -61,17 +63,18 @@ pub async fn plan<'a>(
             .with_hint(format!("`raptor drain {} --undo` ends that", member.name)));
         }
         return Ok(Relocation::WithData(PlannedChange::new(data.clone(), async move {
-            for one in &mut data.moves {
-                one.perform((session, &client), &interrupt).await?;
+            for data_move in &mut data.moves {
+                data_move.perform(session, &client, &interrupt).await?;
             }
             Ok(data)
         })));
     }
-    let rest = format!(" to {}", member.name);
-    let words = (["move", "moved"], rest.as_str());
+
+let suffix = format!(" to {}", member.name);
+let wording = Wording { verb: "move", past_tense: "moved", suffix: &suffix };
     let change = IntentFields(&app.app).moves().entry(&service.service).set(&member.node);
-    let mut write = ServiceWrite::new(target, words, change, move |now| {
-        now.is_ready() && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
+    let mut write = ServiceWrite::new(target, wording, change, move |report| {
+        report.is_ready() && report.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
     });
     write
         .request

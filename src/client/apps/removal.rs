@@ -23,42 +23,51 @@ use crate::machines::protection::last_copy_warning;
 use crate::secrets::only_of_app;
 use crate::session::Session;
 use crate::volumes::{
-    describe, kept_folders, leave_app_data, own_volumes, record_deletions, remove_volume,
+    describe, describe_kept_data, leave_app_data, own_volumes, record_deletions, remove_volume,
     undeleted_volumes,
 };
 
 const LEFT_VOLUMES_HINT: &str =
     "`raptor volume ls` lists what a removed app has left, and `raptor volume rm` deletes it";
 
-/// What becomes of the volumes that only a removed app has.
+/// The volumes that no other app uses, and whether the removal of their app keeps or deletes them.
 #[derive(Debug, Clone, Serialize)]
 pub enum OwnVolumes {
+    /// The volumes stay on their members.
     #[serde(rename = "volumes", serialize_with = "volume_names")]
     Kept(Vec<VolumeReport>),
+    /// The volumes are deleted, as `--volumes` requests.
     #[serde(rename = "deleted_volumes", serialize_with = "volume_names")]
     Deleted(Vec<VolumeReport>),
 }
 
-fn volume_names<S: serde::Serializer>(volumes: &[VolumeReport], to: S) -> Result<S::Ok, S::Error> {
-    to.collect_seq(volumes.iter().map(|volume| &volume.name))
+fn volume_names<S: serde::Serializer>(volumes: &[VolumeReport], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(volumes.iter().map(|volume| &volume.name))
 }
 
+/// A description of what the removal of an app will do.
 #[derive(Debug, Serialize)]
 pub struct RemovalPlan {
+    /// The write that removes the app from the document.
     #[serde(flatten)]
     pub request: WriteRequest,
+    /// The app's volumes, and whether they will be deleted.
     #[serde(flatten)]
     pub volumes: OwnVolumes,
 }
 
+/// The result of removing an app.
 #[derive(Debug, Serialize)]
 pub struct AppRemoved {
+    /// The name of the app.
     pub removed: String,
+    /// The app's volumes, and whether they were deleted.
     #[serde(flatten)]
     pub volumes: OwnVolumes,
-    /// One of its volumes that has been copied.
+    /// The name of one of the app's replicated volumes, if it has any.
     #[serde(skip)]
     pub copied: Option<String>,
+    /// The members that have not confirmed that the app's tasks have stopped.
     #[serde(flatten)]
     pub unconfirmed: Unconfirmed,
 }
@@ -87,17 +96,19 @@ pub async fn plan_removal(
     } else {
         (Vec::new(), OwnVolumes::Kept(own))
     };
+
     let before = client.apps().await?.into_iter().find(|status| status.app == app);
     // Only the list of the tasks tells which members must confirm the removal.
     if let Some(status) = &before {
         check_tasks_known(status)?;
     }
     let statuses = before.iter().flat_map(|status| status.volumes.clone());
-    let copied = statuses.filter(|it| it.copied_at.is_some()).map(|it| it.volume).min();
+    let copied = statuses.filter(|status| status.copied_at.is_some()).map(|status| status.volume).min();
+
     let mut changes = removal_changes(&app, &records(&document), &listed, wall_clock());
     changes.extend(leave_app_data(&document, &app));
     changes.extend(record_deletions(&all_apps, &app, &deleted, &members));
-    for sentence in kept_folders(&document, &app, &members) {
+    for sentence in describe_kept_data(&document, &app, &members) {
         session.note(&sentence);
     }
     if !with_volumes {
@@ -108,6 +119,7 @@ pub async fn plan_removal(
     for secret in only_of_app(&document, &app) {
         changes.push(fields::secret(secret.as_str()).unset());
     }
+
     let request = WriteRequest { note: format!("remove app {app}"), changes };
     let plan = RemovalPlan { request: request.clone(), volumes: volumes.clone() };
     Ok(PlannedChange::new(plan, async move {
@@ -124,6 +136,7 @@ pub async fn plan_removal(
         // The secrets in this request belong to the app, and get no events of their own.
         client.write(&request).await?;
         journal::record(session, &client, vec![event]).await;
+
         let mut warned = BTreeSet::new();
         let is_gone = |status: Option<&AppStatus>| {
             let Some(left) = status else {
@@ -181,7 +194,12 @@ async fn check_owners_unchanged(
     Ok(())
 }
 
-/// Fails if `service rm` has nothing to do for `app`.
+/// Checks that `service rm` has something to do for `app`: the app exists, or some of its volumes still await
+/// deletion.
+///
+/// # Errors
+///
+/// Fails if the app is unknown or already removed, or if the agent is unreachable.
 pub async fn check_removable(
     client: &ApiClient,
     apps: &[AppStatus],
@@ -230,7 +248,8 @@ async fn delete_volumes(
     }
 }
 
-/// Names the volumes that `service rm --volumes` has not deleted. The members never delete data by themselves.
+/// Adds to `error` the volumes that `service rm --volumes` has left behind. The user must know, because members
+/// never delete data by themselves.
 fn with_left_volumes(error: CommandError, app: &str, left: &[VolumeReport]) -> CommandError {
     if left.is_empty() {
         return error;

@@ -13,9 +13,11 @@ use crate::interrupt::Interrupt;
 use crate::journal::notes;
 use crate::session::Session;
 
+/// The result of comparing a Compose project with what runs in the cluster.
 pub enum Rollout {
-    /// The revision runs already.
+    /// The revision already runs and is ready, so there is nothing to deploy.
     Unchanged(Box<Deployed>),
+    /// The app has changed or is not ready. Pass the deployment to [`perform`].
     Needed(Box<Deployment>),
 }
 
@@ -52,7 +54,7 @@ pub async fn prepare(
     };
 
     if !session.dry_run {
-        deployment.repeat().await?;
+        deployment.record_repeat().await?;
         deployment.check_ports(session, &deployed).await;
     }
     Ok(Rollout::Unchanged(Box::new(deployed)))

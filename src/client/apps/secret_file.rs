@@ -12,9 +12,11 @@ use zeroize::Zeroizing;
 
 use crate::error::CommandError;
 
-/// A larger value cannot fit into one write of the document, where it is in base64.
+/// The maximum size of a secret in bytes. A larger value does not fit into one document write once it is encoded as
+/// base64.
 const SIZE_MAX: u64 = BATCH_SIZE_MAX as u64 / 4 * 3;
 
+/// Reads the content, mode and owner of a secret's file. Returns `None` if the file does not exist.
 pub fn read(path: &str) -> io::Result<Option<SecretFile>> {
     let file = match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -25,11 +27,13 @@ pub fn read(path: &str) -> io::Result<Option<SecretFile>> {
     if file.take(SIZE_MAX + 1).read_to_end(&mut content)? as u64 > SIZE_MAX {
         return Err(io::Error::other(format!("a secret has at most {} KiB", SIZE_MAX / 1024)));
     }
-    let (mode, owner) = (metadata.mode() & 0o777, Some((metadata.uid(), metadata.gid())));
+let mode = metadata.mode() & 0o777;
+let owner = Some((metadata.uid(), metadata.gid()));
     Ok(Some(SecretFile { content, mode, owner }))
 }
 
-/// Refuses encrypted secrets that do not fit into the one write of a deploy, before anything is uploaded.
+/// Rejects encrypted secrets that together do not fit into the single write of a deploy, before anything is
+/// uploaded.
 pub(crate) fn check_total(secrets: &[FieldChange]) -> Result<(), CommandError> {
     if json!(secrets).to_string().len() <= BATCH_SIZE_MAX {
         return Ok(());

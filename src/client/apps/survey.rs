@@ -20,11 +20,13 @@ use crate::connect::agent::Connection;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 
-/// How long a failed takeover waits for Compose's containers, and the time between two questions.
+/// How long to wait for Compose's containers to run again after a failed takeover.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(90);
+/// The interval between two checks for Compose's containers.
 const RETURN_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Finds the data of `spec`, and makes it mount what it takes over. Fails with all refusals.
+/// Finds out which members have the data of `spec`, and changes `spec` to mount the data that it takes over from
+/// Docker Compose. If the deploy is not possible, the error lists every reason.
 pub(crate) async fn find_data(
     connection: &Connection,
     apps: &AppRecords,
@@ -33,29 +35,33 @@ pub(crate) async fn find_data(
     spec: &mut AppSpec,
 ) -> Result<DataPlan, CommandError> {
     let record = apps.get(&spec.name).cloned().unwrap_or_default();
-    let folder = Path::new(&reading.folder);
+    let directory = Path::new(&reading.folder);
     if let Some(error) = &record.unreadable {
-        return Err(refusal(
+        return Err(rejection(
             spec,
             &[format!("the history of its volumes cannot be read: {error}")],
         ));
     }
-    let (mut members, mut takeover) = (Vec::new(), record.intent.takeover.clone());
+
+let mut members = Vec::new();
+let mut takeover = record.intent.takeover.clone();
     let is_first = record.observed.last_good.is_none();
     if is_first {
-        members = ask(connection, reading, spec, &record).await?;
+        members = survey_members(connection, reading, spec, &record).await?;
         takeover = find_takeover(spec, &record, &members)
-            .map_err(|error| refusal(spec, &[error.to_string()]))?;
+            .map_err(|error| rejection(spec, &[error.to_string()]))?;
     }
+
     let mut in_place = BTreeSet::new();
     if let Some(takeover) = &takeover {
-        // What cannot be read is there, and the scan of the folder says so.
-        let is_here = |path: &str| folder.join(path).try_exists().unwrap_or(true);
+        // Treat an unreadable path as existing, so that the scan of the directory reports the error.
+        let is_here = |path: &str| directory.join(path).try_exists().unwrap_or(true);
         in_place = use_in_place(spec, &record, takeover, &is_here);
     }
     if !is_first || takeover.is_some() {
-        members = ask(connection, reading, spec, &record).await?;
+        members = survey_members(connection, reading, spec, &record).await?;
     }
+
     let mut plan = plan_data(&Situation {
         spec,
         record: &record,
@@ -67,9 +73,9 @@ pub(crate) async fn find_data(
         folder: &reading.folder,
     });
     if !plan.refusals.is_empty() {
-        return Err(refusal(spec, &plan.refusals));
+        return Err(rejection(spec, &plan.refusals));
     }
-    if !in_place.is_empty() && takeover.is_some_and(|it| !is_taken_folder(folder, &it, &members)) {
+if !in_place.is_empty() && takeover.is_some_and(|takeover| !is_takeover_directory(directory, &takeover, &members)) {
         let paths = in_place.into_iter().collect::<Vec<_>>().join(", ");
         plan.warnings
             .push(format!("the app uses {paths} on its member: your files are not sent there"));
@@ -77,7 +83,8 @@ pub(crate) async fn find_data(
     Ok(plan)
 }
 
-async fn ask(
+/// Asks the members which of the app's data they have. The app's home member comes first in the result.
+async fn survey_members(
     connection: &Connection,
     reading: &Reading,
     spec: &AppSpec,
@@ -99,20 +106,20 @@ async fn ask(
     Ok(members)
 }
 
-fn refusal(spec: &AppSpec, reasons: &[String]) -> CommandError {
+fn rejection(spec: &AppSpec, reasons: &[String]) -> CommandError {
     let error =
         CommandError::user(format!("{} cannot be deployed; nothing was changed", spec.name));
     reasons.iter().fold(error, CommandError::with_detail)
 }
 
-fn is_taken_folder(folder: &Path, takeover: &Takeover, members: &[MemberInventory]) -> bool {
-    let member = members.iter().find(|member| member.node == takeover.node);
-    let computer =
-        member.and_then(|member| member.inventory.as_ref()).map(|it| it.computer.clone());
-    computer == file_id(Path::new("/")) && file_id(Path::new(&takeover.folder)) == file_id(folder)
+/// Returns whether `directory` on this host is the very project directory that `takeover` takes over.
+fn is_takeover_directory(directory: &Path, takeover: &Takeover, members: &[MemberInventory]) -> bool {
+let member = members.iter().find(|member| member.node == takeover.node);
+let host = member.and_then(|member| member.inventory.as_ref()).map(|inventory| inventory.computer.clone());
+host == file_id(Path::new("/")) && file_id(Path::new(&takeover.folder)) == file_id(directory)
 }
 
-/// Waits until `node` has undone a failed takeover. False if that was not seen.
+/// Waits until `node` has undone a failed takeover. Returns `false` after a timeout or an interrupt.
 pub(crate) async fn wait_for_compose(
     client: &ApiClient,
     app: &str,
@@ -121,7 +128,7 @@ pub(crate) async fn wait_for_compose(
 ) -> bool {
     let survey = Survey { app: app.to_owned(), ..Survey::default() };
     let is_undone = |member: &MemberInventory| {
-        member.node == node && member.inventory.as_ref().is_some_and(|it| !it.is_taking_over)
+        member.node == node && member.inventory.as_ref().is_some_and(|inventory| !inventory.is_taking_over)
     };
     let undone = async {
         while !client.call(&survey).await.is_ok_and(|members| members.iter().any(is_undone)) {

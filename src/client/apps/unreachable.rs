@@ -1,4 +1,4 @@
-//! Keeps commands from speaking for members that they cannot reach.
+//! Confirms changes with each member, so that a command makes no claims about members that it cannot reach.
 //!
 //! The state of an app lists only the tasks of reachable members. Tasks outlive their agent, so a task that is missing
 //! from that list may well be running.
@@ -35,7 +35,7 @@ pub(crate) async fn await_stop(
     poll_tasks(client, |_, member, task| must_stop(member, task)).await
 }
 
-/// Like [`await_stop`], but `must_stop` also gets the responses of all members.
+/// Polls the members like [`await_stop`], but also passes the responses of all members to `must_stop`.
 async fn poll_tasks(
     client: &ApiClient,
     must_stop: impl Fn(&[PolledMember], &Name, &TaskReport) -> bool,
@@ -82,7 +82,7 @@ pub(crate) async fn suspend_failover(client: &ApiClient, app: &str) -> Result<()
             continue;
         }
 
-        // The owner's word is not enough, because `volume recover` ends its lease without a release.
+        // Reaching the owner is not enough, because `volume recover` ends its lease without a release.
         if !grantors.all().any(|node| responds(&node)) {
             let names = list(&names);
             let message = format!(
@@ -101,7 +101,8 @@ pub(crate) async fn suspend_failover(client: &ApiClient, app: &str) -> Result<()
     Ok(())
 }
 
-/// Asks `nodes` in turn until one succeeds. Returns the last error otherwise.
+/// Asks each of `nodes` in turn to release the volume lease, until one succeeds. Returns the last error if none
+/// does.
 async fn release_lease(
     client: &ApiClient,
     store: StoreId,
@@ -140,6 +141,7 @@ pub struct Unconfirmed {
 }
 
 impl Unconfirmed {
+    /// Treats every member that has failed or left as unreachable, without contacting any member.
     pub fn new(members: &[Member]) -> Self {
         let unreachable =
             members.iter().filter(|member| matches!(member.status, Status::Failed | Status::Left));
@@ -164,13 +166,14 @@ impl Unconfirmed {
         Ok(unconfirmed)
     }
 
-    /// Asks each member directly after an update of `app`. `services` are the reports that have shown its success.
-    /// They omit the tasks of a member that has only just returned, so this waits until those are no surplus.
+    /// Confirms an update of `app` with each member. `services` are the reports that showed its success. Those omit
+    /// the tasks of a member that has only just returned, so this function waits until any surplus tasks have
+    /// stopped.
     ///
     /// # Errors
     ///
     /// Fails if the agent is unreachable.
-    pub async fn after_update(
+    pub(crate) async fn after_update(
         client: &ApiClient,
         app: &str,
         services: &[ServiceReport],
@@ -208,13 +211,13 @@ impl Unconfirmed {
         Ok(unconfirmed)
     }
 
-    /// Asks each member directly after a stop in `app`. `stopped` are reports of the services that must not run any
-    /// more, from before or after the change.
+    /// Confirms with each member that services of `app` have stopped. `stopped` contains the reports of those
+    /// services, from before or after the change.
     ///
     /// # Errors
     ///
     /// Fails if the agent is unreachable.
-    pub async fn after_stop(
+    pub(crate) async fn after_stop(
         client: &ApiClient,
         app: &str,
         stopped: &[ServiceReport],
@@ -245,7 +248,8 @@ impl Unconfirmed {
         Ok(unconfirmed)
     }
 
-    /// Returns `None` if all members are reachable and have no surplus tasks.
+    /// Returns a warning that names the unreachable members and those with surplus tasks, or `None` if there are
+    /// none.
     pub fn warning(&self) -> Option<String> {
         let mut parts = Vec::new();
         if !self.unreachable.is_empty() {
@@ -260,14 +264,15 @@ impl Unconfirmed {
                 list(&self.surplus_on)
             ));
         }
-        (!parts.is_empty()).then(|| parts.join("; "))
+if parts.is_empty() { None } else { Some(parts.join("; ")) }
     }
 
-    /// Whether a member has itself said that a stopped service still has tasks.
-    pub fn has_running_tasks(&self) -> bool {
+    /// Returns whether a reachable member has reported that a stopped service still has tasks.
+    pub(crate) fn has_running_tasks(&self) -> bool {
         !self.may_still_run_on.is_subset(&self.unreachable)
     }
 
+    /// Returns the exit status of the command: partial success if a stopped service may still be running.
     pub fn exit_status(&self) -> ExitStatus {
         if self.may_still_run_on.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
     }
@@ -282,6 +287,7 @@ fn was_seen_on(service: &ServiceReport, member: &Name) -> bool {
         || service.tasks.iter().any(|task| task.node.as_ref() == Some(member))
 }
 
+/// Joins the `names` of members with commas.
 pub fn list(names: &BTreeSet<Name>) -> String {
     names.iter().map(Name::as_str).collect::<Vec<_>>().join(", ")
 }

@@ -8,22 +8,23 @@ use raptor_sys::wait::announced;
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 
-/// How long a change of a service may take. A deploy has the limits of its own file.
+/// How long a command waits for a change of a service. A deploy uses the timeouts in its Compose file instead.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long the agent may be away, such as during its upgrade.
+/// How long the agent may be unreachable during a wait, for example while it is upgraded.
 const ABSENCE_MAX: Duration = Duration::from_secs(30);
 
 const CHANGE_CONTINUES: &str = "the members go on with the change: `raptor services` shows it";
 
+/// The way in which a wait finished.
 pub(crate) enum Waited<T> {
     Done(T),
     Interrupted,
     TimedOut,
 }
 
-/// Calls `check` with the state of all apps after each change, until it returns something. Fails if the agent
-/// refuses, or stays away.
+/// Calls `check` with the state of all apps after each change, until it returns `Some`. Fails if the agent rejects
+/// the request or stays unreachable.
 pub(crate) async fn wait_until<T>(
     client: &ApiClient,
     interrupt: &Interrupt,
@@ -34,7 +35,7 @@ pub(crate) async fn wait_until<T>(
     interruptible(waiting, interrupt, timeout).await
 }
 
-/// Like [`wait_until`], but transfers only the state of `app`. `check` gets `None` if the app does not exist.
+/// Waits like [`wait_until`], but transfers only the state of `app`. `check` gets `None` if the app does not exist.
 /// The caller has already written its change, so the hint of an error says that the change continues.
 pub(crate) async fn wait_for_app<T>(
     client: &ApiClient,

@@ -1,10 +1,10 @@
-//! Adds machines to a cluster, or founds one: `spawn`, `slave` and the first machine of `restore`. Then it
-//! stores how to reach them, and runs their hooks here, where the command was given.
+//! Adds machines to a cluster, or founds a new one, for `spawn`, `slave` and the first machine of `restore`.
+//! Afterwards it saves how to reach the machines, and runs their hooks on this host.
 //!
-//! A router may give the address of one member to another, and a member has several. `slave ADDRESS` means
-//! the member that answers there.
+//! A router may reassign the address of one member to another, and a member can have several addresses. `slave
+//! ADDRESS` therefore means whichever member responds at that address.
 //!
-//! If no member runs and the user adds their machines again, their agents are started again.
+//! If no member is running and the user adds their machines again, their agents are restarted.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -47,31 +47,35 @@ use crate::interrupt::Interrupt;
 use crate::machines::cluster_snapshot::{self, ClusterSnapshot};
 use crate::machines::expiry::{self, Expiry};
 use crate::machines::pool::reject_as_workers;
-use crate::machines::{self, MachineResult, RunReport, first_remote, needs, sudo, throwaway};
+use crate::machines::{self, MachineResult, OutcomeVerbs, RunReport, first_remote, needs, sudo, throwaway};
 use crate::session::Session;
 
 const SPAWN_COUNT_MAX: usize = 1000;
 
-/// The cluster as it was read once, for the plan and for the run.
+/// The state of a command that adds machines. The cluster is read once, and used for both planning and performing.
 pub struct Addition {
     pub known: ClusterSnapshot,
     pub settings: ExecutorSettings,
-    /// What a new cluster gets instead of this computer's settings.
+    /// The first write to a new cluster's document. `None` writes this host's settings instead.
     pub first_write: Option<WriteRequest>,
-    /// Taken before the cluster is read, and held until the new one is in the contexts. So of two commands
-    /// that would found a cluster, the second finds that of the first.
+    /// The lock that serialises the founding of clusters. It is taken before the cluster is read, and held until
+    /// the new cluster is in the contexts, so that a concurrent command finds that cluster instead of founding
+    /// another.
     founding: Option<FileLock>,
 }
 
 impl Addition {
+    /// Reads the cluster for `spawn`, after destroying any of its machines that have expired.
     pub async fn for_spawn(session: &Session) -> Result<Self, CommandError> {
         // An expired cluster of this name must not be continued.
-        let name = session.cluster.clone().or(read_contexts(session)?.current);
-        let name =
-            name.map_or_else(|| ClusterSnapshot::nothing(session).map(|it| it.cluster), Ok)?;
-        if let Err(error) = expiry::end_until(session, &name, wall_clock()).await {
+let name = match session.cluster.clone().or(read_contexts(session)?.current) {
+Some(name) => name,
+None => ClusterSnapshot::nothing(session)?.cluster,
+};
+        if let Err(error) = expiry::destroy_expired(session, &name, wall_clock()).await {
             session.note(&format!("expired machines are left: {}", error.on_one_line()));
         }
+
         let founding = founding_lock(session).await?;
         let mut addition =
             Self::read(session, agent::open_if_known(session).await?, founding).await?;
@@ -87,7 +91,8 @@ impl Addition {
         Ok(addition)
     }
 
-    /// If no member answers, it starts the agents of those `targets` that are members.
+    /// Reads the cluster for `slave`. If no member is reachable, first restarts the agents of those `targets` that
+    /// are members.
     pub async fn for_slave(
         session: &Session,
         targets: &[SlaveTarget],
@@ -116,7 +121,7 @@ impl Addition {
     ) -> Result<Self, CommandError> {
         let known = match connection {
             Some(connection) => {
-                ClusterSnapshot::ask(session, connection, |_, it| trust::is_for_adding(it)).await?
+                ClusterSnapshot::fetch(session, connection, |_, setting| trust::is_for_adding(setting)).await?
             }
             None => ClusterSnapshot::nothing(session)?,
         };
@@ -128,7 +133,7 @@ impl Addition {
         })
     }
 
-    /// The request for one machine. Missing types come from the configuration.
+    /// Returns a request for a single machine. A type that is `None` defaults to the one in the configuration.
     pub fn spawn_request(
         &self,
         compute_type: Option<String>,
@@ -170,7 +175,8 @@ impl Addition {
         Ok(plan)
     }
 
-    /// If `target` is only the name of a full member that `slave` has added, this gives it the recorded login.
+    /// Replaces the destination of `target` with the recorded SSH login, if it is just the name of a full member
+    /// that `slave` added earlier.
     pub fn use_recorded_login(&self, session: &Session, target: &mut SlaveTarget) {
         if target.destination.user.is_some() || target.destination.port.is_some() {
             return;
@@ -218,8 +224,8 @@ impl Addition {
         Ok(plan)
     }
 
-    /// The machine requests of an interrupted founding. With the same requests, the next try finds the
-    /// machines that exist already.
+    /// Returns the ids of the machine requests from an interrupted founding. Reusing them lets the next attempt
+    /// find the machines that already exist.
     fn unfulfilled_requests(
         &self,
         home: &Path,
@@ -236,7 +242,8 @@ impl Addition {
         Ok(requests.into_iter().map(|(request_id, _)| request_id).collect())
     }
 
-    /// Warns if [`Self::perform`] would fail at once. The plan is still printed: a token may come later.
+    /// In a dry run, warns if [`Self::perform`] would fail at once. It is only a warning, because the user may add
+    /// a missing token later.
     pub async fn check_dry_run(
         &self,
         session: &Session,
@@ -255,7 +262,8 @@ impl Addition {
         Ok(())
     }
 
-    /// Fails only if nothing was started.
+    /// Creates and provisions the machines of `plan`, and lets them join. The report has the failures of single
+    /// machines. Returns an error only if nothing was started, or if the user interrupts a prompt.
     pub async fn perform(
         self,
         session: &Session,
@@ -268,26 +276,28 @@ impl Addition {
         let executor = machines::executor(session, &known, settings, interrupt)?;
         let mut jobs = machine_jobs(plan, &known.world.machines, wall_clock());
         check_drivers(&executor, &jobs).await?;
+
         // All machines that one plan creates have the same types.
         if let Some(MachineToAdd { record, .. }) = jobs.first() {
-            let types = (record.compute_type.as_str(), record.server_type.as_str());
-            needs::agree_to_nesting(session, &executor, types, &known.world).await?;
+needs::agree_to_nesting(session, &executor, &record.compute_type, &record.server_type, &known.world).await?;
         }
+
         let expiry = prepare_lifetimes(session, &known, &mut jobs).await?;
         let records = jobs.iter().map(|job| (job.request_id, job.record.clone())).collect();
         let client = known.connection.as_ref().map(|connection| connection.client.clone());
-        let is_remote = |it: &MachineToAdd| {
-            it.join
-                && !it.record.role.is_worker()
-                && first_remote::is_remote(&it.record.compute_type)
+        let is_remote = |job: &MachineToAdd| {
+            job.join
+                && !job.record.role.is_worker()
+                && first_remote::is_remote(&job.record.compute_type)
         };
-        if let Some(client) = client.as_ref().filter(|_| jobs.iter().any(is_remote)) {
+if let Some(client) = &client && jobs.iter().any(is_remote) {
             first_remote::announce(session, &client.members().await.unwrap_or_default());
         }
+
         machines::record_start(session, client.as_ref(), "add", plan).await;
         let built = executor.build(jobs, client).await?;
         if let Some(expiry) = &expiry {
-            expiry.settle(session, &built.outcomes);
+            expiry.update_after_creation(session, &built.outcomes);
         }
         for note in &built.notes {
             session.note(note);
@@ -304,23 +314,22 @@ impl Addition {
 
         // For a restored cluster, the user has the key already.
         if known.connection.is_none() && session.assumed_document.is_none() {
-            let is_brief = expiry.is_some() && known.config.backup.targets.is_empty();
-            if let Some(genesis) = built.genesis.as_ref().filter(|_| !is_brief) {
+            let is_throwaway = expiry.is_some() && known.config.backup.targets.is_empty();
+if !is_throwaway && let Some(genesis) = &built.genesis {
                 throwaway::print_key(session, genesis.cluster_id());
             }
         }
         machines::record_outcomes(
             session,
             built.client.as_ref(),
-            ["created", "took over"],
+            OutcomeVerbs { spawned: "created", adopted: "took over" },
             &built.outcomes,
         )
         .await;
-        let (hooks, members) = (&known.config.hooks, built.members);
-        run_hooks(session, hooks, &records, &built.outcomes, members.as_deref()).await;
+run_hooks(session, &known.config.hooks, &records, &built.outcomes, built.members.as_deref()).await;
         drop(founding);
 
-        // The progress display must be gone before the question.
+        // The progress display must be gone before the prompt.
         drop(executor);
         warn_of_shared_host_keys(session, &known.world.machines, &built.outcomes);
         sudo::offer_agent_access(session, &built.outcomes).await?;
@@ -328,11 +337,12 @@ impl Addition {
         let outcomes: Vec<MachineResult> = built.outcomes.into_iter().map(Into::into).collect();
         let report =
             RunReport { is_new_cluster: known.connection.is_none(), ..RunReport::from(outcomes) };
-        Ok(if shows_members { report.with_members(session, members).await } else { report })
+        Ok(if shows_members { report.with_members(session, built.members).await } else { report })
     }
 }
 
-/// Machines that were cloned from one disk image often have the same SSH host key.
+/// Warns of each added machine that has the same SSH host key as another, which is common for clones of one disk
+/// image.
 fn warn_of_shared_host_keys(
     session: &Session,
     earlier: &MachineRecords,
@@ -364,7 +374,7 @@ fn warn_of_shared_host_keys(
     }
 }
 
-/// Writes `request` into a new cluster, or else this computer's settings.
+/// Makes the first write to a new cluster: `request` if there is one, and otherwise this host's settings.
 async fn write_first(session: &Session, client: Option<&ApiClient>, request: Option<WriteRequest>) {
     let Some(request) = request else {
         initial_settings::write(session, client).await;
@@ -388,11 +398,13 @@ async fn check_drivers(
     }
 }
 
+/// Returns random ids for machine requests. The iterator ends only if the system cannot provide random numbers.
 pub(crate) fn new_request_ids() -> impl Iterator<Item = RequestId> {
     std::iter::from_fn(|| clock::random().ok().map(RequestId::from_bytes))
 }
 
-/// Nobody waits if a cluster is known already, and a dry run creates no home to lock.
+/// Locks the home directory if this command may found a cluster. Returns `None` if the cluster is already known, or
+/// in a dry run, which must not create the home directory.
 async fn founding_lock(session: &Session) -> Result<Option<FileLock>, CommandError> {
     if session.dry_run {
         return Ok(None);
@@ -406,14 +418,14 @@ async fn founding_lock(session: &Session) -> Result<Option<FileLock>, CommandErr
     lock_folder(session.home.clone()).await.map(Some)
 }
 
-/// Creates and locks a folder. Waits while another command has the lock.
-pub(crate) async fn lock_folder(folder: PathBuf) -> Result<FileLock, CommandError> {
-    let what = format!("another raptor command that uses {}", folder.display());
-    announced(&what, FileLock::wait_for_folder(&folder)).await.map_err(|error| user(&error))
+/// Creates and locks a directory. Waits while another command holds the lock.
+pub(crate) async fn lock_folder(directory: PathBuf) -> Result<FileLock, CommandError> {
+    let what = format!("another raptor command that uses {}", directory.display());
+    announced(&what, FileLock::wait_for_folder(&directory)).await.map_err(|error| user(&error))
 }
 
-/// The state of `known`, with corrected addresses where `targets` name one that belongs to another member
-/// now.
+/// Returns the cluster state of `known`, corrected for any address in `targets` that now belongs to a different
+/// member.
 async fn with_current_addresses(
     session: &Session,
     known: &ClusterSnapshot,
@@ -423,12 +435,13 @@ async fn with_current_addresses(
     let mut world = known.world.clone();
     let Some(connection) = &known.connection else { return world };
     let Ok(members) = connection.client.members().await else { return world };
+
     for target in targets {
         let place = &target.destination;
         let taken_over = taken_over_at(&world, place, target.via.as_ref());
         let before = taken_over.and_then(|(_, record)| record.node);
         let is_unsure = match (taken_over, place.host.parse()) {
-            (None, _) => is_members(&members, &addresses(place).await),
+            (None, _) => is_member_address(&members, &addresses(place).await),
             (_, Ok(address)) => {
                 before.is_some_and(|before| may_have_moved(&members, before, address))
             }
@@ -443,24 +456,25 @@ async fn with_current_addresses(
             via: target.via.clone(),
             identity_file: identity_file.map(Path::to_owned),
         });
-        // If no member answers, adding the machine reports why.
+        // If no member responds there, adding the machine reports the reason.
         let there = match agent::open_at(session, &endpoint, &known.cluster).await {
             Ok(there) if Some(there.status.node) != before => there.status,
             _ => continue,
         };
         if let Some((request_id, record)) = taken_over {
-            let (now, before) = (&there.name, &record.name);
-            session.note(&format!("{place} now belongs to {now}, not to {before}"));
+let now = &there.name;
+let before = &record.name;
+session.note(&format!("{place} now belongs to {now}, not to {before}"));
             if let Some(record) = world.machines.get_mut(&request_id) {
                 record.access = None;
             }
         }
-        move_to(&mut world, there.node, target);
+        set_ssh_destination(&mut world, there.node, target);
     }
     world
 }
 
-/// The addresses of a host; none if its name only exists in the user's `ssh_config`.
+/// Resolves the host of `place` to IP addresses. Returns none if the name exists only in the user's `ssh_config`.
 async fn addresses(place: &SshDestination) -> Vec<IpAddr> {
     let found = tokio::net::lookup_host((place.host.as_str(), 0)).await;
     found.map_or_else(
@@ -469,27 +483,28 @@ async fn addresses(place: &SshDestination) -> Vec<IpAddr> {
     )
 }
 
-/// Whether a member reports one of these addresses.
-fn is_members(members: &[Member], addresses: &[IpAddr]) -> bool {
+/// Returns whether any member reports one of `addresses` as its own.
+fn is_member_address(members: &[Member], addresses: &[IpAddr]) -> bool {
     let mut endpoints = members.iter().flat_map(|member| &member.endpoints);
     endpoints.any(|endpoint| addresses.contains(&endpoint.ip().to_canonical()))
 }
 
-/// Whether `node` reports other addresses than `address`, or another member reports this one.
+/// Returns whether `address` may no longer belong to `node`: the node reports only other addresses, or another
+/// member reports this one.
 fn may_have_moved(members: &[Member], node: NodeId, address: IpAddr) -> bool {
-    let has = |member: &Member| {
+    let has_address = |member: &Member| {
         member.endpoints.iter().any(|endpoint| endpoint.ip().to_canonical() == address)
     };
     members.iter().any(|member| {
         if member.id == node {
-            member.status == Status::Alive && !member.endpoints.is_empty() && !has(member)
+            member.status == Status::Alive && !member.endpoints.is_empty() && !has_address(member)
         } else {
-            has(member)
+            has_address(member)
         }
     })
 }
 
-fn move_to(world: &mut ClusterState, node: NodeId, target: &SlaveTarget) {
+fn set_ssh_destination(world: &mut ClusterState, node: NodeId, target: &SlaveTarget) {
     let record = world.machines.values_mut().find(|record| record.node == Some(node));
     if let Some(MachineAccess::Ssh { destination, via, .. }) =
         record.and_then(|record| record.access.as_mut())
@@ -499,15 +514,15 @@ fn move_to(world: &mut ClusterState, node: NodeId, target: &SlaveTarget) {
     }
 }
 
-/// Stores the endpoints of the new members, so that any of them can be asked later.
-fn save_endpoints(session: &Session, built: &BatchReport, asked: Option<&Connection>) {
+/// Saves the endpoints of the new members in the contexts, so that later commands can connect to any of them.
+fn save_endpoints(session: &Session, built: &BatchReport, connected: Option<&Connection>) {
     let Some(genesis) = &built.genesis else { return };
-    let asked = asked.map(|connection| &connection.endpoint);
-    let accesses = built.outcomes.iter().filter(|it| it.node.is_some() && !it.role.is_worker());
+    let connected = connected.map(|connection| &connection.endpoint);
+    let accesses = built.outcomes.iter().filter(|outcome| outcome.node.is_some() && !outcome.role.is_worker());
     let accesses = accesses.filter_map(|outcome| outcome.access.as_ref());
     endpoint_cache::keep_keys(session, genesis.cluster_id(), accesses, true);
     let kept = read_contexts(session).and_then(|mut contexts| {
-        remember_endpoints(&mut contexts, genesis, &built.outcomes, asked);
+        remember_endpoints(&mut contexts, genesis, &built.outcomes, connected);
         contexts.forget_gone();
         contexts.save_cluster(&session.home, &genesis.name).map_err(CommandError::from)
     });
@@ -516,19 +531,19 @@ fn save_endpoints(session: &Session, built: &BatchReport, asked: Option<&Connect
     }
 }
 
-/// The member that was asked is tried first, otherwise the first member of the cluster. It knows all the
-/// others, which may not know each other yet.
+/// Adds the endpoints of the new full members to `contexts`. The `connected` endpoint comes first, then the
+/// founder, because these know all the other members, which may not know each other yet.
 fn remember_endpoints(
     contexts: &mut Contexts,
     genesis: &Genesis,
     outcomes: &[batch::MachineOutcome],
-    asked: Option<&Endpoint>,
+    connected: Option<&Endpoint>,
 ) {
     let founder = outcomes.iter().find(|outcome| outcome.node == Some(genesis.founder));
     let founder = founder.and_then(cluster_snapshot::endpoint);
     let full = outcomes.iter().filter(|outcome| !outcome.role.is_worker());
     let endpoints: Vec<_> = full.filter_map(cluster_snapshot::endpoint).collect();
-    for endpoint in endpoints.iter().rev().chain(&founder).chain(asked) {
+    for endpoint in endpoints.iter().rev().chain(&founder).chain(connected) {
         contexts.remember(&genesis.name, Some(genesis), endpoint);
     }
     if let Some(context) = contexts.contexts.get_mut(&genesis.name) {
@@ -536,48 +551,50 @@ fn remember_endpoints(
     }
 }
 
-/// Schedules the end of machines with a lifetime. Others make the cluster a lasting one.
+/// Schedules the expiry of machines that have a lifetime, and returns it. Machines without a lifetime make the
+/// cluster permanent, so its recovery key is kept.
 async fn prepare_lifetimes(
     session: &Session,
     known: &ClusterSnapshot,
     jobs: &mut [batch::MachineToAdd],
 ) -> Result<Option<Expiry>, CommandError> {
-    // The machines of an interrupted command may exist, and know their end already.
-    let earlier = expiry::scheduled(&session.home).find(|it| it.has_any_of(jobs));
+    // The machines of an interrupted command may already exist, and know their expiry time.
+    let earlier = expiry::scheduled(&session.home).find(|expiry| expiry.has_any_of(jobs));
     if let Some(at) = earlier.map(|earlier| earlier.at) {
         for job in &mut *jobs {
             let Some(end) = &mut job.record.lifecycle.expires_at else {
-                let why = format!("an earlier `spawn --ttl` left machines that expire at {at}");
+                let message = format!("an earlier `spawn --ttl` left machines that expire at {at}");
                 let hint = "`raptor destroy --all` removes them; then run this command again";
-                return Err(CommandError::user(why).with_local_hint(hint));
+                return Err(CommandError::user(message).with_local_hint(hint));
             };
             *end = at;
         }
         session.note(&format!("continuing an earlier `spawn --ttl`: the machines expire at {at}"));
     }
+
     let expiry = Expiry::of(known, jobs);
     if let Some(expiry) = &expiry {
         let pending = PendingCluster::load(&Home::new(&session.home), &known.cluster)?;
         let mut earlier =
             jobs.iter().filter_map(|job| pending.as_ref()?.machines.get(&job.request_id));
-        if let Some(lasting) = earlier.find(|it| it.lifecycle.expires_at.is_none()) {
+        if let Some(lasting) = earlier.find(|record| record.lifecycle.expires_at.is_none()) {
             let name = &lasting.name;
-            let why = format!("an earlier `spawn` left {name}, which has no lifetime");
+            let message = format!("an earlier `spawn` left {name}, which has no lifetime");
             let hint = format!("`raptor destroy {name}` removes it; or leave out --ttl");
-            return Err(CommandError::user(why).with_hint(hint));
+            return Err(CommandError::user(message).with_hint(hint));
         }
         expiry.schedule(session)?;
-    } else if let (Some(asked), Some(document)) = (&known.connection, &known.document) {
-        throwaway::keep_key(session, &asked.client, document, asked.status.cluster_id).await?;
+    } else if let (Some(connection), Some(document)) = (&known.connection, &known.document) {
+        throwaway::keep_key(session, &connection.client, document, connection.status.cluster_id).await?;
     }
     Ok(expiry)
 }
 
-/// Runs the hooks for every machine that was created or added. `members` are the members afterwards.
-/// Reports hooks that fail.
+/// Runs the local hooks for every machine that was created or added, and reports those that fail. `members` are the
+/// members after the change.
 async fn run_hooks(
     session: &Session,
-    all: &Hooks,
+    configured: &Hooks,
     records: &MachineRecords,
     outcomes: &[MachineOutcome],
     members: Option<&[Member]>,
@@ -587,7 +604,7 @@ async fn run_hooks(
         let made =
             outcome.request_id.and_then(|request_id| Some((request_id, records.get(&request_id)?)));
         let machine =
-            made.map(|(request_id, record)| hooks::machine(request_id, &as_it_is(record, outcome)));
+            made.map(|(request_id, record)| hooks::machine(request_id, &record_with_outcome(record, outcome)));
         for event in trust::LOCAL_EVENTS {
             let happened = match event {
                 HookEvent::AfterStartInstance => !outcome.is_adopted,
@@ -597,10 +614,10 @@ async fn run_hooks(
             if !happened {
                 continue;
             }
-            // This computer is not a member.
+            // `node` is null because this host is not a member.
             let payload =
                 json!({"event": event, "node": null, "machine": machine, "members": members});
-            for run in hooks::run_all(all, event, &payload, &home).await {
+            for run in hooks::run_all(configured, event, &payload, &home).await {
                 if let HookOutcome::Failed { why } = run.outcome {
                     session.note(&format!("hook {}: {why}", run.hook));
                 }
@@ -609,22 +626,21 @@ async fn run_hooks(
     }
 }
 
-/// The record with the result: the machine's name in the cluster, its key and its endpoint.
-fn as_it_is(record: &MachineRecord, outcome: &MachineOutcome) -> MachineRecord {
+/// Returns `record` updated with the name, node id and access details that the machine ended up with.
+fn record_with_outcome(record: &MachineRecord, outcome: &MachineOutcome) -> MachineRecord {
     let name = outcome.machine.parse::<Name>().unwrap_or_else(|_| record.name.clone());
-    let (node, access) = (outcome.node, outcome.access.clone());
-    MachineRecord { name, access, node, ..record.clone() }
+MachineRecord { name, access: outcome.access.clone(), node: outcome.node, ..record.clone() }
 }
 
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Machines of a request that are asked whether they are members.
-const NAMED_TRIES_MAX: usize = 8;
+/// The maximum number of a request's targets at which the command looks for a running member.
+const PROBED_TARGETS_MAX: usize = 8;
 
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Repairs and starts the agents of the `targets` that are known as members, and connects again. If that
-/// does not help, the first error stays.
+/// Repairs and starts the agents of the `targets` that are known as members, and connects again. Returns the
+/// original `failure` if that does not help.
 async fn restart_agents(
     session: &Session,
     targets: &[SlaveTarget],
@@ -633,11 +649,13 @@ async fn restart_agents(
 ) -> Result<Option<Connection>, CommandError> {
     // A target must not stand in for the member that the user named, because the target may be evicted.
     if session.connect.is_none()
-        && let Some(connection) = at_named_places(session, targets, identity_file).await?
+        && let Some(connection) = connect_to_any_target(session, targets, identity_file).await?
     {
         return Ok(Some(connection));
     }
-    let (mut is_started, mut is_missing) = (false, false);
+
+let mut is_started = false;
+let mut is_missing = false;
     for ssh in known_endpoints(session, targets)? {
         session.note(&format!("{}: no member answers; starting its agent", ssh.destination));
         match repair(session, &ssh).await {
@@ -649,6 +667,7 @@ async fn restart_agents(
             Err(error) => session.note(&format!("{}: {error:#}", ssh.destination)),
         }
     }
+
     let deadline = Instant::now() + RESTART_TIMEOUT;
     while is_started && Instant::now() < deadline {
         if let Ok(Some(connection)) = agent::open_if_known(session).await {
@@ -665,15 +684,15 @@ async fn restart_agents(
     Err(failure)
 }
 
-/// Finds a member at the addresses in the request: a known member may have a new address.
-async fn at_named_places(
+/// Looks for a running member at the addresses in `targets`, because a known member may have a new address.
+async fn connect_to_any_target(
     session: &Session,
     targets: &[SlaveTarget],
     identity_file: Option<&Path>,
 ) -> Result<Option<Connection>, CommandError> {
     let contexts = read_contexts(session)?;
     let Some(cluster) = session.cluster.clone().or(contexts.current) else { return Ok(None) };
-    for target in targets.iter().take(NAMED_TRIES_MAX) {
+    for target in targets.iter().take(PROBED_TARGETS_MAX) {
         let ssh = Endpoint::Ssh(SshEndpoint {
             destination: target.destination.clone(),
             via: target.via.clone(),
@@ -687,7 +706,7 @@ async fn at_named_places(
     Ok(None)
 }
 
-/// The endpoints of known members that are in the request.
+/// Returns the saved SSH endpoints of the current cluster that are among `targets`.
 fn known_endpoints(
     session: &Session,
     targets: &[SlaveTarget],

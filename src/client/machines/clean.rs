@@ -27,7 +27,7 @@ use crate::session::Session;
 use crate::ui::MessageKind;
 use crate::volumes::with_lost_data;
 
-/// Everything that raptor keeps in its home, except the recovery keys.
+/// The names of all entries that raptor keeps in its home directory, except the recovery keys.
 const OWNED: [&str; 20] = [
     "agent",
     "artefacts",
@@ -51,29 +51,32 @@ const OWNED: [&str; 20] = [
     "trusted",
 ];
 
-/// Vagrant's own folder beside its machines.
+/// The name of the directory in which Vagrant keeps its own state, beside its machines.
 const VAGRANT_HOME: &str = ".vagrant-home";
 
 struct CleanupPlan {
-    /// Homes of the agents to stop.
+    /// The home directories of the agents to stop.
     stop: Vec<Home>,
-    /// Entries of the home to remove.
+    /// The entries of the home directory to remove.
     remove: Vec<PathBuf>,
-    /// Files that were installed outside the home.
+    /// The installed files outside the home directory to remove.
     installed: Vec<PathBuf>,
 }
 
+/// The plan or the result of `raptor clean`.
 #[derive(Debug, Clone, Serialize)]
 pub struct Cleanup {
+    /// The files and directories to remove.
     pub remove: Vec<PathBuf>,
-    /// The sockets of the agents.
+    /// The sockets of the agents to stop.
     pub stop: Vec<PathBuf>,
-    /// People have seen the plan then, and need not see it again.
+    /// Whether this is the result instead of the plan. The user has then seen the list, so it is not printed again.
     #[serde(skip)]
     pub is_done: bool,
 }
 
 impl Cleanup {
+    /// Formats the cleanup with one line for each agent and each path.
     pub fn lines(&self) -> String {
         let stop = self.stop.iter().map(|path| format!("stop the agent at {}\n", path.display()));
         stop.chain(self.remove.iter().map(|path| format!("remove {}\n", path.display()))).collect()
@@ -96,14 +99,15 @@ pub fn plan(
         && let Some(other) =
             Contexts::load(home).unwrap_or_default().contexts.into_keys().find(|name| name != named)
     {
-        let why = format!(
+        let message = format!(
             "`clean` removes all clusters of this home: not only {named}, but also {other}"
         );
-        return Err(CommandError::user(why).with_hint(format!(
+        return Err(CommandError::user(message).with_hint(format!(
             "`raptor -c {named} destroy --all` ends one; to remove all, leave out -c and RAPTOR_CLUSTER"
         )));
     }
-    let mut work = work(home, &layout).map_err(|error| CommandError::file("read", home, &error))?;
+
+    let mut work = find_work(home, &layout).map_err(|error| CommandError::file("read", home, &error))?;
     let keys = Home::new(home).recovery_folder();
     match keys.read_dir().map(Iterator::count) {
         Ok(count) if count > 0 && !delete_recovery_keys => session.note(&format!(
@@ -114,6 +118,7 @@ pub fn plan(
         Ok(_) => work.remove.push(keys),
         Err(_) => {}
     }
+
     let installed_elsewhere = home != Path::new(&layout.home())
         && Path::new(&layout.library()).symlink_metadata().is_ok();
     if installed_elsewhere {
@@ -124,6 +129,7 @@ pub fn plan(
             hint_argument(&home)
         ));
     }
+
     let plan = Cleanup {
         remove: [work.remove.as_slice(), &work.installed].concat(),
         stop: work.stop.iter().map(Home::socket_file).collect(),
@@ -134,6 +140,7 @@ pub fn plan(
         session.note(&format!("there is nothing of raptor in {}", home.display()));
         return Ok(Prepared::Unneeded(done));
     }
+
     for cluster in clusters_elsewhere(home) {
         session.note(&format!(
             "this computer will forget cluster {cluster}, but its machines elsewhere keep running; to \
@@ -151,8 +158,9 @@ pub fn plan(
     for volume in &data {
         session.note(&format!("the volume {volume} is deleted with its machine"));
     }
+
     Ok(Prepared::Change(PlannedChange::new(plan, async move {
-        // A quiet interface also shows what its question is about.
+        // Even in quiet mode, the user must see what the prompt is about.
         let kind = if session.yes { MessageKind::Note } else { MessageKind::Alert };
         session.ui.message(kind, done.lines().trim_end());
         let question = format!("remove these {} entries", done.remove.len());
@@ -168,8 +176,8 @@ async fn perform(
     layout: &InstallPaths,
 ) -> Result<(), CommandError> {
     let home = &session.home;
-    leave(&work.stop).await?;
-    end_containers(home).await?;
+    stop_agents(&work.stop).await?;
+    remove_containers(home).await?;
     release(session)?;
     let mut report =
         if work.installed.is_empty() { clean_user_home(home)? } else { uninstall(layout).await? };
@@ -180,12 +188,12 @@ async fn perform(
     for path in &work.remove {
         remove(path).map_err(|error| CommandError::file("remove", path, &error))?;
     }
-    // All homes share this folder; only the default home cleans it.
+    // All home directories share the SSH directory, so only the default home cleans it.
     if home == Path::new(&InstallPaths::default().home()) {
         openssh::remove_unused();
     }
-    // A folder with files stays: `raptor prune` needs the records of temporary machines, and other files are
-    // not raptor's.
+    // A directory that still has files stays: `raptor prune` needs the records of temporary machines, and other
+    // files are not raptor's.
     let _ = fs::remove_dir(Home::new(home).temporary_machines_folder());
     let _ = fs::remove_dir(home);
 
@@ -211,15 +219,15 @@ fn clean_user_home(root: &Path) -> io::Result<UninstallReport> {
     Ok(UninstallReport { left: Vec::new(), kept })
 }
 
-/// Stops agents. All at once, or the last ones would replace the first. The other members are told that
-/// these leave, so that they do not wait for them.
-async fn leave(homes: &[Home]) -> Result<(), CommandError> {
+/// Stops the agents of `homes`, all at once so that the last ones do not replace the first. The agents announce
+/// that they are leaving, so that the other members do not wait for them.
+async fn stop_agents(homes: &[Home]) -> Result<(), CommandError> {
     let stopped = join_all(homes.iter().map(|home| stop(home, true))).await;
     stopped.into_iter().collect()
 }
 
-/// Ends the service containers of all agents, also of those that do not run.
-async fn end_containers(home: &Path) -> Result<(), CommandError> {
+/// Removes the service containers of all agents in `home`, including agents that are not running.
+async fn remove_containers(home: &Path) -> Result<(), CommandError> {
     for home in homes(home).map_err(|error| CommandError::file("read", home, &error))? {
         let removed = remove_service_containers(&home).await;
         removed.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
@@ -227,7 +235,7 @@ async fn end_containers(home: &Path) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Clusters with machines on other computers, as far as this home knows.
+/// Returns the clusters known to `home` that have machines on other hosts.
 fn clusters_elsewhere(home: &Path) -> Vec<Name> {
     let contexts = Contexts::load(home).unwrap_or_default().contexts;
     let is_elsewhere = |endpoint: &Endpoint| !matches!(endpoint, Endpoint::Unix(_));
@@ -237,37 +245,47 @@ fn clusters_elsewhere(home: &Path) -> Vec<Name> {
     known.map(|(name, _)| name).collect()
 }
 
-fn work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
+/// Lists the running agents and the files that belong to raptor in `home`, and the installed files if `home` is
+/// that of the installation.
+fn find_work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
     let is_there = |path: &PathBuf| path.symlink_metadata().is_ok();
-    // Without machines, the folder has only Vagrant's own notes.
+    // Without machines, the directory has only Vagrant's own state.
     let vagrant = home.join("vagrant");
-    let is_unused = subdirectories(&vagrant)?.iter().all(|folder| folder.ends_with(VAGRANT_HOME));
-    let owned = OWNED.iter().map(|name| home.join(name)).chain(is_unused.then_some(vagrant));
+    let is_unused = subdirectories(&vagrant)?.iter().all(|directory| directory.ends_with(VAGRANT_HOME));
+
+let mut owned: Vec<PathBuf> = OWNED.iter().map(|name| home.join(name)).collect();
+if is_unused {
+owned.push(vagrant);
+}
+
     let mut installed = Vec::new();
     if home == Path::new(&layout.home()) {
         installed.extend(install::traces(layout).into_iter().map(PathBuf::from));
         let command = PathBuf::from(layout.command());
         let is_ours = |target: PathBuf| target.starts_with(layout.library());
-        installed.extend(fs::read_link(&command).is_ok_and(is_ours).then_some(command));
+if fs::read_link(&command).is_ok_and(is_ours) {
+installed.push(command);
+}
         installed.retain(is_there);
     }
-    let remove = owned.filter(is_there).filter(|path| !installed.contains(path)).collect();
-    Ok(CleanupPlan { stop: running(home)?, remove, installed })
+    let remove = owned.into_iter().filter(is_there).filter(|path| !installed.contains(path)).collect();
+    Ok(CleanupPlan { stop: running_homes(home)?, remove, installed })
 }
 
-/// Uninstalls raptor from this machine. All stores stay, because only the cluster knows which are redundant.
+/// Uninstalls raptor from this machine. All snapshot repositories stay, because only the cluster knows which are
+/// redundant.
 async fn uninstall(layout: &InstallPaths) -> Result<UninstallReport, CommandError> {
     let mut shell = tokio::process::Command::new("sh");
     shell.args(["-c", &install::uninstall_script(layout, &BTreeSet::new())]).stdin(Stdio::null());
     let output = shell.output().await?;
     UninstallReport::parse(&output.stdout).ok_or_else(|| {
-        let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        CommandError::user(format!("uninstalling raptor was interrupted: {why}"))
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        CommandError::user(format!("uninstalling raptor was interrupted: {stderr}"))
             .with_hint("run `raptor clean` again")
     })
 }
 
-/// The volumes in the homes of the local machines.
+/// Returns the paths of the volumes in the home directories of the `local` machines.
 fn local_volumes(home: &Path) -> Vec<String> {
     let machines = homes(home).unwrap_or_default().into_iter().skip(1);
     let volumes =
@@ -275,14 +293,14 @@ fn local_volumes(home: &Path) -> Vec<String> {
     volumes.flatten().map(|path| path.display().to_string()).collect()
 }
 
-/// This home, and those of the local machines (`machines/CLUSTER/NAME`).
+/// Returns `home`, followed by the home directories of its `local` machines (`machines/CLUSTER/NAME`).
 fn homes(home: &Path) -> io::Result<Vec<PathBuf>> {
     let homes = Home::new(home).with_local_machines()?;
     Ok(homes.iter().map(|home| home.root().to_owned()).collect())
 }
 
-/// The homes whose agent answers or is about to be restarted.
-fn running(home: &Path) -> io::Result<Vec<Home>> {
+/// Returns the home directories whose agent is running or about to be restarted.
+fn running_homes(home: &Path) -> io::Result<Vec<Home>> {
     let runs = |home: &Home| {
         home.socket_file().symlink_metadata().is_ok() || local::is_running(home.root())
     };
@@ -344,7 +362,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let machine = home.path().join("machines/default/web-1/agent");
         fs::create_dir_all(&machine).unwrap();
-        // The socket of a killed agent: nothing answers there.
+        // A killed agent leaves a socket on which nothing listens.
         drop(std::os::unix::net::UnixListener::bind(machine.join("agent.sock")).unwrap());
         fs::write(home.path().join("contexts.json"), "{}").unwrap();
         fs::write(home.path().join("diary.txt"), "mine").unwrap();

@@ -1,4 +1,4 @@
-//! What a command knows about the cluster before it plans.
+//! Reads what a command needs to know about the cluster before it plans a change of machines.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,29 +31,36 @@ use crate::machines::{expiry, join, throwaway};
 use crate::secrets;
 use crate::session::Session;
 
+/// The configuration, machines and members of a cluster, as a command read them at its start.
 pub struct ClusterSnapshot {
-    /// An agent of the cluster that answers.
+    /// The connection to one of the cluster's agents. `None` if the cluster does not exist yet or no agent is
+    /// reachable.
     pub connection: Option<Connection>,
+    /// The name of the cluster.
     pub cluster: Name,
-    /// Its id, if it exists already.
+    /// The id of the cluster. `None` if it has not been founded yet.
     pub cluster_id: Option<ClusterId>,
+    /// The configuration in effect for this command.
     pub config: Config,
+    /// The provisioning modules that server types can use.
     pub modules: Modules,
+    /// The machines, members and data, as the planner takes them.
     pub world: ClusterState,
-    /// Its document, if a member was asked for it.
+    /// The cluster's document, if one was read from a member or assumed for a restore.
     pub document: Option<Value>,
 }
 
 impl ClusterSnapshot {
-    /// `is_used` gets the document, and says whether the command needs a setting of it.
-    pub async fn ask(
+    /// Reads the cluster through `connection`. `is_used` gets the document and one of its settings, and says
+    /// whether the command needs that setting, which the user may then have to confirm.
+    pub(crate) async fn fetch(
         session: &Session,
         connection: Connection,
         is_used: fn(&Value, &Setting) -> bool,
     ) -> Result<Self, CommandError> {
         let document = connection.client.document().await?;
         let LoadedConfig { config, modules, .. } =
-            trust::confirmed(session, Some(&document), |it| is_used(&document, it)).await?;
+            trust::confirmed(session, Some(&document), |setting| is_used(&document, setting)).await?;
         let members = connection.client.members().await?;
         let now = wall_clock();
         Ok(Self {
@@ -73,8 +80,8 @@ impl ClusterSnapshot {
         })
     }
 
-    /// Opens the cluster's secrets that a key in this home can decrypt.
-    pub fn secrets(&self, session: &Session) -> Result<SecretLookup, CommandError> {
+    /// Returns a lookup for the cluster's secrets that a key in this home directory can decrypt.
+    pub(crate) fn secrets(&self, session: &Session) -> Result<SecretLookup, CommandError> {
         let Some(document) = &self.document else { return Ok(compute::no_secrets()) };
         let documented = fields::cluster_id().get(document);
         match self.cluster_id.or(documented) {
@@ -83,7 +90,12 @@ impl ClusterSnapshot {
         }
     }
 
-    /// For a home without a cluster: only the name that the cluster will get.
+    /// Returns the snapshot of a cluster that does not exist yet, with only its future name and the local
+    /// configuration.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the configuration cannot be loaded.
     pub fn nothing(session: &Session) -> Result<Self, CommandError> {
         let document = session.assumed_document.as_deref();
         let LoadedConfig { config, modules, .. } = configuration::loaded(session, document)?;
@@ -96,8 +108,9 @@ impl ClusterSnapshot {
         Ok(Self { connection: None, cluster, cluster_id: None, config, modules, world, document })
     }
 
-    /// The cluster's machines as the compute types list them, for use when no agent runs.
-    pub async fn from_drivers(session: &Session) -> Result<Option<Self>, CommandError> {
+    /// Builds a snapshot from the machines that the drivers list, for use when no agent is running. Returns `None`
+    /// if the cluster is unknown or has no machines.
+    pub(crate) async fn from_drivers(session: &Session) -> Result<Option<Self>, CommandError> {
         let contexts = read_contexts(session)?;
         let LoadedConfig { config, modules, .. } = configuration::loaded(session, None)?;
         let name = session.cluster.clone().or_else(|| contexts.current.clone());
@@ -110,13 +123,14 @@ impl ClusterSnapshot {
                 None => return Ok(None),
             },
         };
-        // A compute type that cannot list its machines may have them all the same.
+        // Start with the requested machines, because a compute type that cannot list its machines may still have
+        // them.
         let mut machines = requested;
         for compute_type in config.compute_types.keys() {
-            match list(session, &config, compute_type, cluster_id).await {
+            match list_machines(session, &config, compute_type, cluster_id).await {
                 Ok(listed) => {
                     let records =
-                        listed.iter().map(|found| (found.request_id, record(found, compute_type)));
+                        listed.iter().map(|found| (found.request_id, machine_record(found, compute_type)));
                     machines.extend(records);
                 }
                 Err(error) => session.detail(&format!("{compute_type}: {error:#}")),
@@ -142,16 +156,16 @@ impl ClusterSnapshot {
         }))
     }
 
-    /// The member on this machine, if this command runs there as root.
-    pub fn own(&self, session: &Session) -> Option<NodeId> {
+    /// Returns the id of the member on this machine, if this command runs as root and is connected to that member.
+    pub(crate) fn local_member(&self, session: &Session) -> Option<NodeId> {
         let connection = self.connection.as_ref()?;
         let is_here = connection.endpoint == Endpoint::Unix(session.agent_socket());
-        (is_here && join::is_own(&Home::new(&session.home))).then_some(connection.status.node)
+if is_here && join::is_own(&Home::new(&session.home)) { Some(connection.status.node) } else { None }
     }
 
-    /// True if the cluster has a machine, a member or a rule that it did not have when it was read. Fails if
-    /// the member that answered then does not answer now.
-    pub async fn has_grown(&self, session: &Session) -> Result<bool, CommandError> {
+    /// Returns whether the cluster has gained a machine, a member or a rule since this snapshot. Fails if the
+    /// connected member is no longer reachable.
+    pub(crate) async fn has_grown(&self, session: &Session) -> Result<bool, CommandError> {
         let Some(connection) = &self.connection else { return Ok(false) };
         let document = connection.client.document().await?;
         let members = connection.client.members().await?;
@@ -163,28 +177,32 @@ impl ClusterSnapshot {
             || rules.keys().any(|name| !self.config.rules.contains_key(name)))
     }
 
-    pub fn is_throwaway(&self) -> bool {
-        self.document.as_ref().is_some_and(|it| throwaway::is_throwaway(it, &self.world))
+    /// Returns whether the cluster is temporary, so that its recovery key can be deleted with it. See
+    /// [`throwaway`].
+    pub(crate) fn is_throwaway(&self) -> bool {
+        self.document.as_ref().is_some_and(|document| throwaway::is_throwaway(document, &self.world))
     }
 
-    /// True if the first `spawn --ttl` was killed, or had `--no-join`.
+    /// Returns whether this is a temporary cluster that was never founded, because the first `spawn --ttl` was
+    /// killed or had `--no-join`.
     fn is_unfounded_throwaway(&self, session: &Session) -> bool {
         let pending = PendingCluster::load(&Home::new(&session.home), &self.cluster).ok().flatten();
         pending.is_some_and(|pending| {
             self.cluster_id == Some(pending.cluster_id())
                 && !pending.machines.is_empty()
-                && pending.machines.values().all(|it| it.lifecycle.expires_at.is_some())
+                && pending.machines.values().all(|record| record.lifecycle.expires_at.is_some())
         })
     }
 
-    /// True if no member is left after `plan`.
-    pub fn ends_with(&self, plan: &Plan) -> bool {
+    /// Returns whether `plan` evicts every member, and so ends the cluster.
+    pub(crate) fn ends_with(&self, plan: &Plan) -> bool {
         let evicted = evicted(plan);
         self.world.members.keys().all(|node| evicted.contains(node))
     }
 
-    /// Another member to ask, if the plan removes the one that answers, but not all.
-    pub async fn other_member(&self, session: &Session, plan: &Plan) -> Option<Connection> {
+    /// Connects to a member that stays, if `plan` evicts the connected member but not all members. Returns `None`
+    /// otherwise, or if no such member is reachable.
+    pub(crate) async fn other_member(&self, session: &Session, plan: &Plan) -> Option<Connection> {
         let evicted = evicted(plan);
         let executor = self.world.executor.filter(|executor| evicted.contains(executor))?;
         if self.world.members.keys().all(|node| evicted.contains(node) || *node == executor) {
@@ -193,9 +211,10 @@ impl ClusterSnapshot {
         agent::open_excluding(session, &self.cluster, &evicted).await
     }
 
-    /// Forgets the endpoints of machines that are gone, and the cluster after its last machine. Returns the
-    /// hosts that may still be members. The cluster is kept as long as there are any.
-    pub fn forget(
+    /// Removes the endpoints of the machines that are gone from the contexts, and the whole cluster after its last
+    /// machine. Returns the added hosts that may still be members. The cluster stays in the contexts while there
+    /// are any.
+    pub(crate) fn forget(
         &self,
         session: &Session,
         plan: &Plan,
@@ -206,6 +225,7 @@ impl ClusterSnapshot {
             openssh::remove_unused();
             return Vec::new();
         }
+
         let mut gone: Vec<RequestId> = Vec::new();
         for step in &plan.steps {
             if let PlanAction::Destroy { request_id, name, .. }
@@ -217,17 +237,19 @@ impl ClusterSnapshot {
                 gone.push(*request_id);
             }
         }
+
         let mut unreached = Vec::new();
         let forgotten = read_contexts(session).and_then(|mut contexts| {
             for request_id in &gone {
                 let Some(record) = self.world.machines.get(request_id) else { continue };
                 let Some(access) = &record.access else { continue };
-                let made = (!is_existing_host(&record.compute_type)).then_some(*request_id);
-                contexts.forget(&self.cluster, &endpoint_for(access, made));
+let spawned = if is_existing_host(&record.compute_type) { None } else { Some(*request_id) };
+contexts.forget(&self.cluster, &endpoint_for(access, spawned));
                 if let MachineAccess::Ssh { destination, .. } = access {
                     forget_keys(session, *request_id, destination);
                 }
             }
+
             let all_done = outcomes.iter().all(|outcome| outcome.failure.is_none());
             let none_left = gone.len() == self.world.machines.len()
                 && outcomes.len() >= self.world.members.len();
@@ -257,7 +279,8 @@ impl ClusterSnapshot {
     }
 }
 
-/// A cloud lists nothing without its token, which may be a secret of the cluster.
+/// Warns of spawned machines in `context` that no driver has listed. A cloud driver lists nothing without its
+/// token, which may be a secret of the unreachable cluster.
 fn warn_of_unlisted(session: &Session, context: &Context, listed: &MachineRecords) {
     let mut seen = BTreeSet::new();
     for endpoint in context.connections.iter().chain(&context.endpoints) {
@@ -273,7 +296,7 @@ fn warn_of_unlisted(session: &Session, context: &Context, listed: &MachineRecord
     }
 }
 
-/// The hosts in `context` that no compute type lists, because a person added them.
+/// Returns the hosts in `context` that a user added over SSH, which no driver lists.
 fn added_hosts(context: &Context) -> Vec<Endpoint> {
     let mut hosts: Vec<Endpoint> = Vec::new();
     for endpoint in context.connections.iter().chain(&context.endpoints) {
@@ -284,7 +307,8 @@ fn added_hosts(context: &Context) -> Vec<Endpoint> {
     hosts
 }
 
-pub fn evicted(plan: &Plan) -> BTreeSet<NodeId> {
+/// Returns the members that `plan` evicts.
+pub(crate) fn evicted(plan: &Plan) -> BTreeSet<NodeId> {
     let evicted = plan.steps.iter().filter_map(|step| match &step.action {
         PlanAction::Evict { node, .. } => Some(*node),
         _ => None,
@@ -300,7 +324,7 @@ fn known_member(member: &Member, now: Timestamp) -> (NodeId, KnownMember) {
         status_for: match member.status {
             // It may still be starting.
             Status::Booting => Some(now.since(member.joined_at)),
-            // The members have waited before they declared it failed. There is no need to wait again.
+            // The members already waited before they declared it failed, so there is no need to wait again.
             _ => None,
         },
         restarting_for: member.restarting_for_ms.map(Duration::from_millis),
@@ -310,7 +334,7 @@ fn known_member(member: &Member, now: Timestamp) -> (NodeId, KnownMember) {
     (member.id, known)
 }
 
-async fn list(
+async fn list_machines(
     session: &Session,
     config: &Config,
     compute_type: &str,
@@ -320,7 +344,7 @@ async fn list(
     Ok(driver.list(cluster).await?)
 }
 
-fn record(machine: &Machine, compute_type: &str) -> MachineRecord {
+fn machine_record(machine: &Machine, compute_type: &str) -> MachineRecord {
     MachineRecord {
         role: Role::Full,
         name: machine.name.clone(),
@@ -336,8 +360,8 @@ fn record(machine: &Machine, compute_type: &str) -> MachineRecord {
     }
 }
 
-/// The endpoint of a machine that has just joined.
-pub fn endpoint(outcome: &batch::MachineOutcome) -> Option<Endpoint> {
+/// Returns the endpoint of a machine that has just joined, or `None` if it has not joined.
+pub(crate) fn endpoint(outcome: &batch::MachineOutcome) -> Option<Endpoint> {
     outcome.node?;
     let request_id = if outcome.is_adopted { None } else { outcome.request_id };
     Some(endpoint_for(outcome.access.as_ref()?, request_id))
@@ -346,11 +370,11 @@ pub fn endpoint(outcome: &batch::MachineOutcome) -> Option<Endpoint> {
 /// Forgets the machine's SSH host keys, because a new installation has other keys.
 fn forget_keys(session: &Session, request_id: RequestId, destination: &SshDestination) {
     let name = SshTarget::new(destination.clone(), session.known_hosts()).key_name();
-    forget_names(session, [request_id.to_string(), name]);
+    forget_host_keys(session, [request_id.to_string(), name]);
 }
 
-/// Removes the host keys that are stored under these names.
-pub(crate) fn forget_names(session: &Session, names: impl IntoIterator<Item = String>) {
+/// Removes the host keys that are stored under `names` from raptor's `known_hosts` file.
+pub(crate) fn forget_host_keys(session: &Session, names: impl IntoIterator<Item = String>) {
     let known = KnownHosts::new(session.known_hosts());
     for name in names {
         if let Err(error) = known.forget(&name) {

@@ -24,21 +24,31 @@ use crate::machines::needs;
 use crate::secrets;
 use crate::session::Session;
 
+/// A configured compute type, as `compute ls` shows it.
 #[derive(Debug, Serialize)]
 pub struct ComputeTypeSummary {
+    /// The name that `--compute-type` takes.
     pub name: String,
+    /// The driver that creates the machines, such as `docker`.
     pub driver: String,
+    /// The description from the configuration.
     pub description: String,
+    /// Whether `spawn` uses this compute type if none is named.
     pub is_default: bool,
 }
 
+/// Returns the available compute types from the configuration, including the cluster's if there is one.
+///
+/// # Errors
+///
+/// Fails if the cluster is unreachable or the configuration is invalid.
 pub async fn configured(session: &Session) -> Result<Vec<ComputeTypeSummary>, CommandError> {
     let document = match agent::open_if_any(session).await? {
         Some(connection) => Some(connection.client.sections(&[CONFIG]).await?),
         None => None,
     };
     let config = configuration::as_written(session, document.as_ref())?.config;
-    let usable = config.compute_types.iter().filter(|(_, it)| it.available);
+    let usable = config.compute_types.iter().filter(|(_, compute_type)| compute_type.available);
     Ok(usable
         .map(|(name, compute_type)| ComputeTypeSummary {
             name: name.clone(),
@@ -49,8 +59,12 @@ pub async fn configured(session: &Session) -> Result<Vec<ComputeTypeSummary>, Co
         .collect())
 }
 
-/// Checks whether a compute type, or the default one, can create machines. Returns its name, and a
-/// summary of what would create them.
+/// Checks whether a compute type, or the default one, can create machines. Returns its name, and the driver's
+/// summary of the engine or account that it would use.
+///
+/// # Errors
+///
+/// Fails if the compute type is unknown, or if its driver is unable to create machines.
 pub async fn check_available(
     session: &Session,
     compute_type: Option<String>,
@@ -60,7 +74,11 @@ pub async fn check_available(
     Ok((driver.name().to_owned(), available.summary))
 }
 
-/// The name of a compute type, and its catalog if it has one.
+/// Returns the name of a compute type (or the default one), and its catalog if it has one.
+///
+/// # Errors
+///
+/// Fails if the compute type is unknown, or if its driver cannot fetch the catalog.
 pub async fn catalog(
     session: &Session,
     compute_type: Option<String>,
@@ -77,15 +95,16 @@ async fn open(
     let (LoadedConfig { config, .. }, secrets) =
         config_and_secrets(session, trust::is_for_drivers).await?;
     let name = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
-    let folder = Home::new(&session.home).new_machines_folder();
+    let directory = Home::new(&session.home).new_machines_folder();
     let settings = driver_settings(&config, &name)?;
     session
         .infrastructure
-        .open_driver(&name, &settings, &folder, secrets)
+        .open_driver(&name, &settings, &directory, secrets)
         .map_err(|error| to_error(&error))
 }
 
-/// The configuration and the secrets: those of the cluster, if there is one, and those of this home.
+/// Loads the configuration and the secrets of this home directory, combined with those of the cluster if there is
+/// one.
 async fn config_and_secrets(
     session: &Session,
     is_used: impl Fn(&Setting) -> bool,
@@ -102,16 +121,26 @@ fn to_error(error: &ComputeError) -> CommandError {
     user(error).with_hint(error.hint())
 }
 
+/// A prepared build of a machine image that has the modules of a server type preinstalled.
 pub struct ImageBuild {
+    /// The compute type for which the image is built.
     pub compute_type: String,
     server_type: String,
+    /// The name of the image to create.
     pub image: String,
-    loaded: (Config, Modules),
+config: Config,
+modules: Modules,
     secrets: SecretLookup,
 }
 
 impl ImageBuild {
-    /// Missing values come from the configuration.
+    /// Prepares an image build. The types default to those in the configuration, and the image name to
+    /// `raptor-SERVER_TYPE`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a type is unknown, if the compute type does not support images, or if it cannot run the server
+    /// type.
     pub async fn prepare(
         session: &Session,
         compute_type: Option<String>,
@@ -125,6 +154,7 @@ impl ImageBuild {
         check_known("compute type", &compute_type, config.compute_types.keys())?;
         check_known("server type", &server_type, config.server_types.keys())?;
         let image = image.unwrap_or_else(|| format!("raptor-{server_type}"));
+
         let driver = configuration::open_driver(session, &config, &compute_type, secrets.clone())?;
         if !driver.has_images() {
             let error = CommandError::user(format!(
@@ -138,28 +168,34 @@ impl ImageBuild {
             (compute_type.as_str(), server_type.as_str()),
         )
         .await?;
-        Ok(Self { compute_type, server_type, image, loaded: (config, modules), secrets })
+        Ok(Self { compute_type, server_type, image, config, modules, secrets })
     }
 
+    /// Creates a temporary machine, provisions it, and saves it as the image.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the user declines or interrupts, or if creating, provisioning or saving the machine fails.
     pub async fn perform(
         self,
         session: &Session,
         progress: Arc<dyn Progress>,
         interrupt: Interrupt,
     ) -> Result<(), CommandError> {
-        let executor = executor(session, self.loaded, self.secrets, progress, interrupt);
-        let types = (self.compute_type.as_str(), self.server_type.as_str());
-        // Its machine joins no cluster.
-        needs::agree_to_nesting(session, &executor, types, &ClusterState::default()).await?;
-        let client = agent::open_if_any(session).await?.map(|connection| connection.client);
-        Box::pin(executor.create_image(types.0, types.1, &self.image, client.as_ref())).await?;
+let Self { compute_type, server_type, image, config, modules, secrets } = self;
+let executor = executor(session, config, modules, secrets, progress, interrupt);
+// The temporary machine joins no cluster.
+needs::agree_to_nesting(session, &executor, &compute_type, &server_type, &ClusterState::default()).await?;
+
+let client = agent::open_if_any(session).await?.map(|connection| connection.client);
+Box::pin(executor.create_image(&compute_type, &server_type, &image, client.as_ref())).await?;
         Ok(())
     }
 }
 
 /// Destroys the machines that interrupted image builds left, after a confirmation. Returns how many
 /// there were. With `--dry-run`, it only counts them.
-pub async fn destroy_leftovers(
+pub(crate) async fn destroy_leftovers(
     session: &Session,
     progress: Arc<dyn Progress>,
     interrupt: Interrupt,
@@ -169,7 +205,7 @@ pub async fn destroy_leftovers(
     }
     let (LoadedConfig { config, modules, .. }, secrets) =
         config_and_secrets(session, trust::is_for_drivers).await?;
-    let executor = executor(session, (config, modules), secrets, progress, interrupt);
+    let executor = executor(session, config, modules, secrets, progress, interrupt);
     let count = executor.count_leftovers();
     if session.dry_run || count == 0 {
         return Ok(count);
@@ -180,7 +216,8 @@ pub async fn destroy_leftovers(
 
 fn executor(
     session: &Session,
-    (config, modules): (Config, Modules),
+config: Config,
+modules: Modules,
     secrets: SecretLookup,
     progress: Arc<dyn Progress>,
     interrupt: Interrupt,

@@ -11,20 +11,20 @@ use raptor_sys::clock::wall_clock;
 use crate::journal::operator;
 use crate::machines::cluster_snapshot::{ClusterSnapshot, evicted};
 
-/// The change that marks `node` as drained.
+/// Returns the change that marks `node` as drained.
 pub(crate) fn begin_drain(node: NodeId) -> FieldChange {
     fields::drain(node).set(&Drain { at: wall_clock(), by: operator() })
 }
 
-/// The change that removes the mark of [`begin_drain`].
+/// Returns the change that removes the drain mark of `node`.
 pub(crate) fn end_drain(node: NodeId) -> FieldChange {
     fields::drain(node).unset()
 }
 
 /// Keeps members drained while they are removed together.
 ///
-/// A rule replaces the first of them at once. Without the mark, it could put that stand-in inside the second,
-/// where no member could ever remove it.
+/// A rule replaces the first removed member at once. Without the mark, it could put that stand-in inside the
+/// second, where no member could ever remove it.
 pub struct Cordon {
     client: ApiClient,
     /// The members that this cordon has marked. An operator's own drain must outlast the cordon.
@@ -32,7 +32,7 @@ pub struct Cordon {
 }
 
 impl Cordon {
-    /// Returns `None` if `plan` needs no mark.
+    /// Marks the members that `plan` evicts as drained. Returns `None` if no mark is needed.
     pub async fn begin(
         known: &ClusterSnapshot,
         plan: &Plan,
@@ -59,7 +59,8 @@ impl Cordon {
         self.write("end the drain of the removed members", end_drain).await;
     }
 
-    /// A failure is only a warning, because a full disk must not keep the operator from destroying machines.
+    /// Writes `change` for each marked member. A failure is only a warning, because a full disk must not keep the
+    /// operator from destroying machines.
     async fn write(&self, note: &str, change: fn(NodeId) -> FieldChange) {
         let changes = self.nodes.iter().copied().map(change).collect();
         if let Err(error) =

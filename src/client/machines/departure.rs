@@ -18,18 +18,25 @@ use crate::machines::removal::{self, Removal, RemovalPlan};
 use crate::machines::{RunReport, TextPlan};
 use crate::session::Session;
 
+/// A description of what `evict` will do.
 #[derive(Debug, Serialize)]
 pub struct EvictPlan {
+    /// The name of the cluster.
     pub cluster: Name,
+    /// The member to evict, as the user named it.
     pub evict: String,
+    /// The data that moves away or is lost.
     #[serde(flatten)]
     pub evacuation: Evacuation,
+    /// The plan as text for the user.
     #[serde(skip)]
     pub lines: Vec<String>,
 }
 
+/// The result of `evict`.
 #[derive(Debug, Serialize)]
 pub struct Evicted {
+    /// The evicted member, as the user named it.
     pub evicted: String,
 }
 
@@ -68,12 +75,15 @@ pub async fn evict(
     }))
 }
 
+/// What `destroy` has found to do.
 #[expect(clippy::large_enum_variant, reason = "a command has only one, and consumes it at once")]
 pub enum Destruction<'a> {
     /// There is no cluster.
     Nothing,
-    /// No member responds, because an earlier run was interrupted. Only machines without a cluster remain.
+    /// No member is reachable, because an earlier run was interrupted. The change uninstalls raptor from the
+    /// remaining hosts.
     Remains(PlannedChange<'a, TextPlan, RunReport>),
+    /// The normal case: the change destroys the requested machines.
     Machines(PlannedChange<'a, RemovalPlan, RunReport>),
 }
 
@@ -99,7 +109,7 @@ pub async fn destroy(
     // With --force, a driver that fails must not keep the cluster from being forgotten.
     let is_nothing_left = async || match removal::is_nothing_left(session).await {
         Err(_) if force => Ok(false),
-        answer => answer,
+        result => result,
     };
 
     let (removal, plan) = match Removal::destroy(session, &request, force).await {

@@ -1,7 +1,8 @@
-//! Asks the compute drivers whether the machines that a command destroys have data that the document lacks.
+//! Asks the compute drivers whether the machines that a command destroys have data that the document does not know
+//! of.
 //!
 //! A dead member looks the same as one behind a network partition, where somebody may have deployed an app
-//! (decision 45). Only the machine's disk can tell.
+//! (decision 45). Only the machine's disk can tell the difference.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,10 +24,10 @@ use crate::machines::DESTROY_CONCURRENT;
 use crate::machines::cluster_snapshot::ClusterSnapshot;
 use crate::session::Session;
 
-/// The machines that a command destroys.
+/// The drivers through which the disks of machines are checked for data before those machines are destroyed.
 #[derive(Clone, Default)]
 pub struct DiskChecks {
-    /// The driver of each machine, or why this computer cannot use it.
+    /// The driver of each machine to destroy, or the error from opening it on this host.
     drivers: BTreeMap<RequestId, Result<Arc<dyn Driver>, Arc<anyhow::Error>>>,
 }
 
@@ -57,7 +58,8 @@ impl DiskChecks {
         self.drivers.is_empty()
     }
 
-    /// Returns a loss for each machine that is out of contact now, unless it is gone or its disk has no data.
+    /// Returns a possible loss of data for each unreachable machine, unless the machine is gone or its disk has no
+    /// data.
     ///
     /// # Errors
     /// Fails if the member behind `client` does not respond.
@@ -115,7 +117,7 @@ impl DiskChecks {
         match verdict {
             Ok(false) => return None,
             Ok(true) => {}
-            Err(why) => session.note(&format!("warning: cannot check the disk of {name}: {why:#}")),
+            Err(error) => session.note(&format!("warning: cannot check the disk of {name}: {why:#}")),
         }
         Some(Loss::of_unknown_data(name))
     }

@@ -31,43 +31,57 @@ use crate::session::Session;
 /// How often a drain asks whether the remaining services can still move.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The options of `raptor drain`.
 #[derive(Debug, Clone)]
 pub struct DrainOptions {
-    /// Member: name, id or unique prefix of an id.
+    /// The member to drain: its name, its id or a unique prefix of the id.
     pub node: String,
 
-    /// Let services run there again.
+    /// Whether to end the drain, so that services may run on the member again.
     pub undo: bool,
 
-    /// Leave the services with data where they are.
+    /// Whether the services with data stay on the member.
     pub leave_data: bool,
 }
 
+/// A description of what a drain will do. Services are named `APP/SERVICE`.
 #[derive(Debug, Serialize)]
 pub struct DrainPlan {
+    /// The write that sets or removes the drain mark.
     #[serde(flatten)]
     pub request: WriteRequest,
+    /// The services without data that will move to other members.
     pub moving: BTreeSet<String>,
+    /// The services that stay on the member with their data.
     pub staying: BTreeSet<String>,
+    /// The moves of data that the drain needs.
     #[serde(flatten)]
     pub data: DataMoves,
 }
 
+/// The result of a drain. Services are named `APP/SERVICE`.
 #[derive(Debug, Clone, Serialize)]
 pub struct Drained {
+    /// The services that have moved to other members.
     pub moved: BTreeSet<String>,
+    /// The drained member.
     pub node: Name,
+    /// The services that stay on the member with their data.
     pub staying: BTreeSet<String>,
+    /// The moves of data, with their results.
     #[serde(flatten)]
     pub data: DataMoves,
+    /// Whether the command ended a drain (`--undo`) instead of starting one.
     #[serde(skip)]
     pub is_undone: bool,
-    /// Its agent does not answer. That is no failure: the drain is stored, and holds when the agent is back.
+    /// Whether the member's agent is unreachable. That is not a failure: the drain is stored, and applies when the
+    /// agent is back.
     #[serde(skip)]
     pub is_silent: bool,
 }
 
 impl Drained {
+    /// Describes the result in one sentence.
     pub fn summary(&self) -> String {
         let node = &self.node;
         if self.is_undone {
@@ -82,7 +96,7 @@ impl Drained {
     }
 }
 
-/// What a drain affects. Services are named `APP/SERVICE`.
+/// The members and services that a drain affects. Services are named `APP/SERVICE`.
 #[derive(Default)]
 struct DrainScope {
     /// The member that the operator has named, and the members inside its machine.
@@ -94,8 +108,9 @@ struct DrainScope {
 /// The services that have tasks on the drained members.
 #[derive(Default)]
 struct RemainingServices {
-    /// The coordinator moves these. The value is the service's number of ready tasks on all members.
+    /// The services that the coordinator moves by itself, each with its number of ready tasks on all members.
     movable: BTreeMap<String, u32>,
+    /// The services that are bound to the drained members by their data.
     with_data: BTreeSet<String>,
 }
 
@@ -104,7 +119,7 @@ impl DrainScope {
         PlanMoves::Drain { sources: self.members.keys().copied().collect(), leaves_data }
     }
 
-    /// The write that begins or ends the drain.
+    /// Returns the write that begins the drain, or ends it if `is_undone` is set.
     fn mark(&self, is_undone: bool) -> WriteRequest {
         let names = list(&self.members.values().map(Name::to_string).collect());
         let nodes = self.members.keys().copied();
@@ -131,7 +146,7 @@ impl DrainScope {
         for (name, service) in
             services(apps).filter(|(_, service)| service.tasks.iter().any(is_here))
         {
-            // A job that runs is waited for, wherever its data is.
+            // A running job is waited for, wherever its data is.
             if (service.kind == ServiceKind::Free && !self.bound.contains(&name))
                 || service.job.is_some()
             {
@@ -201,7 +216,7 @@ pub async fn plan_drain(
         }
         drained
             .staying
-            .retain(|service| data.moves.iter().all(|one| !one.services().contains(service)));
+            .retain(|service| data.moves.iter().all(|planned| !planned.services().contains(service)));
         drained.data = data;
         drained.omit_global_services();
     }
@@ -233,7 +248,7 @@ pub async fn plan_drain(
 }
 
 impl Drained {
-    /// Global services neither move nor stay, so they have their own list.
+    /// Removes global services from `moved` and `staying`. They stop instead, and have their own list.
     fn omit_global_services(&mut self) {
         for service in &self.data.drain.stopping {
             self.moved.remove(service);
@@ -275,7 +290,8 @@ impl Drained {
         }
     }
 
-    /// Asks the drained members themselves. If the coordinator cannot reach a member, its tasks only seem to be gone.
+    /// Confirms with the drained members that their tasks have stopped. If the coordinator cannot reach a member,
+    /// its tasks only seem to be gone.
     async fn confirm(
         &mut self,
         session: &Session,
@@ -335,9 +351,9 @@ impl Drained {
         interrupt: &Interrupt,
     ) -> Result<(), CommandError> {
         let mut failure = None;
-        for (one, result) in self.data.moves.iter_mut().zip(results) {
-            match one.finish(session, client, result.map_err(Into::into), interrupt).await {
-                Ok(()) => self.moved.extend(one.services()),
+        for (planned, result) in self.data.moves.iter_mut().zip(results) {
+            match planned.finish(session, client, result.map_err(Into::into), interrupt).await {
+                Ok(()) => self.moved.extend(planned.services()),
                 Err(error) if error.exit_status() == ExitStatus::INTERRUPTED => return Err(error),
                 Err(error) => {
                     if let Some(earlier) = failure.replace(error) {
@@ -350,7 +366,7 @@ impl Drained {
     }
 }
 
-/// Returns once none of the `remaining` services can move, with the reason for each.
+/// Waits until none of the `remaining` services can move. Returns the reason for each, keyed by `APP/SERVICE`.
 async fn wait_until_stuck(
     client: &ApiClient,
     scope: &DrainScope,
@@ -377,7 +393,7 @@ fn warn_of_unreachable(session: &Session, node: &Name) {
 
 fn stuck(node: &Name, reasons: &BTreeMap<String, String>) -> CommandError {
     let services: Vec<String> =
-        reasons.iter().map(|(service, why)| format!("{service} ({})", printable(why))).collect();
+        reasons.iter().map(|(service, reason)| format!("{service} ({})", printable(reason))).collect();
     CommandError::user(format!("{node} still runs {}", services.join(", "))).with_hint(format!(
         "each service moves as soon as another member can run it; `raptor drain {node} --undo` ends the drain"
     ))
@@ -389,8 +405,8 @@ fn interrupted(node: &Name) -> CommandError {
     ))
 }
 
-/// Waits until the moved services have as many ready tasks as before. A task that stops first is gone before its
-/// successor has started.
+/// Waits until the moved services have as many ready tasks as before. This is needed because a task that stops
+/// first is gone before its successor has started.
 async fn wait_until_ready(
     client: &ApiClient,
     node: &Name,
@@ -424,8 +440,8 @@ async fn wait_until_ready(
     .with_hint(format!("`raptor drain {node} --undo` lets them run there again")))
 }
 
-/// All services, each with its name as `APP/SERVICE`.
-pub fn services(apps: &[AppStatus]) -> impl Iterator<Item = (String, &ServiceReport)> {
+/// Returns the services of all `apps`, each with its qualified name `APP/SERVICE`.
+fn services(apps: &[AppStatus]) -> impl Iterator<Item = (String, &ServiceReport)> {
     apps.iter().flat_map(|app| {
         app.services.iter().map(|service| (format!("{}/{}", app.app, service.service), service))
     })

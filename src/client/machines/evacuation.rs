@@ -1,5 +1,5 @@
-//! Moves the data off members before they are removed. `destroy`, `evict`, `prune` and the web page all go
-//! through [`Evacuation::perform`].
+//! Moves the data off members before they are removed. `destroy`, `evict`, `prune` and the web UI all go through
+//! [`Evacuation::perform`].
 //!
 //! An evacuation consists only of moves and snapshots, and each either completes or changes nothing. A command that
 //! is killed therefore leaves nothing to clean up, and can be run again.
@@ -31,6 +31,7 @@ use crate::session::Session;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The plan for the data of members that are about to be removed: what moves, and what would be lost.
 #[derive(Debug, Clone, Serialize)]
 pub struct Evacuation {
     #[serde(flatten)]
@@ -51,7 +52,7 @@ impl Evacuation {
     ///
     /// # Errors
     /// Fails if the agent cannot make the plan. With `force`, that is only a warning.
-    pub async fn plan(
+    pub(crate) async fn plan(
         session: &Session,
         client: &ApiClient,
         request: PlanEvacuation,
@@ -65,11 +66,11 @@ impl Evacuation {
     }
 
     /// Makes the hints name members, because a bare `prune --force` also removes members that may return.
-    pub fn for_prune(self) -> Self {
+    pub(crate) fn for_prune(self) -> Self {
         Self { is_prune: true, ..self }
     }
 
-    pub fn is_forced(&self) -> bool {
+    pub(crate) fn is_forced(&self) -> bool {
         self.force
     }
 
@@ -103,7 +104,7 @@ impl Evacuation {
         Ok(plan)
     }
 
-    /// The plan as text, with one line for each move and each loss.
+    /// Formats the plan with one line for each move and each loss.
     pub fn lines(&self) -> Vec<String> {
         let verb = if self.force { "give up" } else { "stop unless --force gives up" };
         let moves = self.moves().into_iter().map(|planned| planned.describe());
@@ -111,7 +112,7 @@ impl Evacuation {
         moves.chain(losses).collect()
     }
 
-    /// Adds the losses to the question that confirms the removal.
+    /// Extends the confirmation prompt of the removal, if data will be lost.
     pub fn question(&self, question: String) -> String {
         if self.plan.losses.is_empty() {
             return question;
@@ -139,8 +140,8 @@ impl Evacuation {
             return "save or delete the data first, or add --force to give it up".to_owned();
         }
         let leaving = self.request.leaving.values().map(Name::as_str).collect();
-        let holders = self.plan.losses.iter().map(|loss| loss.member.as_str()).collect();
-        prune_hint(&leaving, &holders)
+        let owners = self.plan.losses.iter().map(|loss| loss.member.as_str()).collect();
+        prune_hint(&leaving, &owners)
     }
 
     /// Moves the data, and verifies that none is left. Returns the final plan, which names the volumes that
@@ -197,7 +198,7 @@ impl Evacuation {
     ) -> Result<(), CommandError> {
         for mut planned in self.moves() {
             let original = planned.plan.clone();
-            match planned.perform((session, client), interrupt).await {
+            match planned.perform(session, client, interrupt).await {
                 Ok(()) => {
                     await_record(client, &planned).await?;
                     self.plan.moves.retain(|other| *other != original);
@@ -222,7 +223,8 @@ impl Evacuation {
         Ok(())
     }
 
-    /// Names what `--force` gives up. A last snapshot keeps the loss of a reachable owner small.
+    /// Warns of the data that `--force` gives up. Takes a last snapshot on each reachable owner, to keep the loss
+    /// small.
     async fn give_up_the_rest(
         &self,
         session: &Session,
@@ -245,7 +247,7 @@ impl Evacuation {
                         session.note(&format!("warning: the last snapshot lacks {omission}"));
                     }
                 }
-                Err(why) => session.note(&format!("warning: {app} gets no last snapshot: {why}")),
+                Err(error) => session.note(&format!("warning: {app} gets no last snapshot: {error}")),
             }
         }
         Ok(())
@@ -256,7 +258,8 @@ impl Evacuation {
     }
 }
 
-/// The question about the remaining data whose loss the operator has not accepted yet, if there is any.
+/// Returns a prompt about the remaining data whose loss the operator has not accepted yet, or `None` if there is no
+/// such data.
 fn further_question(plan: &EvacuationPlan, accepted: &BTreeSet<String>) -> Option<String> {
     let mut subjects = plan.remaining_data();
     subjects.retain(|subject| !accepted.contains(subject));
@@ -266,9 +269,9 @@ fn further_question(plan: &EvacuationPlan, accepted: &BTreeSet<String>) -> Optio
     Some(format!("also give up {}, which could not be moved", printable(&subjects.join(", "))))
 }
 
-fn prune_hint(leaving: &BTreeSet<&str>, holders: &BTreeSet<&str>) -> String {
-    // A holder that is not pruned itself may run inside any of the pruned machines.
-    let forced = if holders.is_subset(leaving) { holders } else { leaving };
+fn prune_hint(leaving: &BTreeSet<&str>, owners: &BTreeSet<&str>) -> String {
+    // An owner of data that is not pruned itself may run inside any of the pruned machines.
+    let forced = if owners.is_subset(leaving) { owners } else { leaving };
     let names = forced.iter().copied().collect::<Vec<_>>().join(" ");
     let hint = format!("save the data first, or give it up with `raptor prune --force {names}`");
 
@@ -300,11 +303,11 @@ async fn await_record(client: &ApiClient, moved: &SizedMove) -> Result<(), Comma
     Ok(())
 }
 
-/// The volumes whose owner is not a member any more. This contacts no other member than that of `client`.
+/// Returns the volumes whose owner is no longer a member. Contacts only the member behind `client`.
 ///
 /// # Errors
 /// Fails if that member does not respond.
-pub async fn current_orphans(client: &ApiClient) -> Result<Vec<Orphan>, CommandError> {
+pub(crate) async fn current_orphans(client: &ApiClient) -> Result<Vec<Orphan>, CommandError> {
     let apps = records(&client.app_sections().await?);
     let members = client.members().await?;
     Ok(orphans(&apps, &[], |node| members.iter().all(|member| member.id != node)))

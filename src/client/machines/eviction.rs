@@ -14,14 +14,21 @@ use crate::machines::disk_checks::DiskChecks;
 use crate::machines::evacuation::Evacuation;
 use crate::session::Session;
 
+/// A prepared eviction of one member.
 pub struct Eviction {
     member: SshInfo,
     members: Vec<Member>,
+    /// The plan for the member's data.
     pub evacuation: Evacuation,
 }
 
 impl Eviction {
-    /// `node` is a name, an id, or a unique prefix of an id. `force` accepts that data is lost.
+    /// Prepares to evict `node`, which is a name, an id or a unique prefix of an id. `force` accepts that data is
+    /// lost.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member is unknown or the last one, or if the cluster cannot plan the evacuation.
     pub async fn prepare(
         session: &Session,
         connection: &Connection,
@@ -52,18 +59,19 @@ impl Eviction {
         Ok(Self { member, members, evacuation })
     }
 
+    /// Returns the name of the member to evict.
     pub fn name(&self) -> &Name {
         &self.member.name
     }
 
-    /// The plan, as `--dry-run` and the web page show it.
+    /// Formats the plan, as `--dry-run` and the web UI show it.
     pub fn lines(&self, cluster: &Name) -> Vec<String> {
         let mut lines = self.evacuation.lines();
         lines.push(format!("evict {} from {cluster}", self.name()));
         lines
     }
 
-    /// Returns the question that the command and the web page ask before [`Self::perform`].
+    /// Returns the confirmation prompt that the command and the web UI show before [`Self::perform`].
     pub fn question(&self, cluster: &Name) -> String {
         self.evacuation.question(format!("evict {} from {cluster}", self.name()))
     }
@@ -78,14 +86,14 @@ impl Eviction {
         connection: &Connection,
     ) -> Result<Vec<Orphan>, CommandError> {
         let Self { member, members, evacuation } = self;
-        // An agent that evicts itself stops soon: maybe before the others have the change, or in the middle
-        // of the next command.
+        // Prefer another member, because an agent that evicts itself exits soon: maybe before the others have the
+        // change, or in the middle of the next command.
         let other = if member.node == connection.status.node {
             agent::prefer_another(session, connection).await
         } else {
             None
         };
-        // The others refuse the changes of an agent that was evicted, even if it does not know that yet.
+        // The others reject the changes of an agent that was evicted, even if it does not know that yet.
         let other = other.filter(|Connection { status, .. }| {
             let is_member = members.iter().any(|member| member.id == status.node);
             is_member && status.document_updates > 0 && !status.may_be_cut_off()
@@ -113,6 +121,7 @@ impl Eviction {
     }
 }
 
+/// Returns the message for a finished eviction, which reminds the user that the machine still exists.
 pub fn evicted_text(node: &str) -> String {
     format!(
         "{node} is evicted: the other members refuse it. Its machine still exists (and may cost money): \

@@ -1,8 +1,8 @@
-//! Ends the machines of `spawn --ttl` from the computer that created them. The members cannot do it if none
-//! of them runs or reaches the driver.
+//! Destroys the expired machines of `spawn --ttl` from the host that created them. The members cannot do that if
+//! none of them is running or can reach the driver.
 //!
-//! Each `spawn` writes a file before it creates anything, and a detached process locks that file until the
-//! machines are gone. If the process was killed, the next command starts another.
+//! Each `spawn --ttl` writes an expiry file before it creates anything. A detached watcher process locks that file
+//! until the machines are gone. If the watcher was killed, the next command starts another.
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
@@ -31,39 +31,44 @@ use crate::machines::cluster_snapshot::ClusterSnapshot;
 use crate::machines::removal::Removal;
 use crate::session::Session;
 
-/// Drivers whose machines end although every process of raptor on this computer was killed.
-const SELF_ENDING: [&str; 3] = [LOCAL_DRIVER, "docker", "vagrant"];
+/// The drivers whose machines expire even if every raptor process on this host was killed.
+const SELF_EXPIRING_DRIVERS: [&str; 3] = [LOCAL_DRIVER, "docker", "vagrant"];
 
-/// The members act first, then this process, then the machine itself (`MachineSpec::ends_at`).
+/// How long after the expiry time the watcher acts. The members get the first chance, then the watcher, and finally
+/// the machine itself (`MachineSpec::ends_at`).
 const DELAY: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const TRIES_MAX: usize = 20;
 
+/// The content of an expiry file: the machines of one `spawn --ttl`, and when they must be destroyed.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Expiry {
+pub(crate) struct Expiry {
     cluster: Name,
     pub at: Timestamp,
     machines: Vec<RequestId>,
     compute_type: String,
-    /// The driver's settings, which may end with the document. None if only members can end the machines.
+    /// A copy of the driver's settings, because the document may be gone by then. `None` if only members can
+    /// destroy the machines.
     settings: Option<Value>,
 }
 
-/// Refuses a lifetime that nobody could end after this command was killed.
-pub fn check(
+/// Rejects a `ttl` for machines of the compute type `name` if nobody could destroy them after this command was
+/// killed.
+pub(crate) fn check(
     session: &Session,
     known: &ClusterSnapshot,
     name: &str,
     ttl: Duration,
 ) -> Result<(), CommandError> {
-    let needs_member = known.config.compute_types.get(name);
-    let Some(entry) = needs_member.filter(|it| !SELF_ENDING.contains(&it.driver.as_str())) else {
-        return Ok(());
-    };
+let Some(entry) = known.config.compute_types.get(name) else { return Ok(()) };
+if SELF_EXPIRING_DRIVERS.contains(&entry.driver.as_str()) {
+return Ok(());
+}
+
     let setting = |key: &str| entry.parameters.get(key).and_then(Value::as_str);
     let secret = setting("token_secret").zip(known.document.as_ref());
-    let is_shared = secret.is_some_and(|(secret, all)| all[SECRETS].get(secret).is_some());
+    let is_shared = secret.is_some_and(|(secret, document)| document[SECRETS].get(secret).is_some());
     // Local members use the plug-ins and files of this home.
     let is_helper = |record: &MachineRecord| {
         matches!(&record.access, Some(MachineAccess::Local { home }) if home.starts_with(&session.home))
@@ -74,6 +79,7 @@ pub fn check(
     if is_shared || (is_in_home && known.world.machines.values().any(is_helper)) {
         return Ok(());
     }
+
     let hint = if entry.driver == "plugin" {
         "first `raptor spawn --compute-type local`, for a member that has the plug-in and stays"
             .to_owned()
@@ -83,12 +89,13 @@ pub fn check(
              compute_types.{name}.token_secret {name}`"
         )
     };
-    let why = format!("--ttl would not end these machines: no member could destroy them on {name}");
-    Err(CommandError::user(why).with_hint(format!("{hint}; or leave out --ttl")))
+    let message = format!("--ttl would not end these machines: no member could destroy them on {name}");
+    Err(CommandError::user(message).with_hint(format!("{hint}; or leave out --ttl")))
 }
 
 impl Expiry {
-    /// None if the machines have no lifetime. Those of one command have the same one, and one compute type.
+    /// Returns the expiry of `jobs`, or `None` if they have no lifetime. All machines of one command share their
+    /// lifetime and compute type.
     pub fn of(known: &ClusterSnapshot, jobs: &[MachineToAdd]) -> Option<Self> {
         let record = &jobs.first()?.record;
         let driver = known.config.compute_types.get(&record.compute_type)?.driver.as_str();
@@ -98,19 +105,20 @@ impl Expiry {
             at: record.lifecycle.expires_at?,
             machines: jobs.iter().map(|job| job.request_id).collect(),
             compute_type: record.compute_type.clone(),
-            settings: settings.filter(|_| SELF_ENDING.contains(&driver)),
+            settings: if SELF_EXPIRING_DRIVERS.contains(&driver) { settings } else { None },
         })
     }
 
     fn path(&self, home: &Path) -> PathBuf {
         let first = self.machines.first().map(ToString::to_string).unwrap_or_default();
-        folder(home).join(format!("{}.{first}.{}.json", self.cluster, self.machines.len()))
+        expiry_directory(home).join(format!("{}.{first}.{}.json", self.cluster, self.machines.len()))
     }
 
+    /// Writes the expiry file unless it exists, and makes sure that a watcher runs.
     pub fn schedule(&self, session: &Session) -> Result<(), CommandError> {
         let path = self.path(&session.home);
         if !path.exists() {
-            create_folder(&folder(&session.home)).map_err(|error| user(&error))?;
+            create_folder(&expiry_directory(&session.home)).map_err(|error| user(&error))?;
             let text = serde_json::to_vec(self).map_err(|error| user(&error))?;
             write_atomic(&path, &text).map_err(|error| user(&error))?;
         }
@@ -121,10 +129,10 @@ impl Expiry {
         jobs.iter().any(|job| self.machines.contains(&job.request_id))
     }
 
-    /// After the machines were created. That may have taken longer than their lifetime and its watcher.
-    pub fn settle(&self, session: &Session, outcomes: &[MachineOutcome]) {
-        let is_undone =
-            |it: &MachineOutcome| it.failure.as_ref().is_some_and(|it| it.rollback.left.is_empty());
+    /// Cancels the expiry if all machines were rolled back, and otherwise schedules it again. Creating the machines
+    /// may have taken longer than their lifetime, so that the watcher has already exited.
+    pub fn update_after_creation(&self, session: &Session, outcomes: &[MachineOutcome]) {
+let is_undone = |outcome: &MachineOutcome| outcome.failure.as_ref().is_some_and(|failure| failure.rollback.left.is_empty());
         if outcomes.iter().all(is_undone) {
             self.cancel(&session.home);
         } else if let Err(error) = self.schedule(session) {
@@ -135,18 +143,20 @@ impl Expiry {
     fn cancel(&self, home: &Path) {
         // A leftover file is harmless: its machines are not found.
         let _ = fs::remove_file(self.path(home));
-        let _ = fs::remove_dir(folder(home));
+        let _ = fs::remove_dir(expiry_directory(home));
     }
 
-    /// Without `--connect`, which may lead to another cluster of this name.
-    fn options(&self, session: &Session) -> Session {
+    /// Returns a quiet session that confirms everything. It drops `--connect`, which may lead to another cluster of
+    /// this name.
+    fn unattended_session(&self, session: &Session) -> Session {
         let cluster = Some(self.cluster.clone());
         Session { cluster, connect: None, yes: true, ..session.quiet() }
     }
 
-    /// `is_throwaway` is the last answer of a member, in case none answers now.
-    async fn end(&self, session: &Session, mut is_throwaway: bool) -> Result<(), CommandError> {
-        let session = &self.options(session);
+    /// Destroys the machines, and deletes the expiry file. `is_throwaway` is what a member last reported, for use
+    /// if no member is reachable now.
+    async fn destroy(&self, session: &Session, mut is_throwaway: bool) -> Result<(), CommandError> {
+        let session = &self.unattended_session(session);
         if let Ok((removal, plan)) = Removal::expired(session, &self.machines).await {
             is_throwaway = removal.is_throwaway();
             if !plan.steps.is_empty() {
@@ -154,10 +164,11 @@ impl Expiry {
                 let _ = removal.perform(session, &plan, interrupt().1).await;
             }
         }
+
         if let Some(settings) = &self.settings {
-            let folder = Home::new(&session.home).new_machines_folder();
+            let directory = Home::new(&session.home).new_machines_folder();
             let driver =
-                compute::open_with(&self.compute_type, settings, &folder, compute::no_secrets());
+                compute::open_with(&self.compute_type, settings, &directory, compute::no_secrets());
             let driver = driver.map_err(|error| user(&error))?;
             for request_id in &self.machines {
                 let destroyed = destroy_instance(driver.as_ref(), *request_id, None).await;
@@ -169,18 +180,18 @@ impl Expiry {
         Ok(())
     }
 
-    /// Also forgets the cluster, if this home knows no other machine of it.
+    /// Removes the machines from this home's records, and the cluster too if it has no other known machine.
     fn forget_machines(&self, session: &Session, is_throwaway: bool) -> Result<(), CommandError> {
         let home = Home::new(&session.home);
         let mut contexts = read_contexts(session)?;
         let pending = PendingCluster::load(&home, &self.cluster)?;
-        if let Some(mut pending) = pending.filter(|it| !it.machines.is_empty()) {
+        if let Some(mut pending) = pending.filter(|pending| !pending.machines.is_empty()) {
             pending.machines.retain(|request_id, _| !self.machines.contains(request_id));
             pending.save(&home)?;
             if pending.machines.is_empty() {
                 // A host of an interrupted `slave` may have founded the cluster, and stays.
                 let has_lasting_founder =
-                    pending.founder.is_some_and(|it| !self.machines.contains(&it));
+                    pending.founder.is_some_and(|founder| !self.machines.contains(&founder));
                 let is_known = contexts.contexts.contains_key(&self.cluster);
                 if !has_lasting_founder && (is_throwaway || !is_known) {
                     recovery_key::forget(&home, pending.cluster_id());
@@ -188,6 +199,7 @@ impl Expiry {
                 PendingCluster::forget(&home, &self.cluster);
             }
         }
+
         contexts.forget_gone();
         let Some(context) = contexts.contexts.get_mut(&self.cluster) else { return Ok(()) };
         let stays = |endpoint: &Endpoint| match endpoint {
@@ -197,7 +209,7 @@ impl Expiry {
         context.connections.retain(stays);
         context.endpoints.retain(stays);
         if context.connections.is_empty() && context.endpoints.is_empty() {
-            if let Some(genesis) = context.genesis.as_ref().filter(|_| is_throwaway) {
+if is_throwaway && let Some(genesis) = &context.genesis {
                 recovery_key::forget(&home, genesis.cluster_id());
             }
             contexts.remove(&self.cluster);
@@ -206,7 +218,7 @@ impl Expiry {
     }
 }
 
-fn folder(home: &Path) -> PathBuf {
+fn expiry_directory(home: &Path) -> PathBuf {
     home.join("expiry")
 }
 
@@ -214,29 +226,36 @@ fn read(path: &Path) -> Option<Expiry> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
 
-pub fn scheduled(home: &Path) -> impl Iterator<Item = Expiry> {
-    let entries = fs::read_dir(folder(home)).into_iter().flatten().flatten();
+/// Returns all expiries that have a readable file in `home`.
+pub(crate) fn scheduled(home: &Path) -> impl Iterator<Item = Expiry> {
+    let entries = fs::read_dir(expiry_directory(home)).into_iter().flatten().flatten();
     entries.filter_map(|entry| read(&entry.path()))
 }
 
 pub(crate) fn cancel_all(home: &Path, cluster: &Name) {
-    scheduled(home).filter(|it| it.cluster == *cluster).for_each(|it| it.cancel(home));
+for expiry in scheduled(home).filter(|expiry| expiry.cluster == *cluster) {
+expiry.cancel(home);
+}
 }
 
-/// Ends the machines of `cluster` that expire before `limit`.
-pub(crate) async fn end_until(
+/// Destroys the machines of `cluster` that expire at or before `limit`. Does nothing in a dry run.
+pub(crate) async fn destroy_expired(
     session: &Session,
     cluster: &Name,
     limit: Timestamp,
 ) -> Result<(), CommandError> {
-    let due = scheduled(&session.home).filter(|it| it.cluster == *cluster && it.at <= limit);
-    for expiry in due.filter(|_| !session.dry_run).collect::<Vec<_>>() {
-        Box::pin(expiry.end(session, false)).await?;
+if session.dry_run {
+return Ok(());
+}
+
+let due: Vec<Expiry> = scheduled(&session.home).filter(|expiry| expiry.cluster == *cluster && expiry.at <= limit).collect();
+for expiry in due {
+Box::pin(expiry.destroy(session, false)).await?;
     }
     Ok(())
 }
 
-/// Replaces the watchers that were killed.
+/// Starts a watcher process for each expiry file whose watcher was killed.
 pub fn resume(session: &Session) {
     for expiry in scheduled(&session.home) {
         if let Err(error) = start_watcher(session, &expiry.path(&session.home)) {
@@ -245,30 +264,39 @@ pub fn resume(session: &Session) {
     }
 }
 
+/// Starts a detached watcher for the expiry file at `path`, unless the file is gone or another watcher has locked
+/// it.
 fn start_watcher(session: &Session, path: &Path) -> std::io::Result<()> {
     if !File::open(path).is_ok_and(|file| file.try_lock().is_ok()) {
         return Ok(());
     }
-    // A script may wait for pipes and locks that it passed on as further descriptors.
+    // Close inherited descriptors, because a calling script may wait for the pipes and locks that it passed on.
     let mut command = Command::new("/bin/sh");
     command.args(["-c", r#"exec "$0" "$@" 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-"#]);
     command.arg(std::env::current_exe()?);
     command.arg("--home").arg(&session.home).args(["agent", "expire"]).arg(path);
-    // A group of its own, because a job is cancelled by a signal to its group.
+    // Use a separate process group, because a job is cancelled by a signal to its whole group.
     command.process_group(0).current_dir("/");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(drop)
 }
 
-/// Runs until the machines in the file are gone, or the file is.
+/// Runs the watcher: waits for the time in the expiry file at `path`, and destroys its machines. Returns early if
+/// the file is deleted, or if another watcher has locked it.
+///
+/// # Errors
+///
+/// Fails if the file cannot be opened.
 pub async fn watch(session: &Session, path: &Path) -> Result<(), CommandError> {
     let file = File::open(path).map_err(|error| CommandError::file("open", path, &error))?;
     let (Ok(()), Some(expiry)) = (file.try_lock(), read(path)) else { return Ok(()) };
     let mut next = expiry.at.after(DELAY);
-    let (session, mut is_throwaway) = (&expiry.options(session), false);
+let session = &expiry.unattended_session(session);
+let mut is_throwaway = false;
     for _ in 0..TRIES_MAX {
-        // By the wall clock, which also runs while the computer sleeps.
+        // Use the wall clock, which keeps running while the host is suspended.
         while path.try_exists().unwrap_or(true) && wall_clock() < next {
-            // The last member may destroy itself first, and then nobody could tell.
+            // Ask shortly before the expiry, because the last member may destroy itself, and then nobody could
+            // tell.
             if wall_clock().after(2 * POLL_INTERVAL) >= expiry.at
                 && let Ok((removal, _)) =
                     Box::pin(Removal::expired(session, &expiry.machines)).await
@@ -277,7 +305,7 @@ pub async fn watch(session: &Session, path: &Path) -> Result<(), CommandError> {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        if !path.exists() || Box::pin(expiry.end(session, is_throwaway)).await.is_ok() {
+        if !path.exists() || Box::pin(expiry.destroy(session, is_throwaway)).await.is_ok() {
             break;
         }
         next = wall_clock().after(RETRY_INTERVAL);

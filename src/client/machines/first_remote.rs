@@ -1,25 +1,27 @@
-//! Tells a person what other machines may do on their own computer.
+//! Warns the user of what the first remote member will be able to do on their own host.
 
 use raptor_model::Member;
 
 use crate::configuration;
 use crate::session::Session;
 
-/// The compute types whose machines are inside this computer.
-const ON_THIS_COMPUTER: [&str; 3] = ["local", "docker", "vagrant"];
+/// The compute types whose machines run on this host.
+const ON_THIS_HOST: [&str; 3] = ["local", "docker", "vagrant"];
 
 pub(crate) fn is_remote(compute_type: &str) -> bool {
-    !ON_THIS_COMPUTER.contains(&compute_type)
+    !ON_THIS_HOST.contains(&compute_type)
 }
 
-/// For a command that adds a remote full member to `members`. It says nothing if there is one already.
-pub fn announce(session: &Session, members: &[Member]) {
-    let has_remote = members.iter().any(|it| is_remote(&it.compute_type) && !it.role.is_worker());
+/// Shows the warning of [`warn`] before a remote full member is added, if `members` include a `local` member and no
+/// remote full member yet.
+pub(crate) fn announce(session: &Session, members: &[Member]) {
+    let has_remote = members.iter().any(|member| is_remote(&member.compute_type) && !member.role.is_worker());
     if !has_remote && members.iter().any(|member| member.compute_type == "local") {
         warn(session);
     }
 }
 
+/// Warns that remote full members can run commands on this host, unless its `accept` settings forbid that.
 pub fn warn(session: &Session) {
     let Ok(loaded) = configuration::loaded(session, None) else { return };
     let accept = loaded.config.accept;

@@ -29,7 +29,7 @@ enum InventoryError {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct InventoryEntry {
-    /// `[USER@]HOST[:PORT]`.
+    /// The SSH destination, as `[USER@]HOST[:PORT]`.
     dst: SshDestination,
     #[serde(default)]
     port: Option<u16>,
@@ -45,7 +45,7 @@ struct InventoryEntry {
     role: Option<Role>,
 }
 
-/// TOML has no list at the top level, so the list may also be in `hosts`.
+/// An inventory whose machines are listed under `hosts`. TOML needs this form, because it has no top-level lists.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct InventoryFile {
@@ -62,8 +62,8 @@ pub fn read_inventory(path: &Path) -> Result<Vec<SlaveTarget>, CommandError> {
     let text = decode_lines(&bytes)
         .map_err(|error| CommandError::config(format!("{}: {error}", path.display())))?;
     let is_toml = path.extension().is_some_and(|extension| extension == "toml");
-    parse_inventory(&text, is_toml).map_err(|why| {
-        CommandError::config(format!("{}: {why}", path.display())).with_hint(
+    parse_inventory(&text, is_toml).map_err(|error| {
+        CommandError::config(format!("{}: {error}", path.display())).with_hint(
             "write JSON or TOML: a list of {dst, port?, via?, server_type?, name?, labels?, role?}, \
              in TOML below [[hosts]]",
         )
@@ -87,8 +87,8 @@ fn parse_inventory(text: &str, is_toml: bool) -> Result<Vec<SlaveTarget>, Invent
 fn inventory_target(entry: InventoryEntry) -> Result<SlaveTarget, InventoryError> {
     let mut destination = entry.dst;
     match (destination.port, entry.port) {
-        (Some(one), Some(other)) if one != other => {
-            return Err(InventoryError::SecondPort { destination, port: other });
+        (Some(first), Some(second)) if first != second => {
+            return Err(InventoryError::SecondPort { destination, port: second });
         }
         (_, Some(0)) => return Err(InventoryError::PortZero(destination)),
         (known, port) => destination.port = port.or(known),
@@ -140,8 +140,8 @@ mod tests {
             (r#"[{"dst":"-oX"}]"#, "starts with '-'"),
             (r#"[{"dst":"a","labels":{"b":"c d"}}]"#, "at most 63 letters"),
         ] {
-            let why = parse_inventory(text, false).unwrap_err().to_string();
-            assert!(why.contains(words), "{text}: {why}");
+            let message = parse_inventory(text, false).unwrap_err().to_string();
+            assert!(message.contains(words), "{text}: {message}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Adds this machine to an existing cluster, with a ticket. As root it sets the machine up as `slave` sets up
-//! others, so that the agent starts at boot.
+//! Adds this machine to an existing cluster, with a ticket. When run as root, it provisions the machine as `slave`
+//! provisions others, so that the agent starts at boot.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -35,31 +35,35 @@ use crate::error::{CommandError, ErrorKind, user};
 use crate::machines::MachineResult;
 use crate::session::Session;
 
-const TICKET_ANSWER_MAX: usize = 64 * 1024;
+/// The maximum size in bytes of the output of a remote `raptor ticket create`.
+const TICKET_RESPONSE_MAX: usize = 64 * 1024;
 
-/// Hint when a member refused the join request.
+/// The hint for a join request that a member has rejected.
 const NEW_TICKET: &str = "get a new ticket: run `raptor ticket create` on a member";
 
+/// The source of the ticket with which this machine joins.
 #[derive(Debug, Clone)]
 pub enum JoinOptions {
-    /// A member accepts it through SSH.
+    /// A member that is reachable over SSH issues the ticket.
     Host(SshDestination),
+    /// The user has supplied the text of a ticket.
     Ticket(Zeroizing<String>),
 }
 
-/// The plan of `join`, for `--dry-run`.
+/// Returns the plan of `join` for `--dry-run`. The plan is empty if this machine is already a member.
 pub async fn plan(session: &Session, options: &JoinOptions) -> Plan {
     let mut plan = Plan::default();
-    let elsewhere = match options {
-        JoinOptions::Ticket(text) => text.parse().ok().map(|it: Ticket| it.genesis.cluster_id()),
+    let ticket_cluster = match options {
+        JoinOptions::Ticket(text) => text.parse().ok().map(|ticket: Ticket| ticket.genesis.cluster_id()),
         JoinOptions::Host(_) => None,
     };
     if let Some((id, cluster)) = membership(&Home::new(&session.home)).await
-        && elsewhere.is_none_or(|elsewhere| elsewhere == id)
+        && ticket_cluster.is_none_or(|wanted| wanted == id)
     {
         session.note(&format!("this machine is already a member of cluster {cluster}"));
         return plan;
     }
+
     let action = PlanAction::Slave {
         role: Role::Full,
         request_id: RequestId::from_bytes([0; 10]),
@@ -80,7 +84,12 @@ fn own_name() -> Name {
     Name::from_hostname(&hostname.nodename().to_string_lossy())
 }
 
-/// Joins, starts the agent, and waits until it answers.
+/// Joins the cluster, starts the agent, and waits until it responds.
+///
+/// # Errors
+///
+/// Fails if the ticket is invalid or rejected, if this machine belongs to another cluster, or if the agent cannot
+/// be installed or started.
 pub async fn join(
     session: &Session,
     options: &JoinOptions,
@@ -95,17 +104,19 @@ pub async fn join(
             ask_for_ticket(session, destination).await?
         }
     };
-    let void = |error: InvalidTicket| {
+
+    let invalid_ticket = |error: InvalidTicket| {
         CommandError::caused(ErrorKind::User, &error)
             .with_hint("get one: run `raptor ticket create` on a member")
     };
-    let ticket: Ticket = ticket.parse().map_err(void)?;
-    ticket.check_time(wall_clock()).map_err(void)?;
+    let ticket: Ticket = ticket.parse().map_err(invalid_ticket)?;
+    ticket.check_time(wall_clock()).map_err(invalid_ticket)?;
     check_home(executor.home(), &ticket)?;
+
     let entered = if is_own(executor.home()) {
-        take_over(session, executor, ticket, &name, progress).await
+        provision_and_join(session, executor, ticket, &name, progress).await
     } else {
-        enter(session, executor, ticket, &name).await.map(|name| (name, Vec::new()))
+        join_as_user(session, executor, ticket, &name).await.map(|name| (name, Vec::new()))
     };
     let host = name;
     let (name, mut notes) =
@@ -120,14 +131,14 @@ pub async fn join(
     }])
 }
 
-/// The cluster of this machine, if it has one and its agent answers.
+/// Returns the id and name of this machine's cluster, or `None` if it has none or its agent is unreachable.
 async fn membership(home: &Home) -> Option<(ClusterId, Name)> {
     initialise::load(home).ok()?.1.genesis?;
     let status = ApiClient::new(&home.socket_file()).ok()?.status().await.ok()?;
     Some((status.cluster_id, status.cluster))
 }
 
-/// Refuses a home whose machine belongs to another cluster.
+/// Rejects a home directory whose machine belongs to a different cluster than `ticket`.
 fn check_home(home: &Home, ticket: &Ticket) -> Result<(), CommandError> {
     let file = match initialise::load(home) {
         Err(HomeError::NotInitialised { .. }) => return Ok(()),
@@ -144,16 +155,19 @@ fn check_home(home: &Home, ticket: &Ticket) -> Result<(), CommandError> {
     }
 }
 
-/// Joins without changing the system: the agent runs as this user, from this home.
-async fn enter(
+/// Joins without changing the system: the agent runs as this user, from this home directory. Returns the machine's
+/// name in the cluster.
+async fn join_as_user(
     session: &Session,
     executor: &MachineExecutor,
     ticket: Ticket,
     name: &Name,
 ) -> Result<Name, CommandError> {
-    let (home, config) = (executor.home(), executor.config());
+let home = executor.home();
+let config = executor.config();
     let progress = executor.progress();
     check_listen(config.mesh.listen)?;
+
     progress.stage(name.as_str(), "generating its key");
     let request = InitRequest {
         description: MachineDescription {
@@ -171,9 +185,10 @@ async fn enter(
     };
     initialise::initialise(home, &request).map_err(|error| home_error(&error))?;
     let (key, _) = initialise::load(home).map_err(|error| home_error(&error))?;
+
     progress.stage(name.as_str(), "requesting to join");
     let entered = join::join_with_ticket(ticket, &key, name.clone()).await;
-    let bootstrap = entered.map_err(|error| refused(&error))?;
+    let bootstrap = entered.map_err(|error| join_error(&error))?;
     start(session, home, &bootstrap, progress.as_ref()).await?;
     Ok(bootstrap.name)
 }
@@ -187,12 +202,12 @@ async fn start(
     progress.stage(bootstrap.name.as_str(), "starting the agent");
     initialise::adopt(home, bootstrap, false).map_err(|error| home_error(&error))?;
     let log_start = create::start_local(home)?;
-    wait_until_inside(session, home, &bootstrap.name, log_start, progress).await
+    wait_until_joined(session, home, &bootstrap.name, log_start, progress).await
 }
 
 /// Waits until the agent of `home` has the cluster's document, and sees the member that accepted it. The
 /// agent's output begins at `log_start` in its log.
-async fn wait_until_inside(
+async fn wait_until_joined(
     session: &Session,
     home: &Home,
     name: &Name,
@@ -219,7 +234,7 @@ async fn wait_until_inside(
     Ok(())
 }
 
-/// Refuses a port that is in use, before the ticket is used up.
+/// Rejects a listen address that is in use, before the ticket is spent.
 fn check_listen(listen: SocketAddr) -> Result<(), CommandError> {
     MeshSocket::bind(Some(listen)).map(drop).map_err(|error| {
         CommandError::caused(ErrorKind::User, &error).with_hint(
@@ -228,71 +243,73 @@ fn check_listen(listen: SocketAddr) -> Result<(), CommandError> {
     })
 }
 
-pub fn refused(error: &JoinError) -> CommandError {
-    let cli_error = CommandError::caused(ErrorKind::Remote, error);
+fn join_error(error: &JoinError) -> CommandError {
+    let command_error = CommandError::caused(ErrorKind::Remote, error);
     match error {
-        JoinError::Refused { .. } => cli_error.with_hint(NEW_TICKET),
-        JoinError::NoAnswer { .. } => cli_error.with_hint(
+        JoinError::Refused { .. } => command_error.with_hint(NEW_TICKET),
+        JoinError::NoAnswer { .. } => command_error.with_hint(
             "check that the member is running and that UDP reaches it, or get a ticket from another member",
         ),
-        _ => cli_error,
+        _ => command_error,
     }
 }
 
 fn home_error(error: &HomeError) -> CommandError {
-    let cli_error = CommandError::caused(ErrorKind::User, error);
+    let command_error = CommandError::caused(ErrorKind::User, error);
     match error {
         HomeError::Lock(_) => {
-            cli_error.with_hint("this machine's agent is already running: `raptor status`")
+            command_error.with_hint("this machine's agent is already running: `raptor status`")
         }
         HomeError::OtherCluster { .. } => {
-            cli_error.with_hint("to leave that cluster, run `raptor clean` on this machine first")
+            command_error.with_hint("to leave that cluster, run `raptor clean` on this machine first")
         }
-        _ => cli_error,
+        _ => command_error,
     }
 }
 
-/// Asks a member for a ticket for this machine.
+/// Logs in to the member at `destination`, and creates a single-use ticket there.
 async fn ask_for_ticket(
     session: &Session,
     destination: &SshDestination,
 ) -> Result<Zeroizing<String>, CommandError> {
-    let failed = |why: String| {
-        CommandError::remote(format!("{destination}: {why}"))
+    let failed = |reason: String| {
+        CommandError::remote(format!("{destination}: {reason}"))
             .with_hint("check that it is a member: `raptor --connect HOST members`")
     };
     let (host, sudo) = ssh_login::open_host(session, &destination.clone().into())
         .await
         .map_err(|cause| failed(cause.why))?;
+
     let layout = InstallPaths::default();
-    let (program, home) = (layout.program(), layout.home());
+let binary = layout.program();
+let home = layout.home();
     let words = ["-o", "json", "ticket", "create", "--uses", "1", "--ttl", "10m"];
-    let mut command = Command::new([program.as_str(), "--home", &home].into_iter().chain(words));
+    let mut command = Command::new([binary.as_str(), "--home", &home].into_iter().chain(words));
     command.sudo = sudo;
     let to_error = |error: HostError| failed(format!("{}: {}", error.step, chain(&error.cause)));
     let output = host.run(command).await.map_err(to_error)?;
-    let answer = &output.stdout[..output.stdout.len().min(TICKET_ANSWER_MAX)];
+
+    let response = &output.stdout[..output.stdout.len().min(TICKET_RESPONSE_MAX)];
     if output.status != 0 {
-        let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(failed(format!("`raptor ticket create` failed: {why}")));
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(failed(format!("`raptor ticket create` failed: {stderr}")));
     }
-    let made: IssuedTicket = serde_json::from_slice(answer)
+    let issued: IssuedTicket = serde_json::from_slice(response)
         .map_err(|error| failed(format!("its answer is not valid: {error}")))?;
-    Ok(Zeroizing::new(made.ticket))
+    Ok(Zeroizing::new(issued.ticket))
 }
 
 const SSH_PORT: u16 = 22;
 
-/// True if `home` belongs to a machine's own agent, which only root can install.
-pub fn is_own(home: &Home) -> bool {
+/// Returns whether this process runs as root and `home` is that of the machine's system-wide agent.
+pub(crate) fn is_own(home: &Home) -> bool {
     rustix::process::geteuid().is_root()
         && home.root() == Path::new(&InstallPaths::default().home())
 }
 
-/// Provisions this machine, installs the agent, and joins with `ticket`. Returns the machine's name in
-/// the cluster, and notes for the user.
-/// After a failure the machine is as it was before.
-async fn take_over(
+/// Provisions this machine, installs the agent, and joins with `ticket`. Returns the machine's name in the cluster,
+/// and notes for the user. A failed installation is rolled back.
+async fn provision_and_join(
     session: &Session,
     executor: &MachineExecutor,
     ticket: Ticket,
@@ -301,7 +318,7 @@ async fn take_over(
 ) -> Result<(Name, Vec<String>), CommandError> {
     progress.stage(name.as_str(), "checking the ticket");
     let newcomer = initialise::load(executor.home()).ok().map(|(key, _)| key.node_id());
-    join::check_ticket(&ticket, newcomer).await.map_err(|error| refused(&error))?;
+    join::check_ticket(&ticket, newcomer).await.map_err(|error| join_error(&error))?;
     let spec = provision_spec(executor, &ticket, name)?;
     let host = LocalHost::new(name.to_string(), "/");
     // The ticket may be that of a worker, which could uninstall itself and be taken over as a full member.
@@ -321,7 +338,7 @@ async fn take_over(
     }
     let Provisioned { name, notes, .. } = run.finish();
     let log_start = std::fs::metadata(home.log_file()).map_or(0, |metadata| metadata.len());
-    wait_until_inside(session, home, &name, log_start, progress.as_ref()).await?;
+    wait_until_joined(session, home, &name, log_start, progress.as_ref()).await?;
     Ok((name, notes))
 }
 
@@ -336,7 +353,7 @@ async fn install_and_join(
     run.install(None).await?;
     let (key, _) = initialise::load(home).map_err(|error| home_error(&error))?;
     let entered = join::join_with_ticket(ticket, &key, run.name().clone()).await;
-    let bootstrap = entered.map_err(|error| refused(&error))?;
+    let bootstrap = entered.map_err(|error| join_error(&error))?;
     Ok(run.start(&json!(bootstrap)).await?)
 }
 
@@ -357,7 +374,7 @@ fn provision_spec(
     Ok(ProvisionSpec {
         layout: InstallPaths::default(),
         requirements: Requirements {
-            // This program runs here, whatever the kernel calls the processor.
+            // This binary already runs here, whatever the kernel calls the architecture.
             architecture: None,
             free_bytes: config.provision.free_disk_mb.saturating_mul(1024 * 1024),
             now: wall_clock(),

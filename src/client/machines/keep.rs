@@ -1,4 +1,5 @@
-//! `spawn --keep`: creates the first machines, adds a rule for all, and waits until it holds.
+//! Implements `spawn --keep`: creates the first machines, adds a rule that keeps their number, and waits until the
+//! rule is satisfied.
 
 mod guest_image;
 
@@ -31,7 +32,7 @@ use crate::session::Session;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long no machine may be on its way. A new member first has to find out what it can create.
+/// How long to wait while no machine is being created. A new member first has to find out what it can create.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long the modules may take to report that they are healthy.
@@ -39,6 +40,7 @@ const MODULE_TIMEOUT: Duration = Duration::from_secs(90);
 
 const DOCKER_MODULE: &str = "docker";
 
+/// Plans to create the first machines of `request`, and to add a rule that keeps at least `min` machines running.
 pub async fn spawn_and_keep(
     session: &Session,
     mut addition: Addition,
@@ -58,6 +60,7 @@ pub async fn spawn_and_keep(
     } else {
         choose_nesting(session, known, &request, min).await?
     };
+
     let keep = plan_keep(&request, min, nesting, &known.world, &known.config.rules);
     let mut keep = keep.map_err(|error| user(&error))?;
     if request.compute_type == POOL {
@@ -86,11 +89,14 @@ pub async fn spawn_and_keep(
         if keep.count == 0 { Plan::default() } else { addition.plan_spawn(session, &request)? };
     addition.check_dry_run(session, &plan, &interrupt).await?;
     let compute_type = keep.rule.sources(&request.compute_type).concat();
-    let (rule, ttl_ms) = (keep.name.clone(), request.ttl_ms);
+let rule = keep.name.clone();
+let ttl_ms = request.ttl_ms;
     plan.push(PlanAction::Keep { rule, min, compute_type, ttl_ms }, "--keep was given");
+
     let config = known.config.clone();
     Ok(machines::change(session, plan, async move |plan| {
-        // Taken first, so that the rule ends before any machine does, and replaces none of them.
+        // Compute the rule's expiry first, so that the rule expires before any machine does, and replaces none of
+        // them.
         keep.rule.expires_at = ttl_ms.map(|ttl| wall_clock().after(Duration::from_millis(ttl)));
         let mut report = RunReport::from(Vec::new());
         if keep.count > 0 {
@@ -100,7 +106,9 @@ pub async fn spawn_and_keep(
             session.note("no rule was added; the same command creates only what is missing");
             return Ok(report);
         }
-        let (title, progress) = (format!("rule {}", keep.name), session.ui.progress());
+
+let title = format!("rule {}", keep.name);
+let progress = session.ui.progress();
         let work = async {
             let connection = agent::open(session).await?;
             if let Some(image) = &image {
@@ -118,6 +126,7 @@ pub async fn spawn_and_keep(
             kept = Box::pin(work) => kept,
             () = interrupt.raised() => return Err(CommandError::interrupted()),
         };
+
         if let Err(error) = kept {
             progress.failed(&title, "it does not hold");
             report.outcomes.push(MachineResult {
@@ -134,8 +143,9 @@ pub async fn spawn_and_keep(
     }))
 }
 
-/// Members replace machines, but they cannot reach this computer's Docker or Vagrant from inside its guests. The
-/// first machine then hosts the others.
+/// Decides whether the rule's machines run side by side or inside the first machine. A member that is a Docker or
+/// Vagrant guest of this host cannot reach that engine to replace machines, so the first machine must then host the
+/// others.
 async fn choose_nesting(
     session: &Session,
     ClusterSnapshot { config, modules, world, .. }: &ClusterSnapshot,
@@ -172,6 +182,7 @@ async fn choose_nesting(
     Ok(nesting)
 }
 
+/// Returns whether the machines of `compute_type` are containers or virtual machines on the host that creates them.
 fn makes_guests(config: &Config, compute_type: &str) -> bool {
     config
         .compute_types
@@ -179,7 +190,8 @@ fn makes_guests(config: &Config, compute_type: &str) -> bool {
         .is_some_and(|entry| GuestKind::of_driver(&entry.driver).is_some())
 }
 
-/// A machine that was created without `--keep` has the same types as a host, but no Docker engine.
+/// Returns whether any member can run `docker`. The types do not tell: a machine that was created without `--keep`
+/// has the same types as a host, but no Docker engine.
 async fn has_docker_host(known: &ClusterSnapshot) -> bool {
     let Some(connection) = &known.connection else { return false };
     let probes =
@@ -189,8 +201,8 @@ async fn has_docker_host(known: &ClusterSnapshot) -> bool {
     join_all(probes).await.iter().any(|status| matches!(status, Ok(Some(0))))
 }
 
-/// Consul, Nomad and Swarm elect a leader only after their machines have joined. The operator's next command
-/// needs that leader.
+/// Waits until no module reports a problem, and warns after a timeout. Consul, Nomad and Swarm elect a leader only
+/// after their machines have joined, and the operator's next command needs that leader.
 async fn wait_for_modules(
     session: &Session,
     client: &ApiClient,
@@ -217,7 +229,7 @@ async fn wait_for_modules(
     }
 }
 
-/// Writes the rule, and waits until it holds or one of its machines fails.
+/// Writes the rule, and waits until it is satisfied. Fails if one of its machines fails or progress stalls.
 async fn add_rule(
     client: &ApiClient,
     config: &Config,
@@ -232,8 +244,10 @@ async fn add_rule(
     }
     let changes = vec![fields::setting(&settings::rule(name)).set(&value)];
     client.write(&WriteRequest { note: format!("add rule {name}"), changes }).await?;
+
     let startup_timeout = Duration::from_millis(config.fleet.node_startup_timeout_ms);
-    let (mut shown, mut since) = (String::new(), Instant::now());
+let mut shown = String::new();
+let mut since = Instant::now();
     loop {
         let plan = client.call(&GetFleetPlan).await?;
         let state = plan.rules.iter().find(|state| state.rule == *name);
@@ -244,22 +258,25 @@ async fn add_rule(
         let progress = format!("{alive} of {} machines run, {coming} are being created", rule.min);
         if progress != shown {
             show(&progress);
-            (shown, since) = (progress, Instant::now());
+shown = progress;
+since = Instant::now();
         }
+
         let failure =
             tombstones(&client.sections(&[RETIRED]).await?).into_iter().find(|(id, gone)| {
                 gone.failed && gone.rule.as_ref() == Some(name) && !earlier.contains_key(id)
             });
-        let why = if let Some((_, gone)) = failure {
-            format!("{}: {}", gone.name, gone.reason)
-        } else if since.elapsed() > if coming == 0 { STALL_TIMEOUT } else { startup_timeout } {
-            let wait = plan.waits.into_iter().find(|wait| wait.rule.iter().all(|of| of == name));
+let timeout = if coming == 0 { STALL_TIMEOUT } else { startup_timeout };
+let message = if let Some((_, gone)) = failure {
+format!("{}: {}", gone.name, gone.reason)
+} else if since.elapsed() > timeout {
+let wait = plan.waits.into_iter().find(|wait| wait.rule.iter().all(|rule| rule == name));
             wait.map_or(shown, |wait| wait.message)
         } else {
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         };
-        return Err(CommandError::user(why).with_hint(format!(
+        return Err(CommandError::user(message).with_hint(format!(
             "the members keep trying: `raptor plan` shows it, `raptor rule rm {name}` ends it"
         )));
     }

@@ -1,5 +1,5 @@
-//! Runs a script on a member's machine, whether or not its agent runs: on this computer, over SSH, or through
-//! the agent. Scripts need nothing of the agent's version, so they also work in a mixed cluster.
+//! Runs a script on a member's machine, whether or not its agent is running: locally, over SSH, or through the
+//! agent. Scripts do not depend on the agent's version, so they also work in a mixed cluster.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,8 +30,8 @@ use crate::session::Session;
 /// How long an agent may take to run `true`.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Sets `home` and `program` unless the caller knows them. An agent that has started the script holds the
-/// lock of its home open, wherever that is.
+/// Shell code that sets `home` and `program` unless the caller has set them. If an agent started the script, its
+/// open lock file reveals its home directory.
 const FIND_HOME: &str = r#"PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 export LC_ALL=C
 if [ -z "$home" ]; then
@@ -41,7 +41,7 @@ fi
 [ -n "$home" ] || { home=$installed_home; program=$installed_program; }
 "#;
 
-/// Defines `agent_log COUNT [-f]`.
+/// Shell code that defines the function `agent_log COUNT [-f]`, which prints the last lines of the agent's log.
 const AGENT_LOG: &str = r#"agent_log() {
   log=$home/agent/agent.log
   if [ "$home" = "$installed_home" ] && [ -d /run/systemd/system ] \
@@ -55,30 +55,40 @@ const AGENT_LOG: &str = r#"agent_log() {
 }
 "#;
 
-/// A machine of the cluster.
+/// A machine of the cluster on which a script can be run.
 #[derive(Debug, Clone, Default)]
 pub struct Target {
-    /// Its address while its name is unknown.
+    /// The member's name, or the machine's address if the name is unknown.
     pub name: String,
-    /// None if no agent answers.
+    /// The member on the machine. `None` if no agent was reachable to list the members.
     pub member: Option<Member>,
-    /// None if it has joined by itself, or is a process on another computer.
+    /// How to reach the machine without another agent. `None` if it joined by itself, or is a `local` member on
+    /// another host.
     pub endpoint: Option<Endpoint>,
+    /// The id of the machine's record, if that record says how to reach the machine.
     pub request_id: Option<RequestId>,
-    /// As the cluster has recorded them.
+    /// The machine's SSH host keys, as the cluster has recorded them.
     pub host_keys: Vec<String>,
 }
 
-/// The cluster's machines, as an agent or else this home knows them.
+/// The machines of a cluster, as an agent reports them or, failing that, as this home directory remembers them.
 pub struct Targets {
+    /// The connection to an agent, or the error from connecting.
     pub connection: Result<Connection, CommandError>,
+    /// The cluster's document, if it could be read.
     pub document: Option<Value>,
+    /// Every known machine.
     pub all: Vec<Target>,
-    /// Whether this home keeps logins for the cluster. That of a member usually does not.
+    /// Whether this home directory keeps logins for the cluster. The home directory of a member usually does not.
     pub has_logins: bool,
 }
 
 impl Targets {
+    /// Lists the machines of the current cluster.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the contexts cannot be read, or if no agent is reachable and this home directory knows no machine.
     pub async fn find(session: &Session) -> Result<Self, CommandError> {
         let contexts = read_contexts(session)?;
         let search = async {
@@ -90,9 +100,9 @@ impl Targets {
             Ok((document, members, connection)) => {
                 let known = document.as_ref().unwrap_or(&Value::Null);
                 let context = contexts.contexts.get(&connection.status.cluster);
-                let mut all = of_members(session, &connection, members, known);
-                for endpoint in all.iter_mut().filter_map(|it| it.endpoint.as_mut()) {
-                    add_own_key(endpoint, context.map_or(&[], |it| &it.connections));
+                let mut all = member_targets(session, &connection, members, known);
+                for endpoint in all.iter_mut().filter_map(|target| target.endpoint.as_mut()) {
+                    add_own_key(endpoint, context.map_or(&[], |context| &context.connections));
                 }
                 let has_logins = context.is_some();
                 Ok(Self { connection: Ok(connection), document, all, has_logins })
@@ -113,12 +123,14 @@ impl Targets {
         }
     }
 
+    /// Returns the client of the connected agent, or `None` if no agent is reachable.
     pub fn client(&self) -> Option<&ApiClient> {
         self.connection.as_ref().ok().map(|connection| &connection.client)
     }
 }
 
-/// A machine's record has the key file of the computer that has added it last, which may be another one.
+/// Fills in a missing SSH key file of `endpoint` from this host's `remembered` endpoints. The machine's record only
+/// has the key file of the host that added it last, which may be another host.
 fn add_own_key(endpoint: &mut Endpoint, remembered: &[Endpoint]) {
     for known in remembered {
         if let (Endpoint::Ssh(ssh), Endpoint::Ssh(known)) = (&mut *endpoint, known)
@@ -130,7 +142,7 @@ fn add_own_key(endpoint: &mut Endpoint, remembered: &[Endpoint]) {
     }
 }
 
-fn of_members(
+fn member_targets(
     session: &Session,
     connection: &Connection,
     members: Vec<Member>,
@@ -139,11 +151,12 @@ fn of_members(
     let records = trust::machine_records(session, document);
     let target = |member: Member| {
         let mut target = Target { name: member.name.to_string(), ..Target::default() };
-        if let Some((id, record)) = records.iter().find(|(_, it)| it.node == Some(member.id))
+        if let Some((id, record)) = records.iter().find(|(_, record)| record.node == Some(member.id))
             && let Some(access) = &record.access
         {
-            let made = (!is_existing_host(&record.compute_type)).then_some(*id);
-            (target.endpoint, target.request_id) = (Some(endpoint_for(access, made)), Some(*id));
+let spawned = if is_existing_host(&record.compute_type) { None } else { Some(*id) };
+target.endpoint = Some(endpoint_for(access, spawned));
+target.request_id = Some(*id);
             match access {
                 MachineAccess::Ssh { host_keys, .. } => target.host_keys.clone_from(host_keys),
                 MachineAccess::Local { home } if !home.is_dir() => target.endpoint = None,
@@ -160,30 +173,38 @@ fn of_members(
     members.into_iter().map(target).collect()
 }
 
-/// The place in `targets` of the machine that `word` names. Without an agent, its address names it too.
+/// Returns the index in `targets` of the machine that `word` names. If no agent is reachable, `word` may also be an
+/// address.
+///
+/// # Errors
+///
+/// Fails if `word` does not identify one of the machines.
 pub fn choose(targets: &[&Target], word: &str) -> Result<usize, CommandError> {
-    let members: Vec<Member> = targets.iter().filter_map(|it| it.member.clone()).collect();
+    let members: Vec<Member> = targets.iter().filter_map(|target| target.member.clone()).collect();
     let name = if members.is_empty() { word } else { find_member(&members, word)?.name.as_str() };
-    let is_it = |it: &&Target| {
-        it.name == name || it.endpoint.as_ref().and_then(Endpoint::host) == Some(name)
+    let is_named = |target: &&Target| {
+        target.name == name || target.endpoint.as_ref().and_then(Endpoint::host) == Some(name)
     };
-    targets.iter().position(is_it).ok_or_else(|| {
-        let names: Vec<&str> = targets.iter().map(|it| it.name.as_str()).collect();
+    targets.iter().position(is_named).ok_or_else(|| {
+        let names: Vec<&str> = targets.iter().map(|target| target.name.as_str()).collect();
         let hint = format!("no agent answers, and this computer knows {}", names.join(", "));
         CommandError::unknown("member", word, names, &hint)
     })
 }
 
 impl Target {
+    /// Creates a target for a machine of which only the `endpoint` is known.
     pub fn at(endpoint: Endpoint) -> Self {
         let name = endpoint.host().map_or_else(|| endpoint.to_string(), str::to_owned);
         Self { name, endpoint: Some(endpoint), ..Self::default() }
     }
 
+    /// Returns whether the cluster reports the machine's member as alive.
     pub fn is_alive(&self) -> bool {
         self.member.as_ref().is_some_and(|member| member.status == Status::Alive)
     }
 
+    /// Returns whether the machine's agent has its socket on this host.
     pub fn is_here(&self) -> bool {
         matches!(self.endpoint, Some(Endpoint::Unix(_)))
     }
@@ -192,22 +213,24 @@ impl Target {
         self.request_id.map(|id| (id, self.host_keys.as_slice()))
     }
 
-    /// The `ssh` command for a person. None if no login is known.
-    pub fn login_command(&self, session: &Session) -> Option<Vec<String>> {
+    /// Returns the `ssh` command line with which a user logs in to the machine, or `None` if no login is known.
+    pub(crate) fn login_command(&self, session: &Session) -> Option<Vec<String>> {
         ssh_login::login_command(session, self.endpoint.as_ref()?, self.recorded())
     }
 
-    /// A shell that needs no agent. None if no login is known.
+    /// Opens a shell locally or over SSH, without the agent. Returns `None` if no login is known.
     pub async fn direct(&self, session: &Session) -> Option<Result<Shell, FailureCause>> {
         let endpoint = self.endpoint.as_ref()?;
         let opening = async {
             if let Endpoint::Unix(socket) = endpoint {
                 let home = socket.ancestors().nth(2).unwrap_or(Path::new("/"));
-                let program = std::env::current_exe().map_err(|error| error.to_string())?;
-                let [home, program] = [home, &program].map(|it| quote(&it.to_string_lossy()));
-                let way = Way::Host(Arc::new(LocalHost::new(&self.name, "/")), false);
-                return Ok(Shell { way, variables: format!("home={home} program={program}") });
+let binary = std::env::current_exe().map_err(|error| error.to_string())?;
+let home = quote(&home.to_string_lossy());
+let program = quote(&binary.to_string_lossy());
+let transport = Transport::Host { host: Arc::new(LocalHost::new(&self.name, "/")), sudo: false };
+return Ok(Shell { transport, variables: format!("home={home} program={program}") });
             }
+
             // A running agent can do the same without a password.
             let session = if self.is_alive() { &session.without_sudo_prompt() } else { session };
             let (host, sudo) = ssh_login::open_machine(session, endpoint, self.recorded()).await?;
@@ -217,20 +240,25 @@ impl Target {
                 configuration::loaded(session, None).map_err(|error| error.on_one_line())?;
             let timeout = loaded.config.ssh.connect_timeout();
             host.run(Command { sudo, timeout, ..Command::new(["sh"]) }).await?;
-            Ok(Shell { way: Way::Host(host, sudo), variables: "home=".to_owned() })
+            Ok(Shell { transport: Transport::Host { host, sudo }, variables: "home=".to_owned() })
         };
         Some(Box::pin(opening).await)
     }
 
+    /// Opens a shell that runs its scripts through the machine's agent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if that agent is unreachable or rejects commands.
     pub async fn through_agent(&self, client: Option<&ApiClient>) -> Result<Shell, FailureCause> {
-        let Some((client, member)) = client.zip(self.member.as_ref()).filter(|_| self.is_alive())
-        else {
-            return Err("its agent does not answer".to_owned().into());
-        };
-        let way = Way::Agent(client.clone(), member.name.to_string());
-        let shell = Shell { way, variables: "home=".to_owned() };
+let (client, member) = match (client, &self.member) {
+(Some(client), Some(member)) if self.is_alive() => (client, member),
+_ => return Err("its agent does not answer".to_owned().into()),
+};
+let transport = Transport::Agent { client: client.clone(), node: member.name.to_string() };
+let shell = Shell { transport, variables: "home=".to_owned() };
 
-        // The member's own file may reject commands. The agent then says so on standard output.
+        // The member's own configuration may reject commands. The agent then says so on standard output.
         let mut output = Vec::new();
         let result = timeout(AGENT_TIMEOUT, Box::pin(shell.run("true", &mut output))).await;
         let message = String::from_utf8_lossy(&output).trim().to_owned();
@@ -243,20 +271,30 @@ impl Target {
     }
 }
 
+/// A way to run shell scripts on one machine.
 pub struct Shell {
-    way: Way,
-    variables: String,
+transport: Transport,
+/// The shell assignments that precede each script.
+variables: String,
 }
 
-enum Way {
-    /// With whether it needs sudo.
-    Host(Arc<dyn Host>, bool),
-    Agent(ApiClient, String),
+/// How a script gets to its machine.
+enum Transport {
+/// Directly, on this host or over SSH.
+Host { host: Arc<dyn Host>, sudo: bool },
+/// Through the agent of the member `node`.
+Agent { client: ApiClient, node: String },
 }
 
 impl Shell {
-    /// Runs `script` as the agent's user, with `$home`, `$program` and `agent_log`. Its descriptor 3 ends
-    /// when the caller has gone.
+    /// Runs `script` as the agent's user, and copies its standard output to `output`.
+    ///
+    /// The script can use `$home`, `$program` and the function `agent_log`. Its file descriptor 3 reaches end of
+    /// file when the caller has gone.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection breaks or the script exits with an error.
     pub async fn run(
         &self,
         script: &str,
@@ -271,15 +309,15 @@ impl Shell {
             paths.program()
         );
         let argv = vec!["sh".to_owned()];
-        match &self.way {
-            Way::Host(host, sudo) => {
+        match &self.transport {
+            Transport::Host { host, sudo } => {
                 let mut stream = host.bridge(argv, *sudo).await?;
                 stream.write_all(text.as_bytes()).await.map_err(|error| cause(host, error))?;
                 stream.flush().await.map_err(|error| cause(host, error))?;
                 let copied = tokio::io::copy(&mut stream, &mut output).await;
                 copied.map(drop).map_err(|error| cause(host, error))
             }
-            Way::Agent(client, node) => {
+            Transport::Agent { client, node } => {
                 let (mut open, input) = tokio::io::duplex(text.len());
                 open.write_all(text.as_bytes()).await.map_err(|error| error.to_string())?;
                 let mut errors = Vec::new();
@@ -288,8 +326,8 @@ impl Shell {
                 match ended.map_err(|error| error.on_one_line())? {
                     0 => Ok(()),
                     status => {
-                        let said = String::from_utf8_lossy(&errors);
-                        Err(format!("it ended with status {status}: {}", said.trim()).into())
+                        let stderr = String::from_utf8_lossy(&errors);
+                        Err(format!("it ended with status {status}: {}", stderr.trim()).into())
                     }
                 }
             }

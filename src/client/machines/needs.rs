@@ -1,5 +1,5 @@
-//! Refuses server types that do not fit a compute type, and asks before containers get the rights to run
-//! containers, because these make them root on this computer.
+//! Rejects server types that do not fit a compute type. Also asks before containers get the privileges to run
+//! containers, because those make them root on this host.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,8 @@ use crate::session::Session;
 const WARNING: &str = "warning: to run containers themselves, these containers get all rights: whoever \
                            is root in them, as all members are, can become root on this computer";
 
-/// Unknown names and wrong settings pass: others report them.
+/// Checks that machines of `compute_type` can run the modules of `server_type`. Unknown names and invalid driver
+/// settings pass, because other checks report them.
 pub async fn check_pair(
     session: &Session,
     (config, modules): (&Config, &Modules),
@@ -34,11 +35,13 @@ pub async fn check_pair(
     Ok(())
 }
 
-/// Returns at once if machines of these types run no containers.
+/// Asks the user before machines of these types get the privileges to run containers. Returns at once if they need
+/// none.
 pub(crate) async fn agree_to_nesting(
     session: &Session,
     executor: &MachineExecutor,
-    (compute_type, server_type): (&str, &str),
+compute_type: &str,
+server_type: &str,
     cluster: &ClusterState,
 ) -> Result<(), CommandError> {
     // Machines that exist already have no driver.
@@ -47,18 +50,19 @@ pub(crate) async fn agree_to_nesting(
     if !rights.await?.contains(&Need::Nesting) {
         return Ok(());
     }
+
     session.alert(WARNING);
     if session.ui.can_confirm() {
         confirm_unless_no(session, "give them these rights").await
-    } else if session.yes || is_all_here(executor, cluster).await {
+    } else if session.yes || are_all_members_local(executor, cluster).await {
         Ok(())
     } else {
         confirm(session, "let members on other computers become root on this one").await
     }
 }
 
-/// Whether raptor has created the machines of all members on this computer.
-async fn is_all_here(executor: &MachineExecutor, cluster: &ClusterState) -> bool {
+/// Returns whether raptor has created the machines of all members on this host.
+async fn are_all_members_local(executor: &MachineExecutor, cluster: &ClusterState) -> bool {
     let mut scopes = BTreeMap::new();
     for (name, entry) in &executor.config().compute_types {
         if [LOCAL_DRIVER, "docker", "vagrant"].contains(&entry.driver.as_str())

@@ -16,22 +16,24 @@ const DESCRIBE_TIMEOUT_MS: u64 = 10_000;
 /// An installed plug-in, as `-o json` prints it.
 #[derive(Debug, Serialize)]
 pub struct PluginStatus {
+    /// The name of the plug-in, from its file name.
     pub name: String,
-    /// Its own version; empty if it does not work.
+    /// The version that the plug-in reports. Empty if the plug-in does not work.
     pub version: String,
+    /// The path of the plug-in's executable.
     pub path: PathBuf,
-    /// None if the program cannot be read.
+    /// The SHA-256 hash of the executable. `None` if the file cannot be read.
     pub sha256: Option<String>,
-    /// Its own description; empty if it does not work.
+    /// The description that the plug-in reports. Empty if the plug-in does not work.
     pub description: String,
-    /// Why it does not work.
+    /// The reason why the plug-in does not work. `None` if it works.
     pub problem: Option<String>,
 }
 
 /// Runs each installed plug-in to get its description.
 pub async fn installed_plugins(session: &Session) -> Vec<PluginStatus> {
-    let folders = process::plugin_folders(None, &Home::new(&session.home).drivers_folder());
-    join_all(process::find_all(&folders).into_iter().map(describe_plugin)).await
+    let directories = process::plugin_folders(None, &Home::new(&session.home).drivers_folder());
+    join_all(process::find_all(&directories).into_iter().map(describe_plugin)).await
 }
 
 async fn describe_plugin(found: FoundPlugin) -> PluginStatus {

@@ -1,10 +1,10 @@
 //! Reads and changes the list of spare hosts, and rotates their SSH key (decision 54).
 //!
-//! Only `pool add` and `destroy` log in to a spare host from this computer. The members make all other visits.
+//! Only `pool add` and `destroy` log in to a spare host from this host. All other logins are made by the members.
 
 pub mod add;
 pub mod spare_hosts;
-pub mod spawn;
+pub(crate) mod spawn;
 
 use std::collections::BTreeSet;
 
@@ -33,12 +33,13 @@ use crate::error::CommandError;
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 
-pub const REMOVE_KEY_BY_HAND: &str = "delete the line with `raptor-pool` from its authorized_keys";
+pub(crate) const REMOVE_KEY_BY_HAND: &str = "delete the line with `raptor-pool` from its authorized_keys";
 
-/// The pool as one member's document shows it.
+/// The pool of spare hosts, as one member's document shows it.
 pub struct Pool<'g> {
     session: &'g Session,
     client: ApiClient,
+    /// The spare hosts in the shared configuration, keyed by name.
     pub hosts: SpareHosts,
     /// The current key as a line of `authorized_keys`. This is `None` before the pool's first use.
     pub public_key: Option<String>,
@@ -46,16 +47,21 @@ pub struct Pool<'g> {
     document: Value,
 }
 
-/// The path of a spare host in the configuration.
-pub fn host_path(name: &str) -> FieldPath {
+/// Returns the path of the spare host `name` in the configuration.
+pub(crate) fn host_path(name: &str) -> FieldPath {
     settings::spare_hosts().join(name)
 }
 
 impl<'g> Pool<'g> {
+    /// Reads the pool from the document of the member behind `client`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member is unreachable or the configuration is invalid.
     pub async fn read(session: &'g Session, client: &ApiClient) -> Result<Self, CommandError> {
         let document = client.sections(&[CONFIG, MACHINES, MEMBERS, SECRETS]).await?;
         let mut hosts = spare_hosts(&configuration::as_written(session, Some(&document))?.config);
-        // The members do not know the hosts in this computer's own file.
+        // The members do not know the hosts that are only in this host's own configuration file.
         hosts.retain(|name, _| fields::setting(&host_path(name)).exists(&document));
 
         Ok(Self {
@@ -68,32 +74,36 @@ impl<'g> Pool<'g> {
         })
     }
 
-    pub fn machine_on(&self, host: &str) -> Option<&MachineRecord> {
+    /// Returns the machine that runs on, or has been requested for, the spare host `host`.
+    pub(crate) fn machine_on(&self, host: &str) -> Option<&MachineRecord> {
         machine_on(&self.machines, host)
     }
 
-    pub fn unused_hosts(&self) -> BTreeSet<String> {
+    pub(crate) fn unused_hosts(&self) -> BTreeSet<String> {
         self.hosts.keys().filter(|name| self.machine_on(name).is_none()).cloned().collect()
     }
 
-    /// A machine that has only been requested is no member yet. Its host may still be off.
-    pub fn has_member(&self, host: &str) -> bool {
+    /// Returns whether a member runs on `host`. A machine that has only been requested does not count, because its
+    /// host may still be off.
+    pub(crate) fn has_member(&self, host: &str) -> bool {
         self.machine_on(host).is_some_and(|machine| machine.node.is_some())
     }
 
-    pub fn hosts_without_member(&self) -> BTreeSet<String> {
+    pub(crate) fn hosts_without_member(&self) -> BTreeSet<String> {
         self.hosts.keys().filter(|name| !self.has_member(name)).cloned().collect()
     }
 
-    /// Returns the public key that is current after the change.
-    pub async fn change_key(&mut self, change: &ChangePoolKey) -> Result<String, CommandError> {
+    /// Asks the agent to create, rotate or forget keys of the pool. Returns the public key that is current
+    /// afterwards.
+    pub(crate) async fn change_key(&mut self, change: &ChangePoolKey) -> Result<String, CommandError> {
         let key = self.client.call(change).await?;
         self.public_key = Some(key.clone());
         Ok(key)
     }
 
-    /// A host is missing from the result if no member could try to visit it.
-    pub async fn visit(
+    /// Has the members log in to `hosts` for `purpose`, and returns a report for each host. A host is missing from
+    /// the result if no member could try it.
+    pub(crate) async fn visit(
         &self,
         hosts: BTreeSet<String>,
         purpose: VisitPurpose,
@@ -104,8 +114,9 @@ impl<'g> Pool<'g> {
             .await?)
     }
 
-    /// Sets each path of the configuration to its value, or removes it. `event` describes that for the journal.
-    pub async fn write(
+    /// Sets each configuration path in `values`, or removes it if its value is `None`. `event` describes the change
+    /// for the journal.
+    pub(crate) async fn write(
         &self,
         event: &str,
         values: Vec<(FieldPath, Option<Value>)>,
@@ -131,7 +142,7 @@ impl<'g> Pool<'g> {
     }
 
     /// Replaces the pool's key. Returns the hosts that still have an old key, which is kept for them.
-    pub async fn rotate_key(&mut self) -> Result<BTreeSet<String>, CommandError> {
+    pub(crate) async fn rotate_key(&mut self) -> Result<BTreeSet<String>, CommandError> {
         let current = self.change_key(&ChangePoolKey::Rotate { after_theft: false }).await?;
         let reports = self.visit(self.hosts.keys().cloned().collect(), VisitPurpose::Check).await?;
 
@@ -145,9 +156,9 @@ impl<'g> Pool<'g> {
         Ok(pending)
     }
 
-    /// Replaces a stolen key, and returns the hosts that stay quarantined. A host for which `is_suspect` is true
-    /// gets the new key, but stays quarantined.
-    pub async fn lock_out(
+    /// Replaces a stolen pool key, and returns the hosts that stay quarantined. A host for which `is_suspect` is
+    /// true gets the new key, but stays quarantined.
+    pub(crate) async fn lock_out(
         &mut self,
         is_suspect: impl Fn(&str) -> bool,
     ) -> Result<BTreeSet<String>, CommandError> {
@@ -181,7 +192,7 @@ impl<'g> Pool<'g> {
 
     /// Quarantines the hosts on which the `stolen` members run or have run, and returns their names. They are
     /// removed from [`Self::hosts`], so that they get no new key.
-    pub async fn quarantine_hosts_of(
+    pub(crate) async fn quarantine_hosts_of(
         &mut self,
         stolen: &BTreeSet<NodeId>,
     ) -> Result<BTreeSet<String>, CommandError> {
@@ -239,7 +250,7 @@ pub(crate) async fn reject_as_workers(
     Ok(())
 }
 
-/// Takes the key of a cluster that has ended away from its spare hosts. No member is left to do that.
+/// Removes the pool's SSH key from the spare hosts of a destroyed cluster, which has no member left to do that.
 pub(crate) async fn remove_all_keys(
     session: &Session,
     driver: &PoolDriver,

@@ -1,4 +1,4 @@
-//! Copies moved data before its former owner leaves, and warns about data that only one computer has.
+//! Copies moved data before its former owner leaves, and warns about data that only one host has.
 
 use std::collections::BTreeSet;
 
@@ -51,8 +51,8 @@ pub(crate) async fn copy_moved_volumes(
 
         let warnings = match outcome {
             Ok(receipt) => omissions(&group, &receipt),
-            Err(why) => {
-                vec![format!("only one member will have the current data of {names}: {why}")]
+            Err(error) => {
+                vec![format!("only one member will have the current data of {names}: {error}")]
             }
         };
         for warning in warnings {
@@ -67,14 +67,14 @@ async fn find_missing_copies(
     removal: &PlanEvacuation,
 ) -> Result<Vec<MissingCopy>, CommandError> {
     let apps = records(&client.app_sections().await?);
-    let computers = client.call(&GetComputers).await?;
+    let hosts = client.call(&GetComputers).await?;
     let mut leaving: BTreeSet<NodeId> = removal.leaving.keys().copied().collect();
     for host in &removal.destroyed {
-        leaving.extend(computers.nested_in(*host));
+        leaving.extend(hosts.nested_in(*host));
     }
 
     // A listing waits for every member, and most removals have moved nothing.
-    if missing_copies(&apps, &[], &leaving, &BTreeSet::new(), &computers).is_empty() {
+    if missing_copies(&apps, &[], &leaving, &BTreeSet::new(), &hosts).is_empty() {
         return Ok(Vec::new());
     }
 
@@ -92,13 +92,13 @@ async fn find_missing_copies(
         }
     }
 
-    let mut missing = missing_copies(&apps, &listed.stores, &leaving, &holders, &computers);
+    let mut missing = missing_copies(&apps, &listed.stores, &leaving, &holders, &hosts);
     missing.retain(|copy| reachable.contains(&copy.group.owner));
     Ok(missing)
 }
 
-/// Warns about the named snapshots of `volumes` that are only on the computer with the live data. `moved_to`
-/// is the new owner after a move, which the member behind `client` may not have heard of yet.
+/// Warns about the named snapshots of `volumes` that are only on the host with the live data. `moved_to` is the new
+/// owner after a move, which the member behind `client` may not have heard of yet.
 pub async fn warn_of_unprotected_snapshots(
     session: &Session,
     client: &ApiClient,
@@ -110,7 +110,7 @@ pub async fn warn_of_unprotected_snapshots(
         client.call(&ListSnapshots),
         client.call(&GetComputers)
     );
-    let (document, listed, computers) = match responses {
+    let (document, listed, hosts) = match responses {
         Ok(responses) => responses,
         Err(error) => {
             session.note(&format!("warning: cannot check where the named snapshots are: {error}"));
@@ -120,7 +120,7 @@ pub async fn warn_of_unprotected_snapshots(
 
     for mut volume in app_volumes(&records(&document)) {
         volume.node = moved_to.or(volume.node);
-        let names = unprotected_snapshots(&volume, &listed.stores, &computers);
+        let names = unprotected_snapshots(&volume, &listed.stores, &hosts);
         if volumes.contains(&volume.name) && !names.is_empty() {
             session.note(&format!(
                 "warning: these snapshots of {} are on the same computer as the volume, and on no other \
@@ -132,7 +132,7 @@ pub async fn warn_of_unprotected_snapshots(
     }
 }
 
-/// Says how old the copy of a volume is that `service rm` keeps.
+/// Returns a warning that says how old the last copy is of a volume that `service rm` keeps.
 pub(crate) fn last_copy_warning(copy: &CopyStatus, now: Timestamp) -> String {
     let state = match copy.protected_at {
         Some(at) => format!("its copy lacks the writes since {}", at.time_of_day(now)),

@@ -1,5 +1,7 @@
-//! Plans and performs `destroy` and `prune`. `prune` checks missing members without the others, so that it
-//! removes no healthy one. If no member answers `destroy --all`, raptor is uninstalled over SSH.
+//! Plans and performs `destroy` and `prune`.
+//!
+//! `prune` checks missing members independently of the other members, so that it never removes a healthy one. If no
+//! member is reachable for `destroy --all`, raptor is uninstalled over SSH.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,38 +40,44 @@ use crate::connect::reconnect_members::{others, warn_if_cut_off};
 use crate::connect::ssh_login;
 use crate::error::{CommandError, ErrorKind, user};
 use crate::interrupt::Interrupt;
-use crate::machines::cluster_snapshot::{ClusterSnapshot, forget_names};
+use crate::machines::cluster_snapshot::{ClusterSnapshot, forget_host_keys};
 use crate::machines::cordon::Cordon;
 use crate::machines::disk_checks::DiskChecks;
 use crate::machines::evacuation::Evacuation;
 use crate::machines::pool::remove_all_keys;
-use crate::machines::{self, DESTROY_CONCURRENT, MachineResult, RunReport, expiry};
+use crate::machines::{self, DESTROY_CONCURRENT, MachineResult, OutcomeVerbs, RunReport, expiry};
 use crate::session::Session;
 use crate::volumes::with_lost_data;
 
 /// A machine that does not become a member within this time counts as failed.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long `destroy --all` waits to learn which stores are redundant.
+/// How long `destroy --all` waits to learn which snapshot repositories are redundant.
 const STORES_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The cluster as it was read once, for the plan and for the run.
-pub struct Removal {
+/// The state of a command that removes machines. The cluster is read once, and used for both planning and
+/// performing.
+pub(crate) struct Removal {
     known: ClusterSnapshot,
-    /// `destroy` uninstalls raptor from machines that it cannot destroy; `prune` expects no answer from them.
+    /// Whether raptor is uninstalled from machines that cannot be destroyed. `destroy` does that, but `prune`
+    /// expects its machines to be unreachable.
     uninstalls: bool,
+    /// Whether the command is `destroy --all`.
     is_all: bool,
-    /// True to forget the machines that cannot be destroyed.
+    /// Whether to forget the machines that cannot be destroyed.
     force: bool,
-    /// None if no member leaves, or if the data is meant to end too: with `destroy --all` and `--ttl`.
+    /// The plan for the data. `None` if no member leaves, or if the data is meant to be deleted too, as with
+    /// `destroy --all` and `--ttl`.
     evacuation: Option<Evacuation>,
 }
 
-/// What `--dry-run` prints.
+/// The plan of `destroy` or `prune`, as `--dry-run` prints it.
 #[derive(Debug, Serialize)]
 pub struct RemovalPlan {
+    /// The steps that evict members and destroy machines.
     #[serde(flatten)]
     pub machines: Plan,
+    /// The data that moves away or is lost. `None` if the command moves no data.
     #[serde(flatten)]
     pub evacuation: Option<Evacuation>,
 }
@@ -95,6 +103,7 @@ impl Removal {
         let plan = remove::plan_destroy(request, &known.world)
             .map_err(|error| user(&error).with_hint(hint))?;
         remove::check_full_member_stays(&plan, &known.world).map_err(|error| user(&error))?;
+
         let mut rules = known.config.rules.clone();
         rules.retain(|_, rule| !rule.has_ended(wall_clock()));
         for replacement in remove::replacements(&plan, &known.world, &rules) {
@@ -102,12 +111,13 @@ impl Removal {
         }
         let has_modules = |name: &str| {
             let server_type = known.config.server_types.get(name);
-            server_type.is_some_and(|it| it.modules.iter().any(|module| module != BASIC_MODULE))
+            server_type.is_some_and(|server_type| server_type.modules.iter().any(|module| module != BASIC_MODULE))
         };
         for leftover in remove::leftovers(&plan, &known.world, has_modules) {
             session.note(&leftover);
         }
-        if let Some(connection) = known.connection.as_ref().filter(|_| !is_all) {
+
+if !is_all && let Some(connection) = &known.connection {
             warn_if_cut_off(session, connection);
         }
         let evacuation =
@@ -115,13 +125,14 @@ impl Removal {
         Ok((Self { known, uninstalls: true, is_all, force, evacuation }, plan))
     }
 
-    /// Plans the end of those `machines` that the cluster still has. Fails if no member answers.
+    /// Plans to destroy those of the expired `machines` that the cluster still has. Fails if no member is
+    /// reachable.
     pub async fn expired(
         session: &Session,
         machines: &[RequestId],
     ) -> Result<(Self, Plan), CommandError> {
         let known =
-            ClusterSnapshot::ask(session, agent::open(session).await?, trust::is_for_machines)
+            ClusterSnapshot::fetch(session, agent::open(session).await?, trust::is_for_machines)
                 .await?;
         let left = machines.iter().filter(|id| known.world.machines.contains_key(id));
         let request = DestroyRequest::Named(left.map(ToString::to_string).collect());
@@ -133,7 +144,8 @@ impl Removal {
         self.known.is_throwaway()
     }
 
-    /// Plans `prune`, and names what may return. Without `names`, it is about all that are dead.
+    /// Plans `prune` for the members in `names`, or for all dead members if it is empty. Tells the user which
+    /// members are kept because they may return.
     pub async fn prune(
         session: &Session,
         names: Vec<String>,
@@ -150,8 +162,8 @@ impl Removal {
         };
         let pruned = remove::plan_prune(&request, &known.world)
             .map_err(|error| user(&error).with_hint(prune_hint(&error)))?;
-        for why in &pruned.kept {
-            session.note(why);
+        for reason in &pruned.kept {
+            session.note(reason);
         }
         let evacuation = plan_evacuation(session, &known, &pruned.plan, force).await?;
         let evacuation = evacuation.map(Evacuation::for_prune);
@@ -161,7 +173,7 @@ impl Removal {
         ))
     }
 
-    /// Adds what happens to the data to the steps of `plan`.
+    /// Combines the steps of `plan` with what will happen to the data.
     pub fn report(&self, plan: &Plan) -> RemovalPlan {
         RemovalPlan { machines: plan.clone(), evacuation: self.evacuation.clone() }
     }
@@ -194,9 +206,10 @@ impl Removal {
         let Some(cluster) = known.cluster_id else {
             return Err(CommandError::user("there is no cluster to remove machines from"));
         };
+
         let other = known.other_member(session, plan).await;
-        let asked = other.as_ref().or(known.connection.as_ref());
-        let client = asked.map(|connection| connection.client.clone());
+        let connection = other.as_ref().or(known.connection.as_ref());
+        let client = connection.map(|connection| connection.client.clone());
         let data = match self.evacuation.clone().zip(client.as_ref()) {
             Some((evacuation, client)) => evacuation.perform(session, client, &interrupt).await?,
             None => plan_stores_only(known, plan).await,
@@ -204,14 +217,14 @@ impl Removal {
 
         // After an interrupted `destroy --all` the fleet is still paused.
         let has_rules = !known.config.rules.is_empty() || known.config.fleet.paused;
-        if let Some(client) = client.as_ref().filter(|_| self.is_all && has_rules) {
+if self.is_all && has_rules && let Some(client) = &client {
             end_rules(client).await?;
         }
         let context = DestroyContext {
             plan,
             known: &known.world.machines,
             cluster,
-            executor: asked.map(|connection| connection.status.node),
+            executor: connection.map(|connection| connection.status.node),
             ends_cluster: known.ends_with(plan),
             has_rules,
             uninstalls: self.uninstalls,
@@ -219,12 +232,13 @@ impl Removal {
                 .evacuation
                 .as_ref()
                 .is_some_and(|evacuation| !evacuation.is_forced()),
-            own: known.own(session),
+            own: known.local_member(session),
             redundant_stores: data.redundant_stores,
         };
+
         let command = if self.uninstalls { "destroy" } else { "prune" };
-        // A journal ends with its cluster.
-        let recorder = client.clone().filter(|_| !context.ends_cluster);
+        // The journal is deleted with its cluster, so there is no point in recording the end.
+        let recorder = if context.ends_cluster { None } else { client.clone() };
         machines::record_start(session, recorder.as_ref(), command, plan).await;
         let cordon = Cordon::begin(known, plan, client.as_ref()).await;
         let outcomes = executor.destroy_all(&context, client).await;
@@ -237,12 +251,14 @@ impl Removal {
         {
             remove_all_keys(session, &executor.pool(), cluster, document).await;
         }
+
         let unreached = known.forget(session, plan, &outcomes);
-        let verbs = if self.uninstalls { ["destroyed", "evicted"] } else { ["pruned"; 2] };
+let verbs = if self.uninstalls { OutcomeVerbs { spawned: "destroyed", adopted: "evicted" } } else { OutcomeVerbs { spawned: "pruned", adopted: "pruned" } };
         machines::record_outcomes(session, recorder.as_ref(), verbs, &outcomes).await;
         for orphan in data.orphans {
             session.note(&orphan.to_string());
         }
+
         let mut results: Vec<MachineResult> = outcomes.into_iter().map(Into::into).collect();
         let forgets = self.force && self.is_all;
         results.extend(
@@ -268,8 +284,8 @@ impl Removal {
             None => with_lost_data(question, &self.known.world.lost_data(plan)),
         };
         confirm(session, &question).await?;
-        // The answer may have taken hours. A machine that the plan lacks would be forgotten with its cluster,
-        // and a member that has died meanwhile could not record what is destroyed.
+        // The user may have taken hours to confirm. A machine that the plan lacks would be forgotten with its
+        // cluster, and a member that has died meanwhile could not record what is destroyed.
         if self.known.has_grown(session).await? && self.known.ends_with(plan) {
             return Err(CommandError::user(
                 "the cluster got another machine or rule meanwhile; nothing was changed",
@@ -280,7 +296,8 @@ impl Removal {
     }
 }
 
-/// Returns `None` if `plan` removes no member and destroys no machine.
+/// Plans what happens to the data of the members that `plan` removes. Returns `None` if `plan` removes no member
+/// and destroys no machine.
 async fn plan_evacuation(
     session: &Session,
     known: &ClusterSnapshot,
@@ -304,7 +321,8 @@ async fn plan_evacuation(
     }
 }
 
-/// Finds the redundant stores for a removal that moves no data. If the cluster cannot tell, all stores stay.
+/// Finds the redundant snapshot repositories for a removal that moves no data. If the cluster cannot tell, all
+/// repositories stay.
 async fn plan_stores_only(known: &ClusterSnapshot, plan: &Plan) -> EvacuationPlan {
     let request = evacuation_request(known, plan);
     let has_added_machines = request.leaving.len() > request.destroyed.len();
@@ -346,7 +364,7 @@ async fn read(
     connection: Option<Connection>,
 ) -> Result<ClusterSnapshot, CommandError> {
     match connection {
-        Some(connection) => ClusterSnapshot::ask(session, connection, trust::is_for_machines).await,
+        Some(connection) => ClusterSnapshot::fetch(session, connection, trust::is_for_machines).await,
         // The founding may have been interrupted: the machines exist, but no member knows them.
         None => {
             ClusterSnapshot::from_drivers(session).await?.ok_or_else(|| agent::none(session).into())
@@ -366,7 +384,8 @@ fn prune_hint(error: &remove::PruneError) -> String {
     )
 }
 
-/// A host that may still be a member of a cluster that ended while no member answered.
+/// Returns the failure to report for a host that may still be a member of a cluster that was destroyed while no
+/// member was reachable.
 fn unreached_host(endpoint: &Endpoint) -> MachineResult {
     MachineResult {
         machine: endpoint.to_string(),
@@ -383,10 +402,13 @@ fn unreached_host(endpoint: &Endpoint) -> MachineResult {
 }
 
 impl MachineResult {
-    /// With `force`, a host that keeps raptor is a warning instead of an error.
+    /// Turns a failure into a warning that the host was forgotten, if `force` is set.
     fn forgotten_if(self, force: bool) -> Self {
-        let Some(why) = self.error.as_ref().filter(|_| force) else { return self };
-        let details = vec![format!("forgotten, but raptor may still run there ({why})")];
+if !force {
+return self;
+}
+let Some(error) = &self.error else { return self };
+let details = vec![format!("forgotten, but raptor may still run there ({error})")];
         Self { machine: self.machine, step: "forgotten".to_owned(), details, ..Self::default() }
     }
 }
@@ -411,26 +433,32 @@ async fn end_rules(client: &ApiClient) -> Result<(), CommandError> {
     }
 }
 
-struct Listed {
-    /// Where it looked.
+/// The machines of a cluster, as one driver lists them.
+struct DriverListing {
+    /// The engine, account or host in which the driver looked.
     scope: String,
     existing: BTreeSet<RequestId>,
     running: BTreeSet<RequestId>,
 }
 
-/// Sets the result for each member that failed or left.
+/// Checks each member that has failed or left, and notes in `known` whether it is reachable after all or its
+/// machine is not running.
 async fn check_missing_members(session: &Session, known: &mut ClusterSnapshot) {
     let is_gone = |node: &NodeId| {
         let member = known.world.members.get(node);
         member.is_some_and(|member| matches!(member.status, Status::Failed | Status::Left))
     };
     let gone: BTreeSet<NodeId> = known.world.members.keys().copied().filter(is_gone).collect();
-    let (Some(connection), false) = (&known.connection, gone.is_empty()) else { return };
-    let answering: BTreeSet<NodeId> =
+let Some(connection) = &known.connection else { return };
+if gone.is_empty() {
+return;
+}
+
+    let reachable: BTreeSet<NodeId> =
         others(session, connection).await.iter().map(|other| other.status.node).collect();
     let stopped = ask_drivers(session, known, &gone, is_stopped).await;
     for (node, member) in known.world.members.iter_mut().filter(|(node, _)| gone.contains(node)) {
-        if answering.contains(node) {
+        if reachable.contains(node) {
             member.checked = Checked::Answers;
         } else if stopped.contains(node) {
             member.checked = Checked::NotRunning;
@@ -438,26 +466,30 @@ async fn check_missing_members(session: &Session, known: &mut ClusterSnapshot) {
     }
 }
 
-/// The members of `gone` whose machines meet `condition`, as their compute types say.
+/// Returns the members in `gone` whose machines meet `condition`, according to the listing of their driver.
 async fn ask_drivers(
     session: &Session,
     known: &ClusterSnapshot,
     gone: &BTreeSet<NodeId>,
-    condition: fn(&Listed, RequestId, &MachineRecord) -> bool,
+    condition: fn(&DriverListing, RequestId, &MachineRecord) -> bool,
 ) -> BTreeSet<NodeId> {
     let (Some(cluster), Ok(secrets)) = (known.cluster_id, known.secrets(session)) else {
         return BTreeSet::new();
     };
     let machines = &known.world.machines;
     let of_gone =
-        || machines.iter().filter(|(_, it)| it.node.is_some_and(|node| gone.contains(&node)));
+        || machines.iter().filter(|(_, record)| record.node.is_some_and(|node| gone.contains(&node)));
     let compute_types: BTreeSet<&str> =
         of_gone().map(|(_, record)| record.compute_type.as_str()).collect();
+
     let mut lists = BTreeMap::new();
     for compute_type in compute_types {
         let listed = list_running(session, known, compute_type, cluster, secrets.clone()).await;
-        lists.extend(listed.map(|listed| (compute_type, listed)));
+if let Some(listed) = listed {
+lists.insert(compute_type, listed);
+}
     }
+
     let matching = of_gone().filter(|(request_id, record)| {
         let listed = lists.get(record.compute_type.as_str());
         listed.is_some_and(|listed| condition(listed, **request_id, record))
@@ -465,13 +497,15 @@ async fn ask_drivers(
     matching.filter_map(|(_, record)| record.node).collect()
 }
 
-/// True if the compute type sees the machine's place, and no running machine there.
-fn is_stopped(listed: &Listed, request_id: RequestId, record: &MachineRecord) -> bool {
+/// Returns whether the driver has looked in the scope where the machine was created, and found it not running.
+fn is_stopped(listed: &DriverListing, request_id: RequestId, record: &MachineRecord) -> bool {
     record.lifecycle.driver_scope.as_ref() == Some(&listed.scope)
         && !listed.running.contains(&request_id)
 }
 
-fn has_vanished(listed: &Listed, request_id: RequestId, record: &MachineRecord) -> bool {
+/// Returns whether the driver has looked in the scope where the machine was created, and found that it no longer
+/// exists.
+fn has_vanished(listed: &DriverListing, request_id: RequestId, record: &MachineRecord) -> bool {
     is_stopped(listed, request_id, record) && !listed.existing.contains(&request_id)
 }
 
@@ -481,31 +515,34 @@ async fn list_running(
     compute_type: &str,
     cluster: ClusterId,
     secrets: SecretLookup,
-) -> Option<Listed> {
+) -> Option<DriverListing> {
     // The pool leaves out unreachable hosts, so its list does not prove that a machine has stopped.
     if compute_type == POOL {
         return None;
     }
 
     let driver = configuration::open_driver(session, &known.config, compute_type, secrets).ok()?;
-    let (scope, machines) = (driver.scope().await.ok()?, driver.list(cluster).await.ok()?);
+let scope = driver.scope().await.ok()?;
+let machines = driver.list(cluster).await.ok()?;
     let existing = machines.iter().map(|machine| machine.request_id).collect();
     let running = machines.into_iter().filter(|machine| machine.running);
-    Some(Listed { scope, existing, running: running.map(|machine| machine.request_id).collect() })
+    Some(DriverListing { scope, existing, running: running.map(|machine| machine.request_id).collect() })
 }
 
+/// What a login to a host reveals about its membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum HostState {
-    /// The machine's file tells whether two endpoints lead to the same host.
+    /// The host is a member. Its machine file tells whether two endpoints lead to the same host.
     Member(Box<MachineFile>),
-    /// Not a member of the cluster.
-    Nothing,
+    /// The host is not a member of the cluster.
+    NotMember,
+    /// The host could not be checked, for the given reason.
     Unknown(String),
 }
 
-/// Completes `destroy --all`.
-/// Returns `failure` if no machine can be checked.
-pub async fn uninstall_remains(
+/// Plans to complete a `destroy --all` for which no member is reachable, by uninstalling raptor from the known
+/// hosts over SSH. Returns `failure` if no host can be checked.
+pub(crate) async fn uninstall_remains(
     session: &Session,
     failure: CommandError,
     force: bool,
@@ -549,16 +586,16 @@ pub async fn uninstall_remains(
             session.note("machines that no compute type could list may still exist and cost money");
         }
         if outcomes.iter().all(|outcome| outcome.error.is_none()) {
-            forget_names(session, hosts);
+            forget_host_keys(session, hosts);
             forget_cluster(session, &name)?;
         }
         Ok(RunReport::from(outcomes))
     }))
 }
 
-/// True if this home knows nothing of the cluster, or only of machines that have ended by themselves or were
-/// never created. Call it after neither a member nor a compute type has named a machine.
-pub async fn is_nothing_left(session: &Session) -> Result<bool, CommandError> {
+/// Returns whether this home directory knows nothing of the cluster, or only machines that have expired or were
+/// never created. Call it only after neither a member nor a driver has listed a machine.
+pub(crate) async fn is_nothing_left(session: &Session) -> Result<bool, CommandError> {
     if !agent::means_listed_cluster(session) {
         return Ok(false);
     }
@@ -566,7 +603,7 @@ pub async fn is_nothing_left(session: &Session) -> Result<bool, CommandError> {
     let name = session.cluster.clone().or(read_contexts(session)?.current);
     let name = name.unwrap_or_else(|| config.cluster.name.clone());
     if session.yes {
-        expiry::end_until(session, &name, Timestamp::from_millis(u64::MAX)).await?;
+        expiry::destroy_expired(session, &name, Timestamp::from_millis(u64::MAX)).await?;
     }
     let pending = PendingCluster::load(&Home::new(&session.home), &name)?;
     for (request_id, record) in pending.into_iter().flat_map(|pending| pending.machines) {
@@ -580,7 +617,8 @@ pub async fn is_nothing_left(session: &Session) -> Result<bool, CommandError> {
     Ok(!read_contexts(session)?.contexts.contains_key(&name))
 }
 
-/// The cluster, and the SSH endpoints of its members.
+/// Returns the genesis of the cluster in `context`, and the SSH endpoints of its members. Returns `None` if the
+/// genesis is unknown.
 fn ssh_endpoints(context: &Context) -> Option<(Genesis, Vec<SshEndpoint>)> {
     let known = context.connections.iter().chain(&context.endpoints);
     let endpoints = known.filter_map(|endpoint| match endpoint {
@@ -604,10 +642,10 @@ async fn check_host(session: &Session, endpoint: &SshEndpoint, genesis: &Genesis
                 Ok(file) if file.genesis.as_ref() == Some(genesis) => {
                     HostState::Member(Box::new(file))
                 }
-                _ => HostState::Nothing,
+                _ => HostState::NotMember,
             }
         }
-        Ok(_) => HostState::Nothing,
+        Ok(_) => HostState::NotMember,
         Err(error) => HostState::Unknown(chain(&error.cause)),
     }
 }
@@ -639,16 +677,16 @@ async fn uninstall_host(
     endpoint: SshEndpoint,
 ) -> MachineResult {
     let mut details = Vec::new();
-    let why = match found {
-        HostState::Nothing => None,
-        HostState::Unknown(why) => Some(why),
+    let failure = match found {
+        HostState::NotMember => None,
+        HostState::Unknown(reason) => Some(reason),
         HostState::Member(_) => match ssh_login::open_host(session, &endpoint).await {
             Ok((host, sudo)) => match uninstall_on(host.as_ref(), sudo, &BTreeSet::new()).await {
                 Ok(report) => {
                     details = report.notes();
                     None
                 }
-                Err(UninstallError::Raptor(why)) => Some(why),
+                Err(UninstallError::Raptor(reason)) => Some(reason),
                 Err(other @ UninstallError::OtherMachine) => Some(other.summary()),
             },
             Err(cause) => Some(cause.why),
@@ -658,9 +696,9 @@ async fn uninstall_host(
     let hint = "run `raptor destroy --all` again, or `sudo raptor clean` on that machine; --force forgets it";
     MachineResult {
         machine: endpoint.destination.to_string(),
-        step: if why.is_none() { done } else { "uninstall raptor" }.to_owned(),
-        hint: why.is_some().then(|| hint.to_owned()),
-        error: why,
+        step: if failure.is_none() { done } else { "uninstall raptor" }.to_owned(),
+        hint: failure.is_some().then(|| hint.to_owned()),
+        error: failure,
         details,
         ..MachineResult::default()
     }
@@ -685,7 +723,7 @@ mod tests {
             "created_at": "2026-11-21T07:30:00Z", "driver_scope": "here",
         }))
         .unwrap();
-        let listed = |scope: &str, running: &[RequestId]| Listed {
+        let listed = |scope: &str, running: &[RequestId]| DriverListing {
             existing: running.iter().copied().collect(),
             scope: scope.to_owned(),
             running: running.iter().copied().collect(),

@@ -23,8 +23,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PRIVILEGED: &str = "this rule may create members as containers inside other members. To run Docker apps, \
     those containers must be privileged: root in one of them is root on the member around it";
 
-/// Returns the value for [`ScalingRule::privileged`]. It asks only once, and only if the answer can matter.
-pub async fn ask_for_privileges(
+/// Returns the value for [`ScalingRule::privileged`]. Prompts the user only if the rule has no value yet and may
+/// need privileged containers.
+pub(crate) async fn ask_for_privileges(
     session: &Session,
     client: &ApiClient,
     loaded: &LoadedConfig,
@@ -45,6 +46,7 @@ pub async fn ask_for_privileges(
     agrees(session, "allow privileged containers").await.map(Some)
 }
 
+/// Returns whether `rule` may create members as containers that have to run containers themselves.
 fn may_need_privileges(loaded: &LoadedConfig, rule: &ScalingRule, members: &[Member]) -> bool {
     let LoadedConfig { config, modules, .. } = loaded;
     let driver_of = |name: &str| config.compute_types.get(name).map(|entry| entry.driver.as_str());
@@ -66,7 +68,8 @@ fn may_need_privileges(loaded: &LoadedConfig, rule: &ScalingRule, members: &[Mem
     rule.server_type().is_none() && !all_are_local && sources.iter().skip(1).any(makes_guests)
 }
 
-/// Prints the planner's verdict on the rule `name`, which has just been written.
+/// Tells the user which sources could replace the machines of the rule `name`, which has just been written, and
+/// warns of obstacles.
 pub async fn report(session: &Session, client: &ApiClient, name: &str) {
     // The members check their drivers only once there is a rule.
     let checked = retry_until(SOURCE_CHECK_TIMEOUT * 2, POLL_INTERVAL, || async {
@@ -100,7 +103,8 @@ pub async fn report(session: &Session, client: &ApiClient, name: &str) {
     }
 }
 
-/// Further sources cannot change the verdict that all machines can be replaced.
+/// Returns whether the planner's verdict on the rule `name` is final. Once all machines can be replaced, further
+/// sources cannot change it.
 fn is_conclusive(plan: &FleetPlan, name: &str) -> bool {
     let state = plan.rules.iter().find(|state| state.rule == name);
     state.and_then(|state| state.replacements.as_ref()).is_none_or(|replacements| {

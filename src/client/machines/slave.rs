@@ -16,12 +16,15 @@ use crate::session::Session;
 
 /// The options of `raptor slave` that apply to all machines.
 pub struct SlaveOptions {
+    /// The private SSH key for the login. `None` uses the user's SSH settings.
     pub identity_file: Option<PathBuf>,
     /// The number of machines to set up in parallel.
     pub concurrent: usize,
     /// Whether to add machines that belong to another cluster, or have a newer raptor.
     pub force: bool,
+    /// Whether to install the modules of each machine's server type.
     pub provision: bool,
+    /// Whether to install the agent and let the machines join the cluster.
     pub join: bool,
 }
 
@@ -37,7 +40,7 @@ pub async fn plan(
     interrupt: Interrupt,
 ) -> Result<MachineChange<'_>, CommandError> {
     let identity_file = options.identity_file.as_deref().map(absolute_key_file).transpose()?;
-    if let Some(first) = targets.first().filter(|_| !session.dry_run) {
+if !session.dry_run && let Some(first) = targets.first() {
         unlock_key(session, &first.destination, identity_file.clone()).await?;
     }
     let mut addition = Addition::for_slave(session, &targets, identity_file).await?;

@@ -13,18 +13,27 @@ use crate::machines::cluster_snapshot::ClusterSnapshot;
 use crate::machines::{self, MachineChange, expiry, keep, needs, pool};
 use crate::session::Session;
 
-/// What the user asks of `raptor spawn`. `None` stands for the default of the configuration.
+/// The options of `raptor spawn`.
 pub struct SpawnOptions {
+    /// The compute type that creates the machines. `None` uses the default of the configuration.
     pub compute_type: Option<String>,
+    /// The server type to provision. `None` uses the default of the configuration.
     pub server_type: Option<String>,
+    /// The number of machines to create.
     pub count: usize,
-    /// The minimum of a rule to add as well.
+    /// The number of machines that a new rule keeps running (`--keep`). `None` adds no rule.
     pub keep: Option<u32>,
+    /// The name to use for the machines. `None` generates names.
     pub name: Option<Name>,
+    /// The labels that each new member gets.
     pub labels: Labels,
+    /// Whether the machines become full members or workers.
     pub role: Role,
+    /// The lifetime after which the machines are destroyed. `None` keeps them.
     pub ttl: Option<Duration>,
+    /// Whether to install the modules of the server type.
     pub provision: bool,
+    /// Whether to install the agent and let the machines join the cluster.
     pub join: bool,
 }
 
@@ -49,6 +58,7 @@ pub async fn plan(
         join: options.join,
         ..addition.spawn_request(options.compute_type, options.server_type)
     };
+
     let ClusterSnapshot { config, modules, .. } = &addition.known;
     if request.provision {
         let types = (request.compute_type.as_str(), request.server_type.as_str());
@@ -63,11 +73,12 @@ pub async fn plan(
         session
             .remark(&format!("adding to the existing cluster {name}; `-c NAME` creates another"));
     }
+
     if let Some(min) = options.keep {
         return keep::spawn_and_keep(session, addition, request, min, interrupt).await;
     }
     if request.compute_type == POOL {
-        return pool::spawn::run(session, known, &request, interrupt).await;
+        return pool::spawn::plan(session, known, &request, interrupt).await;
     }
     let plan = addition.plan_spawn(session, &request)?;
     addition.check_dry_run(session, &plan, &interrupt).await?;

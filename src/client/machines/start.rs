@@ -40,18 +40,20 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const START_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An agent that is not running, and how to start it.
+/// An agent or a machine that is not running, classified by how it can be started.
 #[derive(Clone)]
 enum StoppedAgent {
-    /// The init system of this machine starts it.
+    /// An installed agent with this home directory, which the init system of this machine starts.
     Service(PathBuf),
-    /// raptor's own supervisor starts it in this home.
+    /// An agent that raptor's own supervisor starts in this home directory.
     Supervised(PathBuf),
+    /// An agent on another host, which is started over SSH.
     Remote(SshEndpoint),
+    /// A machine that is powered off, which its driver starts.
     Machine(StoppedMachine),
 }
 
-/// Why an agent or a machine has not started.
+/// The reason why an agent or a machine has not started.
 #[derive(Debug, thiserror::Error)]
 enum StartError {
     #[error("sh: {0}")]
@@ -78,14 +80,17 @@ enum StartError {
     Driver(ComputeError),
 }
 
+/// The result of starting one agent or machine.
 #[derive(Debug, Serialize)]
 pub struct StartResult {
     agent: String,
+    /// The reason why it has not started. `None` on success.
     pub error: Option<String>,
 }
 
 impl StoppedAgent {
-    fn agent(&self) -> String {
+    /// Returns the name under which messages refer to the agent or machine.
+    fn label(&self) -> String {
         match self {
             Self::Service(home) | Self::Supervised(home) => home.display().to_string(),
             Self::Remote(ssh) => ssh.destination.to_string(),
@@ -110,56 +115,74 @@ impl StoppedAgent {
     }
 }
 
+/// The dry-run plan of `raptor agent start`.
 #[derive(Debug, Serialize)]
 pub struct StartPlan {
+    /// The agents and machines that may have to be started.
     pub start: Vec<String>,
 }
 
+/// The result of `raptor agent start`.
 #[derive(Debug, Serialize)]
 pub struct Started {
+    /// The result for each agent or machine that the command tried to start.
     pub started: Vec<StartResult>,
-    /// The members afterwards, or why none answers.
+    /// The members afterwards, or the error if no agent is reachable.
     #[serde(skip)]
     pub members: Result<Vec<Member>, CommandError>,
-    /// The members that should run now, and do not.
+    /// The members that should be running now, but are not alive.
     pub down: Vec<Name>,
 }
 
-/// All that may have to be started. The run leaves out what an earlier step makes needless.
+/// Lists everything that may have to be started. [`perform`] skips the remote agents if an earlier step makes a
+/// member reachable.
+///
+/// # Errors
+///
+/// Fails if the cluster's configuration or secrets cannot be loaded.
 pub async fn plan(session: &Session, context: Option<Context>) -> Result<StartPlan, CommandError> {
     let mut stopped = stopped_here(session, context.as_ref());
     let connection = agent::open_if_any(session).await.ok().flatten();
     let off = stopped_machines(session, context.as_ref(), connection.as_ref()).await?;
     stopped.extend(off.into_iter().map(StoppedAgent::Machine));
     stopped.extend(remote(context.as_ref()));
-    Ok(StartPlan { start: stopped.iter().map(StoppedAgent::agent).collect() })
+    Ok(StartPlan { start: stopped.iter().map(StoppedAgent::label).collect() })
 }
 
+/// Starts the stopped agents on this host, then the powered-off machines, and finally the remote agents if no
+/// member is reachable yet. The result reports each failure to start.
+///
+/// # Errors
+///
+/// Fails if the cluster's configuration or secrets cannot be loaded.
 pub async fn perform(session: &Session, context: Option<Context>) -> Result<Started, CommandError> {
     let context = context.as_ref();
     let mut started = start_all(session, &stopped_here(session, context)).await;
     let mut connection = agent::open_if_any(session).await;
     let member = connection.as_ref().ok().and_then(Option::as_ref);
     let off = stopped_machines(session, context, member).await?;
+
     if !off.is_empty() {
         let machines: Vec<_> = off.iter().cloned().map(StoppedAgent::Machine).collect();
-        let these = start_all(session, &machines).await;
-        let back = off.iter().zip(&these).filter(|(_, started)| started.error.is_none());
+        let results = start_all(session, &machines).await;
+        let back = off.iter().zip(&results).filter(|(_, started)| started.error.is_none());
         let names = back.map(|(off, _)| off.machine.name.clone()).collect();
         connection = wait_for_members(session, &names).await;
-        started.extend(these);
+        started.extend(results);
     }
+
     let remote = remote(context);
     if !matches!(connection, Ok(Some(_))) && !remote.is_empty() {
         started.extend(start_all(session, &remote).await);
         connection = agent::open_if_any(session).await;
     }
+
     // On a machine that is only a member, its own agent is all that was asked for.
     let is_own_only = context.is_none() && !started.is_empty();
-    let is_awaited = !is_own_only && started.iter().any(|one| one.error.is_none());
-    let patience = if is_awaited { SETTLE_TIMEOUT } else { Duration::ZERO };
+    let is_awaited = !is_own_only && started.iter().any(|result| result.error.is_none());
+    let settle_timeout = if is_awaited { SETTLE_TIMEOUT } else { Duration::ZERO };
     let members = match connection {
-        Ok(Some(connection)) => settled_members(&connection, patience).await,
+        Ok(Some(connection)) => settled_members(&connection, settle_timeout).await,
         Ok(None) => Err(agent::none(session).into()),
         Err(error) => Err(error),
     };
@@ -169,12 +192,12 @@ pub async fn perform(session: &Session, context: Option<Context>) -> Result<Star
     Ok(Started { started, members, down })
 }
 
-/// The members, as soon as all are alive, or after `patience`.
+/// Returns the members as soon as all are alive, or when `settle_timeout` has passed.
 async fn settled_members(
     connection: &Connection,
-    patience: Duration,
+    settle_timeout: Duration,
 ) -> Result<Vec<Member>, CommandError> {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + settle_timeout;
     loop {
         let members = connection.client.members().await?;
         if members.iter().all(|member| member.status == Status::Alive) || Instant::now() >= deadline
@@ -186,11 +209,11 @@ async fn settled_members(
 }
 
 async fn start_all(session: &Session, stopped: &[StoppedAgent]) -> Vec<StartResult> {
-    let each = stopped.iter().map(|one| async move {
-        let agent = one.agent();
-        let what = if matches!(one, StoppedAgent::Machine(_)) { "it" } else { "its agent" };
+    let each = stopped.iter().map(|stopped| async move {
+        let agent = stopped.label();
+        let what = if matches!(stopped, StoppedAgent::Machine(_)) { "it" } else { "its agent" };
         session.note(&format!("{agent}: starting {what}"));
-        let error = announced(&format!("{agent} to start"), one.start(session)).await.err();
+        let error = announced(&format!("{agent} to start"), stopped.start(session)).await.err();
         let error = error.map(|error| error.to_string());
         if let Some(error) = &error {
             session.note(&format!("{agent}: cannot start {what}: {error}"));
@@ -200,7 +223,7 @@ async fn start_all(session: &Session, stopped: &[StoppedAgent]) -> Vec<StartResu
     join_all(each).await
 }
 
-/// The agents of this home and of its `local` machines that are not running.
+/// Returns the agents of this home directory and of its `local` machines that are not running.
 fn stopped_here(session: &Session, context: Option<&Context>) -> Vec<StoppedAgent> {
     let home = Home::new(&session.home);
     let is_stopped = |home: &Home| {
@@ -210,13 +233,14 @@ fn stopped_here(session: &Session, context: Option<&Context>) -> Vec<StoppedAgen
             // The agent reports what is damaged.
             Err(_) => return home.identity_file().exists() && !local::is_running(home.root()),
         };
-        let is_meant = match (&session.cluster, member) {
+        let is_selected = match (&session.cluster, member) {
             (_, None) => false,
             (None, Some(_)) => true,
             (Some(name), Some(genesis)) => genesis.name == *name,
         };
-        is_meant && !local::is_running(home.root()) && !is_locked(home)
+        is_selected && !local::is_running(home.root()) && !accepts_connections(home)
     };
+
     let mut stopped = Vec::new();
     if is_stopped(&home) {
         let layout = InstallPaths::default();
@@ -229,30 +253,32 @@ fn stopped_here(session: &Session, context: Option<&Context>) -> Vec<StoppedAgen
             StoppedAgent::Supervised(path)
         });
     }
+
     let wanted = session.cluster.as_ref().and(context);
     let wanted = wanted.and_then(|context| context.genesis.as_ref());
     let clusters = match wanted {
         Some(genesis) => vec![home.machines_folder().join(genesis.cluster_id().to_string())],
-        None => folders(&home.machines_folder()),
+        None => visible_directories(&home.machines_folder()),
     };
-    let machines = clusters.iter().flat_map(|cluster| folders(cluster)).map(Home::new);
+    let machines = clusters.iter().flat_map(|cluster| visible_directories(cluster)).map(Home::new);
     let machines = machines.filter(is_stopped);
     stopped.extend(machines.map(|machine| StoppedAgent::Supervised(machine.root().to_owned())));
     stopped
 }
 
-/// True if an agent without a supervisor runs in the home, as with `raptor agent run`.
-fn is_locked(home: &Home) -> bool {
+/// Returns whether an agent listens on the socket of `home`. This also detects an agent without a supervisor, as
+/// with `raptor agent run`.
+fn accepts_connections(home: &Home) -> bool {
     std::os::unix::net::UnixStream::connect(home.socket_file()).is_ok()
 }
 
-/// The folders in `path`, without hidden ones: those are no machines.
-fn folders(path: &Path) -> Vec<PathBuf> {
-    let mut folders = subdirectories(path).unwrap_or_default();
-    folders.retain(|folder| {
-        folder.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b"."))
+/// Returns the subdirectories of `path`, except hidden ones, which are not machines.
+fn visible_directories(path: &Path) -> Vec<PathBuf> {
+    let mut directories = subdirectories(path).unwrap_or_default();
+    directories.retain(|directory| {
+        directory.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b"."))
     });
-    folders
+    directories
 }
 
 fn remote(context: Option<&Context>) -> Vec<StoppedAgent> {
@@ -291,8 +317,8 @@ async fn start_remote(session: &Session, ssh: &SshEndpoint) -> Result<(), StartE
     Err(StartError::Script { stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned() })
 }
 
-/// Waits until the agent of `home` answers. If it ends, the error is the reason in its log, read from
-/// `log_start` on.
+/// Waits until the agent of `home` responds. If the agent exits, the error is the reason in its log, which is read
+/// from the offset `log_start`.
 async fn wait_until_ready(home: &Home, log_start: Option<u64>) -> Result<(), StartError> {
     let client = ApiClient::new(&home.socket_file()).map_err(StartError::Socket)?;
     let deadline = Instant::now() + START_TIMEOUT;
@@ -317,7 +343,7 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 const RETURN_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Machines of this compute type are processes: `start` starts their agents instead.
+/// The compute type whose machines are just processes. Their agents are started instead of powering them on.
 const LOCAL: &str = "local";
 
 #[derive(Clone)]
@@ -343,7 +369,8 @@ impl StoppedMachine {
     }
 }
 
-/// The cluster's stopped machines. If a member answers, its document says which machines to look for.
+/// Returns the cluster's powered-off machines. With a `connection`, the cluster's document says which machines to
+/// look for.
 async fn stopped_machines(
     session: &Session,
     context: Option<&Context>,
@@ -354,30 +381,36 @@ async fn stopped_machines(
     let Some(cluster) = cluster.or_else(|| known.map(Genesis::cluster_id)) else {
         return Ok(Vec::new());
     };
-    let (mut records, mut secrets, mut document) = (None, compute::no_secrets(), None);
+
+let mut records = None;
+let mut secrets = compute::no_secrets();
+let mut document = None;
     if let Some(connection) = connection {
         let current = connection.client.sections(&[CLUSTER, CONFIG, MACHINES, SECRETS]).await?;
-        // Also those of members that count as alive: the others notice a stop only after some seconds.
+        // Include members that still count as alive, because the others notice a stop only after some seconds.
         let mut wanted = machines(&current);
         wanted.retain(|_, record| record.lifecycle.ending().is_none() && record.node.is_some());
         if wanted.is_empty() {
             return Ok(Vec::new());
         }
         secrets = secrets::open(session, &current, cluster)?;
-        (records, document) = (Some(wanted), Some(current));
+records = Some(wanted);
+document = Some(current);
     }
-    let loaded = trust::confirmed(session, document.as_ref(), |it| {
-        trust::is_for_drivers(it)
-            && document.as_ref().is_some_and(|all| trust::is_for_machines(all, it))
+
+    let loaded = trust::confirmed(session, document.as_ref(), |setting| {
+        trust::is_for_drivers(setting)
+            && document.as_ref().is_some_and(|document| trust::is_for_machines(document, setting))
     });
     let loaded = loaded.await?;
-    let is_meant = |compute_type: &String| {
+
+    let is_selected = |compute_type: &String| {
         let has_machines = |records: &MachineRecords| {
             records.values().any(|record| record.compute_type == *compute_type)
         };
         compute_type != LOCAL && records.as_ref().is_none_or(has_machines)
     };
-    let compute_types = loaded.config.compute_types.keys().filter(|name| is_meant(name));
+    let compute_types = loaded.config.compute_types.keys().filter(|name| is_selected(name));
     let lists = compute_types
         .map(|name| stopped_of_compute_type(session, &loaded, name, &secrets, cluster));
     let listed = join_all(lists).await.into_iter().flatten();
@@ -387,7 +420,7 @@ async fn stopped_machines(
     Ok(listed.filter(is_wanted).collect())
 }
 
-/// The stopped machines of one compute type; none if it cannot list them.
+/// Returns the powered-off machines of one compute type, or none if its driver cannot list them.
 async fn stopped_of_compute_type(
     session: &Session,
     loaded: &LoadedConfig,
@@ -414,7 +447,8 @@ async fn stopped_of_compute_type(
     off.map(|machine| StoppedMachine { driver: Arc::clone(&driver), machine }).collect()
 }
 
-/// Waits until these machines are alive members again, but not for ever. Returns a connection to a member.
+/// Waits until the machines in `names` are alive members again, or until a timeout. Returns the result of the last
+/// attempt to connect.
 async fn wait_for_members(
     session: &Session,
     names: &BTreeSet<Name>,

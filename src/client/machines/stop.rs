@@ -16,9 +16,10 @@ use crate::connect::agent;
 use crate::error::{CommandError, ErrorKind};
 use crate::session::Session;
 
+/// How long an agent may take to exit after it was asked to stop.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Interval between two checks whether a stopping agent has ended.
+/// The interval between two checks of whether a stopping agent has exited.
 pub const STOP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Stops the agent of the session's home. Returns `false` if no agent was running.
@@ -63,7 +64,7 @@ fn check_local_members(home: &Home) -> Result<(), CommandError> {
         .with_hint(hint))
 }
 
-/// Stops the agent that the user named with `--connect`, and waits until it does not answer.
+/// Stops the agent that the user named with `--connect`, and waits until it is unreachable.
 ///
 /// # Errors
 ///
@@ -75,7 +76,7 @@ pub async fn stop_named(session: &Session, leave: bool) -> Result<(), CommandErr
         Err(error) => return Err(error.into()),
     }
     let gone = async {
-        // While it ends, it refuses requests.
+        // While the agent shuts down, it rejects requests.
         while matches!(client.status().await, Ok(_) | Err(ClientError::Refused(_))) {
             tokio::time::sleep(STOP_INTERVAL).await;
         }
@@ -89,9 +90,8 @@ fn still_runs() -> CommandError {
     CommandError::remote(format!("the agent did not stop within {} s", STOP_TIMEOUT.as_secs()))
 }
 
-/// Stops the agent of a home, and waits until it and its supervisor have ended. This also works while
-/// the agent is starting or stopping, or its supervisor is about to restart it. If none runs, there is
-/// nothing to do.
+/// Stops the agent of `home`, and waits until it and its supervisor have exited. This also works while the agent is
+/// starting or stopping, or its supervisor is about to restart it. Succeeds if no agent is running.
 pub(crate) async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
     let client = ApiClient::new(&home.socket_file())?;
     let supervisor = SupervisorRecord::read(home.root());
@@ -104,9 +104,10 @@ pub(crate) async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
         }
         Err(error) => return Err(error.into()),
     }
-    let is_silent = async || matches!(client.status().await, Err(ClientError::Unreachable { .. }));
+
+    let is_unreachable = async || matches!(client.status().await, Err(ClientError::Unreachable { .. }));
     let gone = async {
-        while supervisor.is_some_and(|record| record.is_alive(home.root())) || !is_silent().await {
+        while supervisor.is_some_and(|record| record.is_alive(home.root())) || !is_unreachable().await {
             tokio::time::sleep(STOP_INTERVAL).await;
         }
     };
@@ -115,8 +116,8 @@ pub(crate) async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
         .map_err(|_| still_runs())
 }
 
-/// Removes the bans. Removes the block on the members' addresses, or says why it stays. A home without a
-/// machine has neither.
+/// Removes this machine's firewall rules: the bans, and the block on the members' addresses. If the block must
+/// stay, tells the user why. Does nothing for a home directory without a machine.
 ///
 /// # Errors
 ///

@@ -1,7 +1,8 @@
-//! A throwaway cluster has had only machines with a lifetime, and has made no backup. Its recovery key opens
-//! nothing after its end, and is deleted then.
+//! Tracks whether a cluster is a throwaway: it has only ever had machines with a lifetime, and has made no backup.
+//! The recovery key of such a cluster is useless once the cluster is gone, and is deleted with it.
 //!
-//! The mark is in the document, so that a backup on any member removes it. Without the mark the key stays.
+//! The throwaway mark is in the document, so that a backup on any member removes it. Without the mark, the key is
+//! kept.
 
 use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::config::Home;
@@ -13,6 +14,7 @@ use serde_json::Value;
 use crate::error::CommandError;
 use crate::session::Session;
 
+/// Returns whether the cluster has the throwaway mark, no backups or backup targets, and only machines that expire.
 pub(crate) fn is_throwaway(document: &Value, world: &ClusterState) -> bool {
     let expires = |record: &MachineRecord| record.lifecycle.expires_at.is_some();
     let has_record = |node| world.machines.values().any(|record| record.node == Some(node));
@@ -26,7 +28,8 @@ pub(crate) fn is_throwaway(document: &Value, world: &ClusterState) -> bool {
         && world.members.keys().copied().all(has_record)
 }
 
-/// Call it before anything is made that needs the key.
+/// Removes the throwaway mark, so that the recovery key outlives the cluster. Call this before creating anything
+/// that needs the key.
 pub(crate) async fn keep_key(
     session: &Session,
     client: &ApiClient,
@@ -41,6 +44,7 @@ pub(crate) async fn keep_key(
     Ok(())
 }
 
+/// Tells the user where the cluster's recovery key is, if this home directory has it.
 pub(crate) fn print_key(session: &Session, cluster: ClusterId) {
     let path = Home::new(&session.home).recovery_file(cluster);
     if path.exists() {

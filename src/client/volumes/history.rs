@@ -19,9 +19,11 @@ use crate::display::parse_duration;
 use crate::error::CommandError;
 use crate::session::Session;
 
-/// The names that raptor gives begin so. Each also stands for the latest of its kind.
-pub(crate) const OWN_NAMES: [&str; 4] = ["before-deploy", BEFORE_RESTORE, REPLACED, FORK];
+/// The prefixes of the snapshot names that raptor generates. In `--at`, a prefix alone selects the latest snapshot
+/// of its kind.
+pub(crate) const RESERVED_PREFIXES: [&str; 4] = ["before-deploy", BEFORE_RESTORE, REPLACED, FORK];
 
+/// The maximum number of names that a message lists.
 pub(crate) const NAMES_MAX: usize = 5;
 
 pub(crate) const FORK: &str = "fork";
@@ -31,30 +33,45 @@ pub(crate) const LATEST: &str = "latest";
 /// One snapshot of one volume, on one member.
 #[derive(Debug, Clone, Serialize)]
 pub struct HistoryRow {
+    /// The id of the snapshot in its repository.
     pub id: String,
+    /// The name that a user or raptor gave the snapshot. Empty for a scheduled snapshot.
     pub name: String,
+    /// The reason why the snapshot was taken.
     pub kind: SnapshotKind,
+    /// When the snapshot was taken.
     pub at: Timestamp,
+    /// The size of this volume's data in the snapshot.
     pub size_bytes: u64,
-    /// The member that took it, and the member or backup target that keeps it. None if it has left.
+    /// The member that took the snapshot. `None` if it has left the cluster.
     pub owner: Option<Name>,
+    /// The member or backup target that stores the snapshot. `None` if that member has left the cluster.
     pub holder: Option<String>,
+    /// Whether some of the snapshot's stored data is missing or corrupt.
     pub is_damaged: bool,
     /// True if the snapshot lacks some paths of the volume.
     pub is_incomplete: bool,
-    /// It grows with each recovery.
+    /// The ownership epoch of the volume, which increases with each recovery.
     epoch: u64,
-    /// All that it has.
+    /// The names of all volumes in the snapshot.
     pub volumes: Vec<String>,
+    /// The repository that contains the snapshot.
     #[serde(skip)]
     pub store: StoreId,
+    /// The id of the member that has the repository, or that reads it from the backup target.
     #[serde(skip)]
     pub holder_id: NodeId,
+    /// The complete metadata of the snapshot.
     #[serde(skip)]
     pub snapshot: Snapshot,
 }
 
-/// The snapshots of a volume on all members that answer, or at the backup target `from`, the oldest first.
+/// Returns the snapshots of `volume`, oldest first. Lists those on all reachable members, or those at the backup
+/// target `from`.
+///
+/// # Errors
+///
+/// Fails if the volume is unknown, or if the agent or the backup target is unreachable.
 pub async fn history(
     session: &Session,
     connection: &Connection,
@@ -64,7 +81,8 @@ pub async fn history(
     Ok(read_history(session, connection, volume, from).await?.rows)
 }
 
-pub struct History {
+/// The snapshots of a volume, and the members that may have further snapshots.
+pub(crate) struct History {
     pub rows: Vec<HistoryRow>,
     /// The members that did not list their snapshots.
     pub unreachable: Vec<Name>,
@@ -84,7 +102,8 @@ pub(crate) async fn read_history(
         None => client.call(&ListSnapshots).await?,
     };
     let members = client.members().await?;
-    let name = |node| members.iter().find(|it| it.id == node).map(|member| member.name.clone());
+    let name = |node| members.iter().find(|member| member.id == node).map(|member| member.name.clone());
+
     let mut rows = Vec::new();
     for store in &list.stores {
         for snapshot in &store.snapshots {
@@ -96,7 +115,7 @@ pub(crate) async fn read_history(
                 at: snapshot.at,
                 size_bytes: taken.size_bytes,
                 owner: name(store.id.owner),
-                holder: from.cloned().or(name(store.holder).map(|it| it.to_string())),
+                holder: from.cloned().or(name(store.holder).map(|name| name.to_string())),
                 is_damaged: snapshot.is_damaged,
                 is_incomplete: taken.is_incomplete,
                 epoch: taken.epoch,
@@ -107,15 +126,14 @@ pub(crate) async fn read_history(
             });
         }
     }
+
     for member in &list.silent {
         session.note(&format!("warning: {member} does not answer, and may have more snapshots"));
     }
     if rows.is_empty() {
         let used = app_volumes(&records(&client.app_sections().await?));
-        let stored =
-            list.stores.iter().flat_map(|it| &it.snapshots).flat_map(|it| it.volumes.keys());
-        let known: BTreeSet<&str> =
-            stored.chain(used.iter().map(|it| &it.name)).map(|it| &**it).collect();
+let stored = list.stores.iter().flat_map(|store| &store.snapshots).flat_map(|snapshot| snapshot.volumes.keys());
+let known: BTreeSet<&str> = stored.chain(used.iter().map(|volume| &volume.name)).map(String::as_str).collect();
         if !known.contains(volume) {
             return Err(CommandError::unknown(
                 "volume",
@@ -129,26 +147,38 @@ pub(crate) async fn read_history(
     Ok(History { rows, unreachable: list.silent })
 }
 
-/// The end of the second, minute or day that `word` names in UTC; or so long before `now`.
-pub fn parse_time(word: &str, now: Timestamp) -> Option<Timestamp> {
-    let (word, today) = (word.trim_end_matches(" UTC"), now.date_and_time());
-    let parse = |text: String| {
-        let end =
-            " 23:59:59.999".get(text.len().checked_sub(10)?..).filter(|_| !text.ends_with('Z'));
-        let time = humantime::parse_rfc3339_weak(&format!("{text}{}", end.unwrap_or_default()));
-        time.ok().map(Timestamp::from)
-    };
-    let of_today = parse(format!("{}{word}", &today[..11])).filter(|_| word.contains(':'));
-    let day = Duration::from_secs(24 * 3600);
-    // The minute that has just begun ends after `now`.
-    let last = of_today.map(|it| if it.since(now).as_secs() > 60 { it.before(day) } else { it });
-    let ago = || parse_duration(word.trim_end_matches(" ago")).ok().map(|ago| now.before(ago));
-    last.or_else(|| parse(word.to_owned())).or_else(ago)
+/// Parses the time in `--at`: a UTC date or time of day, or a duration before `now` such as `2h`.
+///
+/// A date or time stands for the end of that day, minute or second. A time of day means its latest occurrence.
+pub(crate) fn parse_time(word: &str, now: Timestamp) -> Option<Timestamp> {
+let word = word.trim_end_matches(" UTC");
+
+let today = now.date_and_time();
+if word.contains(':') && let Some(time) = end_of_period(&format!("{}{word}", &today[..11])) {
+// The minute that has just begun ends after `now`, but is still today's.
+let is_future = time.since(now).as_secs() > 60;
+return Some(if is_future { time.before(Duration::from_secs(24 * 3600)) } else { time });
 }
 
-/// The snapshot that has this name or id, else the last one of that kind or time.
-pub fn choose<'a>(rows: &'a [HistoryRow], word: &str, now: Timestamp) -> Option<&'a HistoryRow> {
-    let last = |is_it: &dyn Fn(&HistoryRow) -> bool| rows.iter().rfind(|row| is_it(row));
+if let Some(time) = end_of_period(word) {
+return Some(time);
+}
+let ago = parse_duration(word.trim_end_matches(" ago")).ok()?;
+Some(now.before(ago))
+}
+
+/// Parses a date with an optional, possibly partial time, and returns the last millisecond of that period.
+/// A timestamp that ends in `Z` is taken as it is.
+fn end_of_period(text: &str) -> Option<Timestamp> {
+let time_length = text.len().checked_sub("YYYY-MM-DD".len())?;
+let padding = if text.ends_with('Z') { "" } else { " 23:59:59.999".get(time_length..).unwrap_or_default() };
+humantime::parse_rfc3339_weak(&format!("{text}{padding}")).ok().map(Timestamp::from)
+}
+
+/// Returns the snapshot whose name or id is `word`. Failing that, returns the latest snapshot of the kind that
+/// `word` names, or the latest one up to the time that it names.
+pub(crate) fn choose<'a>(rows: &'a [HistoryRow], word: &str, now: Timestamp) -> Option<&'a HistoryRow> {
+    let last = |matches: &dyn Fn(&HistoryRow) -> bool| rows.iter().rfind(|row| matches(row));
     let until =
         if word == LATEST { Some(Timestamp::from_millis(u64::MAX)) } else { parse_time(word, now) };
 
@@ -156,23 +186,28 @@ pub fn choose<'a>(rows: &'a [HistoryRow], word: &str, now: Timestamp) -> Option<
     // an earlier snapshot. Only raptor's own names are used repeatedly.
     let mut named =
         rows.iter().filter(|row| is_named(row, word) && (until.is_none() || row.name != word));
-    let is_reused = OWN_NAMES.iter().any(|own| word.starts_with(own));
+    let is_reused = RESERVED_PREFIXES.iter().any(|own| word.starts_with(own));
     let found = if is_reused { named.next_back() } else { named.next() };
     found
         .or_else(|| last(&|row| word == FORK && row.kind == SnapshotKind::Fork))
-        .or_else(|| last(&|row| OWN_NAMES.contains(&word) && row.name.starts_with(word)))
+        .or_else(|| last(&|row| RESERVED_PREFIXES.contains(&word) && row.name.starts_with(word)))
         .or_else(|| {
             let earlier = rows.iter().filter(|row| Some(row.at) <= until && !row.is_damaged);
-            // An owner that was cut off and given up has gone on taking snapshots.
+            // An owner that was partitioned and replaced has kept taking snapshots, so prefer the highest epoch.
             let live = earlier.filter(|row| row.kind.is_of_live_data());
             live.max_by_key(|row| row.epoch)
         })
 }
 
-/// A fork has the time at which it was saved, so the last one need not have the last writes.
+/// Fails if `word` is `fork` and there are several forks. A fork is dated by when it was saved, so the latest fork
+/// need not contain the latest writes.
 pub(crate) fn check_single_fork(rows: &[HistoryRow], word: &str) -> Result<(), CommandError> {
-    let forks = rows.iter().filter(|row| word == FORK && row.kind == SnapshotKind::Fork);
-    let names: BTreeSet<&String> = forks.map(|row| &row.name).collect();
+if word != FORK {
+return Ok(());
+}
+
+let forks = rows.iter().filter(|row| row.kind == SnapshotKind::Fork);
+let names: BTreeSet<&String> = forks.map(|row| &row.name).collect();
     if names.len() < 2 {
         return Ok(());
     }
@@ -194,13 +229,13 @@ pub(crate) fn check_unique_name(
 
     let named: Vec<&HistoryRow> =
         rows.iter().filter(|row| row.kind == SnapshotKind::Manual && row.name == word).collect();
-    let differ = |one: &HistoryRow, other: &HistoryRow| {
+    let differ = |first: &HistoryRow, second: &HistoryRow| {
         // Each owner of a project directory takes a snapshot of its own paths.
-        let are_parts = one.store != other.store && volume == project_volume(&one.store.app);
-        !are_parts && !one.snapshot.is_copy_of(&other.snapshot, volume)
+        let are_parts = first.store != second.store && volume == project_volume(&first.store.app);
+        !are_parts && !first.snapshot.is_copy_of(&second.snapshot, volume)
     };
 
-    if named.iter().any(|one| named.iter().any(|other| differ(one, other))) {
+    if named.iter().any(|first| named.iter().any(|second| differ(first, second))) {
         let hint = format!("use an id from `raptor volume history {}`", hint_argument(volume));
         return Err(CommandError::user(format!("{volume} has several snapshots called {word}"))
             .with_hint(hint));
@@ -208,7 +243,9 @@ pub(crate) fn check_unique_name(
     Ok(())
 }
 
-pub fn is_named(row: &HistoryRow, word: &str) -> bool {
+/// Returns whether `word` is the name of the snapshot in `row`, or a prefix of its id with at least eight
+/// characters.
+pub(crate) fn is_named(row: &HistoryRow, word: &str) -> bool {
     (!word.is_empty() && row.name == word) || (word.len() >= 8 && row.id.starts_with(word))
 }
 

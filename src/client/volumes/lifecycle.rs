@@ -18,10 +18,11 @@ use crate::error::CommandError;
 use crate::session::Session;
 use crate::volumes::list::{classify, find, is_unchecked};
 use crate::volumes::{
-    self, VolumePlan, describe, forget_absent, forget_path, leave, remove_volume, uses,
+    self, VolumePlan, describe, forget_absent, forget_path, record_left_data, remove_volume, uses,
     write_forgetting,
 };
 
+/// The result of creating, deleting or forgetting a volume.
 #[derive(Debug, Serialize)]
 pub struct VolumeChanged {
     #[serde(flatten)]
@@ -38,6 +39,7 @@ enum VolumeChange {
     Forgotten(String),
 }
 
+/// Rejects a name that is reserved for raptor's working directories.
 pub(crate) fn check_new_name(name: &str) -> Result<(), CommandError> {
     if is_working_volume(name) {
         return Err(CommandError::usage(format!("a new volume cannot be called {name:?}"))
@@ -48,6 +50,12 @@ pub(crate) fn check_new_name(name: &str) -> Result<(), CommandError> {
     Ok(())
 }
 
+/// Plans to delete the volume `name` with its data, on `node` if several members have one. If the volume no longer
+/// exists, plans to remove its records instead.
+///
+/// # Errors
+///
+/// Fails if the volume is unknown, ambiguous or on an unreachable member.
 pub async fn remove(
     session: &Session,
     connection: Connection,
@@ -57,14 +65,14 @@ pub async fn remove(
     let client = &connection.client;
     let volumes = client.call(&ListVolumes).await?;
     let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
-    let is_meant = |holder: Option<&Name>| node.is_none() || holder == node.as_ref();
+    let is_selected = |owner: Option<&Name>| node.is_none() || owner == node.as_ref();
 
     // The document may remember a volume that was deleted by hand, or whose member has left.
-    if !volumes.iter().any(|volume| volume.name == name && is_meant(volume.node.as_ref())) {
+    if !volumes.iter().any(|volume| volume.name == name && is_selected(volume.node.as_ref())) {
         // A row without a name stands for a member whose volumes are unknown.
-        let is_absent = |holder: Option<&Name>| {
-            is_meant(holder)
-                && !volumes.iter().any(|row| row.name.is_empty() && row.node.as_ref() == holder)
+        let is_absent = |owner: Option<&Name>| {
+            is_selected(owner)
+                && !volumes.iter().any(|row| row.name.is_empty() && row.node.as_ref() == owner)
         };
         let members = client.members().await?;
         let changes = forget_absent(
@@ -110,7 +118,12 @@ pub async fn remove(
     }))
 }
 
-/// Changes only the document: the files of an absolute path are the person's.
+/// Plans to remove the record that a removed app has left the absolute `path` on a machine. The files belong to the
+/// user, and are not deleted.
+///
+/// # Errors
+///
+/// Fails unless exactly one machine, or the given `node`, has such a record.
 pub async fn forget(
     session: &Session,
     connection: Connection,
@@ -125,19 +138,29 @@ pub async fn forget(
             format!("{action} (its files stay, but a rule may remove the machine with them)");
         confirm(session, &question).await?;
         connection.client.write(&WriteRequest { note: action, changes: vec![change] }).await?;
-        let (change, driver) = (VolumeChange::Forgotten(path), VolumeDriver::Folder);
-        Ok(VolumeChanged { change, driver, node: Some(node) })
+Ok(VolumeChanged { change: VolumeChange::Forgotten(path), driver: VolumeDriver::Folder, node: Some(node) })
     }))
 }
 
-/// The members whose copy stays in use when another gets one. Where apps use several copies, as those of a
-/// project folder, each has data of its own, and only lost ones are replaced. A single copy moves.
+/// Returns the members whose instance of the volume `name` stays in use when the volume is created on another
+/// member.
+///
+/// If apps use several instances, as with a project directory, each has its own data and only lost ones are
+/// replaced. A single instance moves, so the result is empty.
 pub fn staying(volumes: &[VolumeReport], name: &str) -> Vec<Name> {
     let used = volumes.iter().filter(|volume| volume.name == name && !volume.apps.is_empty());
-    let has_several = used.clone().count() > 1;
-    used.filter(|it| has_several && it.error.is_none()).filter_map(|it| it.node.clone()).collect()
+if used.clone().count() <= 1 {
+return Vec::new();
+}
+used.filter(|volume| volume.error.is_none()).filter_map(|volume| volume.node.clone()).collect()
 }
 
+/// Plans to create an empty volume, and to make the apps that use its name switch to it. Without `node`, the volume
+/// is created where it is missing, or else on the connected member.
+///
+/// # Errors
+///
+/// Fails if the name is reserved, if the member is unknown, or if the volume is in use on another reachable member.
 pub async fn create(
     session: &Session,
     connection: Connection,
@@ -153,6 +176,7 @@ pub async fn create(
         None => uses.first().map_or(VolumeDriver::Docker, VolumeDriver::of),
     };
     uses.retain(|volume| VolumeDriver::of(volume) == driver);
+
     let mut copies =
         if uses.is_empty() { Vec::new() } else { connection.client.call(&ListVolumes).await? };
     copies.retain(|copy| copy.name == name && copy.driver == driver);
@@ -161,7 +185,8 @@ pub async fn create(
     let is_here = |copy: &VolumeReport| copy.node.as_ref() == Some(&node);
     let staying = staying(&copies, &name);
     copies
-        .retain(|copy| is_here(copy) || copy.node.as_ref().is_none_or(|it| !staying.contains(it)));
+        .retain(|copy| is_here(copy) || copy.node.as_ref().is_none_or(|owner| !staying.contains(owner)));
+
     let is_pinned = uses.iter().any(|volume| !volume.placed_by.is_empty());
     let mut question =
         match copies.iter().find(|copy| is_pinned && !copy.apps.is_empty() && !is_here(copy)) {
@@ -213,7 +238,7 @@ pub async fn create(
         }
         let request = VolumeRequest { name: name.clone(), driver, node: Some(node.clone()) };
         connection.client.call(&CreateVolume(request)).await?;
-        record_member(session, &connection, &node, &uses, &staying).await?;
+        record_new_owner(session, &connection, &node, &uses, &staying).await?;
         if !changes.is_empty() {
             let summary = format!("the volume {name} is on {node}");
             connection.client.write(&WriteRequest { note: summary, changes }).await?;
@@ -241,25 +266,27 @@ fn check_single_driver(
     Ok(())
 }
 
-/// Writes that the member `node` has a volume. Its services follow, and the copy that they had stays.
-async fn record_member(
+/// Records `node` as the new owner of a volume with these `uses`. The services follow the volume, and the previous
+/// owner keeps its data.
+async fn record_new_owner(
     session: &Session,
     connection: &Connection,
     node: &Name,
     uses: &[AppVolume],
     staying: &[Name],
 ) -> Result<(), CommandError> {
-    let (members, document) = (
-        connection.client.members().await?,
-        connection.client.sections(&[APPS, MACHINES, VOLUMES]).await?,
-    );
+let members = connection.client.members().await?;
+let document = connection.client.sections(&[APPS, MACHINES, VOLUMES]).await?;
     let Some(new) = members.iter().find(|member| member.name == *node) else { return Ok(()) };
-    let (apps, mut summary, mut changes) = (records(&document), String::new(), Vec::new());
+let apps = records(&document);
     let stays = |volume: &AppVolume| {
         let owner = members.iter().find(|member| Some(member.id) == volume.node);
         owner.is_some_and(|owner| owner.id == new.id || staying.contains(&owner.name))
     };
-    for volume in uses.iter().filter(|it| !stays(it) && !it.placed_by.is_empty()) {
+
+let mut summary = String::new();
+let mut changes = Vec::new();
+for volume in uses.iter().filter(|volume| !stays(volume) && !volume.placed_by.is_empty()) {
         let AppVolume { app, name, .. } = volume;
         let Some(record) = apps.get(app) else { continue };
         changes.extend(
@@ -268,9 +295,12 @@ async fn record_member(
                 .iter()
                 .filter_map(|key| HistoryWriter { app, record }.set_owner(key, new.id)),
         );
-        changes.extend(volume.node.and_then(|old| leave(&document, old, name, app)));
+if let Some(old) = volume.node && let Some(change) = record_left_data(&document, old, name, app) {
+changes.push(change);
+}
         summary = format!("the volume {name} is on {node}");
     }
+
     if !changes.is_empty() {
         let request = WriteRequest { note: summary, changes };
         connection.client.write(&request).await?;

@@ -14,16 +14,24 @@ use serde::Serialize;
 use crate::connect::agent::Connection;
 use crate::error::CommandError;
 
+/// One volume on one member, as `volume ls` shows it.
 #[derive(Debug, Serialize)]
 pub struct VolumeRow {
+    /// The member's report of the volume.
     #[serde(flatten)]
     pub volume: VolumeReport,
-    /// None if it is not copied.
+    /// The state of the volume's replication. `None` if it is not replicated.
     pub copy: Option<CopyStatus>,
+    /// The kind of leftover data in a volume that no app uses. `None` for any other volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unused: Option<UnusedData>,
 }
 
+/// Returns the volumes of all members. A row without a name stands for a member whose volumes are unknown.
+///
+/// # Errors
+///
+/// Fails if the agent is unreachable.
 pub async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CommandError> {
     let (volumes, apps) =
         tokio::try_join!(connection.client.call(&ListVolumes), connection.client.apps())?;
@@ -43,7 +51,7 @@ pub async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CommandErro
 
         let unused = classify(&all_apps, &members, &volume);
         let mut copies =
-            apps.iter().filter(|it| volume.apps.contains(&it.app)).flat_map(|it| &it.volumes);
+            apps.iter().filter(|app| volume.apps.contains(&app.app)).flat_map(|app| &app.volumes);
         let copy =
             copies.find(|copy| copy.volume == volume.name && copy.owner == volume.node).cloned();
         VolumeRow { volume, copy, unused }
@@ -56,6 +64,8 @@ fn member_with(members: &[Member], volume: &VolumeReport) -> Option<NodeId> {
     Some(member.id)
 }
 
+/// Returns what kind of leftover data `volume` has. Returns `None` if an app uses it, or if no app has left it
+/// behind.
 pub(crate) fn classify(
     apps: &AppRecords,
     members: &[Member],
@@ -67,15 +77,15 @@ pub(crate) fn classify(
     unused_data(apps, &volume.name, member_with(members, volume)?)
 }
 
-/// Whether `volume` is on a former owner that has not yet saved its diverging writes as a fork.
+/// Returns whether `volume` is on a former owner that has not yet saved its diverging writes as a fork.
 pub(crate) fn is_unchecked(apps: &AppRecords, members: &[Member], volume: &VolumeReport) -> bool {
-    let holder = member_with(members, volume);
+    let owner = member_with(members, volume);
     let mut unchecked = apps.iter().flat_map(|(app, record)| leftovers(app, record));
     unchecked
-        .any(|leftover| leftover.name == volume.name && Some(leftover.generation.owner) == holder)
+        .any(|leftover| leftover.name == volume.name && Some(leftover.generation.owner) == owner)
 }
 
-/// The names of the volumes whose current data removed apps have left on `node`.
+/// Returns the names of the volumes whose current data removed apps have left on `node`.
 fn kept_volumes(apps: &AppRecords, node: NodeId) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for (app, record) in apps.iter().filter(|(_, record)| record.is_removed()) {
@@ -85,8 +95,8 @@ fn kept_volumes(apps: &AppRecords, node: NodeId) -> BTreeSet<String> {
     names
 }
 
-/// The volume of this name that a living member has.
-pub fn find<'v>(
+/// Finds the volume `name`, on `node` if that is given. Fails unless exactly one reachable member has it.
+pub(crate) fn find<'v>(
     volumes: &'v [VolumeReport],
     name: &str,
     node: Option<&Name>,

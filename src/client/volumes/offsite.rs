@@ -27,50 +27,61 @@ use crate::machines::throwaway;
 use crate::session::Session;
 use crate::volumes::{VolumePlan, find_member, groups_with, until_interrupted};
 
-/// The names and addresses of the backup targets that take volumes. Only the shared configuration counts,
-/// because the members write to them.
+/// Returns the name and URL of each backup target that stores volumes. Only the shared configuration counts,
+/// because the members write to these targets.
 pub(crate) fn volume_targets(document: &Value) -> Vec<(String, String)> {
     let targets = of_document(&document[CONFIG], &["backup"]).backup.targets.into_iter();
-    targets.filter(|(_, it)| it.volumes).map(|(name, it)| (name, it.url)).collect()
+    targets.filter(|(_, target)| target.volumes).map(|(name, target)| (name, target.url)).collect()
 }
 
+/// Returns the replicated volumes of all apps, grouped by app and owner.
 pub(crate) fn groups(document: &Value) -> Vec<VolumeGroup> {
     records(document).iter().flat_map(|(app, record)| volume_groups(app, record)).collect()
 }
 
+/// The result of writing volumes to one backup target.
 #[derive(Debug, Serialize)]
 pub struct VolumeBackup {
+    /// The name of the backup target.
     pub target: String,
+    /// The volumes that the target has now, and the errors.
     #[serde(flatten)]
     pub result: VolumesBackedUp,
 }
 
 impl VolumeBackup {
+    /// Returns whether any volume is missing from the backup or out of date.
     pub fn has_failed(&self) -> bool {
         !self.result.errors.is_empty()
     }
 }
 
-/// Takes a snapshot of each group, and then brings the targets up to date. `required` is the volume that
-/// the operator has named.
+/// Takes a snapshot of each group, and then brings the `targets` up to date. `required` is the volume that the user
+/// has named, if any.
 pub(crate) async fn back_up(
     client: &ApiClient,
     groups: &[VolumeGroup],
     required: Option<&str>,
     targets: Vec<String>,
 ) -> Vec<VolumeBackup> {
-    let (mut unsaved, mut backups) = (Vec::new(), Vec::new());
-    for group in groups.iter().filter(|_| !targets.is_empty()) {
+if targets.is_empty() {
+return Vec::new();
+}
+
+let mut unsaved = Vec::new();
+for group in groups {
         let request = TakeSnapshot {
             required: required.map(str::to_owned),
             ..TakeSnapshot::new(group.owner, &group.app, SnapshotKind::Scheduled, "")
         };
         match take(client, &request).await {
             Ok(receipt) => unsaved.extend(omissions(group, &receipt)),
-            Err(why) => unsaved.push(format!("{} has got no new snapshot: {why}", group.app)),
+            Err(error) => unsaved.push(format!("{} has got no new snapshot: {error}", group.app)),
         }
     }
-    for target in targets {
+
+let mut backups = Vec::new();
+for target in targets {
         let request = BackUpVolumes { target: target.clone() };
         let sent =
             announced(&format!("{target} to store the volumes"), client.call(&request)).await;
@@ -82,7 +93,7 @@ pub(crate) async fn back_up(
             let names = groups.iter().flat_map(|group| &group.volumes).map(|volume| &volume.name);
             let missing = names.filter(|name| !result.volumes.contains_key(*name));
             result.errors = missing
-                .map(|it| format!("{it} has no snapshot; `raptor status` says why"))
+                .map(|name| format!("{name} has no snapshot; `raptor status` says why"))
                 .collect();
         }
         result.errors.extend_from_slice(&unsaved);
@@ -91,6 +102,11 @@ pub(crate) async fn back_up(
     backups
 }
 
+/// Plans to snapshot `volume` and write it to the backup target `target`, or to all targets that store volumes.
+///
+/// # Errors
+///
+/// Fails if no such target is configured, or if the volume is not replicated.
 pub async fn back_up_volume(
     session: &Session,
     connection: Connection,
@@ -98,7 +114,7 @@ pub async fn back_up_volume(
     target: Option<String>,
 ) -> Result<PlannedChange<'_, VolumePlan, Vec<VolumeBackup>>, CommandError> {
     let document = connection.client.document().await?;
-    let mut targets: Vec<String> = volume_targets(&document).into_iter().map(|it| it.0).collect();
+    let mut targets: Vec<String> = volume_targets(&document).into_iter().map(|(name, _)| name).collect();
     targets.retain(|name| target.as_ref().is_none_or(|wanted| wanted == name));
     if targets.is_empty() {
         let which = target.map(|name| format!(" with the name {name:?}")).unwrap_or_default();
@@ -110,32 +126,39 @@ pub async fn back_up_volume(
     Ok(PlannedChange::new(
         VolumePlan { plan: "back up volume", volume: volume.clone() },
         async move {
-            let (client, cluster) = (&connection.client, connection.status.cluster_id);
+let client = &connection.client;
+let cluster = connection.status.cluster_id;
             throwaway::keep_key(session, client, &document, cluster).await?;
             Ok(back_up(client, &groups, Some(&volume), targets).await)
         },
     ))
 }
 
+/// The result of recovering all lost volumes from a backup target.
 #[derive(Debug, Default, Serialize)]
 pub struct Recoveries {
+    /// The recoveries that succeeded.
     pub recovered: Vec<Recovery>,
+    /// A message for each volume, project directory or image that was not recovered.
     pub errors: Vec<String>,
 }
 
-/// A volume of each group whose owner is no member.
+/// Returns the name of one volume from each group whose owner has left the cluster. Recovering it recovers its
+/// group.
 async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
-    let members: BTreeSet<NodeId> = client.members().await?.iter().map(|it| it.id).collect();
-    let lost =
-        groups(&client.app_sections().await?).into_iter().filter(|it| !members.contains(&it.owner));
-    // The project folder may have other parts on other members.
-    let first = |it: VolumeGroup| {
-        it.volumes.into_iter().map(|it| it.name).min_by_key(|it| it.ends_with(".project"))
-    };
-    Ok(lost.filter_map(first).collect())
+let members: BTreeSet<NodeId> = client.members().await?.iter().map(|member| member.id).collect();
+let mut lost = groups(&client.app_sections().await?);
+lost.retain(|group| !members.contains(&group.owner));
+
+// Avoid naming the project directory, because it may have other parts on other members.
+let representative = |group: VolumeGroup| {
+group.volumes.into_iter().map(|volume| volume.name).min_by_key(|name| name.ends_with(".project"))
+};
+Ok(lost.into_iter().filter_map(representative).collect())
 }
 
-/// Brings back the project folders, local images and volumes that no member has.
+/// Recovers from the backup target `from` the project directories, local images and volumes that no member has. The
+/// volumes go to the member `target`, if one is given.
 pub(crate) async fn recover_all(
     (session, client): (&Session, &ApiClient),
     (from, target): (String, Option<NodeId>),
@@ -146,7 +169,8 @@ pub(crate) async fn recover_all(
         until_interrupted("project folders and images", client.call(&request), interrupt).await?;
     let mut all = Recoveries { recovered: Vec::new(), errors };
     for volume in lost_volumes(client).await? {
-        let (what, from) = (format!("{volume} to be unpacked"), Some(from.clone()));
+let what = format!("{volume} to be unpacked");
+let from = Some(from.clone());
         let operator = Some(journal::operator());
         let request =
             RecoverVolume { volume: volume.clone(), target, is_dry_run: false, from, operator };
@@ -162,6 +186,12 @@ pub(crate) async fn recover_all(
     Ok(all)
 }
 
+/// Plans to recover everything that no member has from the backup target `from`. The volumes go to `node`, if it is
+/// given.
+///
+/// # Errors
+///
+/// Fails if `node` is not a member, or if the agent is unreachable.
 pub async fn recover_lost(
     session: &Session,
     connection: Connection,
@@ -169,9 +199,9 @@ pub async fn recover_lost(
     node: Option<Name>,
     interrupt: Interrupt,
 ) -> Result<PlannedChange<'_, VolumePlan, Recoveries>, CommandError> {
-    let (members, lost) =
-        (connection.client.members().await?, lost_volumes(&connection.client).await?);
-    let target = node.map(|name| find_member(&members, &name).map(|it| it.id)).transpose()?;
+let members = connection.client.members().await?;
+let lost = lost_volumes(&connection.client).await?;
+    let target = node.map(|name| find_member(&members, &name).map(|member| member.id)).transpose()?;
     let what =
         [lost.as_slice(), &["missing project folders and images".to_owned()]].concat().join(", ");
     let volume = format!("{what} from {from}");

@@ -12,7 +12,7 @@ use crate::error::CommandError;
 use crate::volumes::history::{HistoryRow, choose};
 use crate::volumes::restore_options::RestoreOptions;
 
-/// A project directory whose paths have recorded owners.
+/// The project directory of an app, whose writable paths may each have a different owner.
 pub struct Project<'a> {
     name: String,
     record: &'a AppRecord,
@@ -20,16 +20,17 @@ pub struct Project<'a> {
     used_paths: BTreeSet<String>,
 }
 
-/// The paths that a restore leaves as they are.
+/// The paths of a project directory that a restore does not replace.
 #[derive(Default)]
 pub struct OtherPaths {
     pub warnings: Vec<String>,
-    /// The commands that restore them from other snapshots of the requested name or time.
+    /// The commands that restore these paths from other snapshots with the requested name or time.
     pub commands: BTreeSet<String>,
 }
 
 impl<'a> Project<'a> {
-    /// Returns `None` if the volume `name` is restored as a whole. `apps` includes the removed apps.
+    /// Looks up the project directory that the volume `name` stands for. Returns `None` if the volume is restored
+    /// as a whole instead. `apps` must include the removed apps.
     pub fn find(apps: &'a AppRecords, name: &str) -> Option<Self> {
         let (app, record) = apps.iter().find(|(app, _)| project_volume(app) == name)?;
         histories_of(app, record, name).next()?;

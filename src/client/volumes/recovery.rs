@@ -22,7 +22,8 @@ use crate::session::Session;
 use crate::volumes::history::NAMES_MAX;
 use crate::volumes::{find_member, name_with_paths, until_interrupted};
 
-/// What a recovery does, as sentences.
+/// Describes what a recovery does, one sentence per line. `previous` is the name of the former owner, if it is
+/// still a member.
 pub fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
     let RecoveryPlan { app, owner_name, .. } = plan;
     let services: Vec<String> = plan.services.iter().map(|name| format!("{app}/{name}")).collect();
@@ -30,11 +31,12 @@ pub fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
     let mut lines = vec![format!("{} {verb} on {owner_name}", services.join(", "))];
     if plan.is_resumption {
         lines.push(format!("{owner_name} keeps its data, and gives up its lease"));
-        lines.extend(previous.map(|_| {
-            "Standby and witness may fail over until they hear of this. Then both sides write until they meet, and the standby's writes become a fork".to_owned()
-        }));
+if previous.is_some() {
+lines.push("Standby and witness may fail over until they hear of this. Then both sides write until they meet, and the standby's writes become a fork".to_owned());
+}
         return lines;
     }
+
     for volume in &plan.volumes {
         lines.push(match &volume.copy {
             Some((.., snapshot)) => {
@@ -65,12 +67,12 @@ pub fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
         });
     }
     lines.extend(
-        plan.stranded.iter().map(|it| format!("{it} has no copy, so what uses it stays down")),
+        plan.stranded.iter().map(|name| format!("{name} has no copy, so what uses it stays down")),
     );
     if !plan.fits_placement {
         lines.push(format!("The file places services elsewhere than on {owner_name}"));
     }
-    if let Some(previous) = previous.filter(|_| plan.owner != plan.previous_owner) {
+if plan.owner != plan.previous_owner && let Some(previous) = previous {
         lines.push(format!(
             "If {previous} still runs, both write until they meet; then its newer writes are kept as a fork"
         ));
@@ -78,13 +80,14 @@ pub fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
     lines
 }
 
-/// Reasons to bring a member back instead.
+/// Returns warnings that may make the user prefer bringing a member back to this recovery.
 fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<String> {
-    let silent =
-        members.iter().filter(|it| it.id != plan.previous_owner && it.status == Status::Failed);
-    let silent = abridged_list(silent.map(|member| &member.name), NAMES_MAX);
-    let missing = images.iter().filter(|it| it.nodes.is_empty() && it.apps.contains(&plan.app));
-    let missing = abridged_list(missing.filter_map(|it| it.image.split('@').next()), NAMES_MAX);
+    let unreachable =
+        members.iter().filter(|member| member.id != plan.previous_owner && member.status == Status::Failed);
+    let unreachable = abridged_list(unreachable.map(|member| &member.name), NAMES_MAX);
+    let missing = images.iter().filter(|image| image.nodes.is_empty() && image.apps.contains(&plan.app));
+    let missing = abridged_list(missing.filter_map(|image| image.image.split('@').next()), NAMES_MAX);
+
     let mut lines = Vec::new();
     if !plan.fits_placement {
         lines.push(format!(
@@ -92,8 +95,8 @@ fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<
             plan.app, plan.owner_name
         ));
     }
-    if !silent.is_empty() && !plan.is_resumption {
-        lines.push(format!("members that do not answer may have a newer copy: {silent}"));
+    if !unreachable.is_empty() && !plan.is_resumption {
+        lines.push(format!("members that do not answer may have a newer copy: {unreachable}"));
     }
     if !missing.is_empty() {
         lines.push(format!(
@@ -104,10 +107,12 @@ fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<
     lines
 }
 
+/// A planned or finished recovery of a volume, with its description.
 #[derive(Debug, Serialize)]
 pub struct RecoveryReport {
     #[serde(flatten)]
     recovery: Recovery,
+    /// The description for the user, one sentence per line.
     #[serde(skip)]
     pub lines: Vec<String>,
 }
@@ -116,7 +121,7 @@ pub struct RecoveryReport {
 pub struct PlannedRecovery {
     request: RecoverVolume,
     planned: Recovery,
-    /// The plan, as `--dry-run` and the web page show it.
+    /// The plan, as `--dry-run` and the web UI show it.
     pub lines: Vec<String>,
 }
 
@@ -165,7 +170,9 @@ impl PlannedRecovery {
 
         // A recovery must work even if the images or the apps cannot be listed.
         let mut images = client.call(&ListImages).await.unwrap_or_default();
-        images.retain(|_| request.from.is_none());
+if request.from.is_some() {
+images.clear();
+}
         session.warn_all(&caveats(&planned.plan, &members, &images));
         if connection.status.may_be_cut_off() {
             session.note(&format!(
@@ -193,7 +200,7 @@ impl PlannedRecovery {
         Ok(Self { request, planned, lines })
     }
 
-    /// Returns what [`Self::perform`] asks first.
+    /// Returns the confirmation prompt that [`Self::perform`] shows first.
     pub fn question(&self) -> String {
         format!("{}. Go on", self.lines.join(". "))
     }
@@ -225,10 +232,11 @@ impl PlannedRecovery {
         let Recovery { plan, restored } = &recovery;
         session.warn_all(&restored.warnings);
 
-        let awaited = plan.services.iter().filter(|_| plan.stranded.is_empty());
-        let services: Vec<_> = awaited.map(|name| (plan.app.clone(), name.clone())).collect();
-        let awaited = (services.as_slice(), &plan.owner_name);
-        session.warn_all(&unready_services(client, awaited, interrupt).await?);
+let mut services = Vec::new();
+if plan.stranded.is_empty() {
+services.extend(plan.services.iter().map(|name| (plan.app.clone(), name.clone())));
+}
+session.warn_all(&unready_services(client, &services, &plan.owner_name, interrupt).await?);
 
         let lines = describe_result(&recovery);
         Ok(RecoveryReport { recovery, lines })
@@ -259,7 +267,8 @@ mod tests {
 
     #[test]
     fn recovery_names_an_image_of_its_app_that_no_member_has() {
-        let (node, name): (_, Name) = (key(1).node_id(), "b".parse().unwrap());
+let node = key(1).node_id();
+let name: Name = "b".parse().unwrap();
         let plan = RecoveryPlan {
             app: "shop".to_owned(),
             previous_owner: node,

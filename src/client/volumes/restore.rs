@@ -33,6 +33,12 @@ use crate::volumes::restore_options::RestoreOptions;
 use crate::volumes::{VolumePlan, find_member, name_with_paths, until_interrupted, uses};
 
 impl RestoreOptions {
+    /// Plans the restore: chooses the snapshot, and the member that unpacks it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no single snapshot matches, if the new name is reserved or belongs to an app, or if the volume's
+    /// owner is unreachable.
     pub async fn plan(
         self,
         session: &Session,
@@ -114,12 +120,14 @@ impl RestoreOptions {
         chosen.ok_or_else(|| no_snapshot(&self.volume, &self.at, self.from.as_ref()))
     }
 
-    /// Returns `None` if the volume `name` is restored as a whole.
+    /// Returns the project directory whose paths are restored one by one, or `None` if the volume `name` is
+    /// restored as a whole.
     fn project<'a>(&self, apps: &'a AppRecords, name: &str) -> Option<Project<'a>> {
         if self.new_name.is_some() { None } else { Project::find(apps, name) }
     }
 
-    /// Leaves out the snapshots of a project directory that have no path of the member that `--node` names.
+    /// Returns the `rows` that can be restored. For a project directory, skips the snapshots that have no path of
+    /// the member that `--node` names.
     fn candidates(
         &self,
         apps: &AppRecords,
@@ -187,7 +195,7 @@ impl RestoreOptions {
         )))
     }
 
-    /// Returns how apps use `volumes` on `target`.
+    /// Returns the uses that apps make of `volumes` on the member `target`.
     ///
     /// # Errors
     ///
@@ -248,7 +256,7 @@ impl RestoreOptions {
         }
     }
 
-    /// The apps that have a different volume of this name than the volume to restore.
+    /// Returns the apps that have a different volume under the same name as the volume to restore.
     ///
     /// # Errors
     ///
@@ -284,8 +292,8 @@ impl RestoreOptions {
         Ok(unrelated.cloned().collect())
     }
 
-    /// Whether `source` is restored as a Docker volume. The snapshot may be of a deleted volume with the
-    /// other driver, which the app would not see.
+    /// Returns whether `source` is restored as a Docker volume instead of a directory. The snapshot may be of a
+    /// deleted volume with the other driver, and the app would not see data that is restored with that driver.
     fn is_for_container(&self, apps: &AppRecords, snapshot: &Snapshot, source: &str) -> bool {
         if let Some(driver) = self.driver {
             return driver == VolumeDriver::Docker;
@@ -318,7 +326,7 @@ impl RestoreOptions {
     }
 }
 
-/// Returns each service of `users` once, as the names of the app and the service.
+/// Returns the distinct services in `users`, as pairs of app and service name.
 fn services_of(users: &[AppVolume]) -> Vec<(String, String)> {
     let mut services = BTreeSet::new();
     for user in users {
@@ -336,7 +344,7 @@ fn describe(volumes: &[VolumeRestore], node: &Name, snapshot: &Snapshot, now: Ti
     format!("{names} on {node} from {part} snapshot {}, saved at {time}", snapshot.label())
 }
 
-/// One sentence for each of the `wanted` volumes that `snapshot` lacks in whole or in part.
+/// Returns a warning for each of the `wanted` volumes that `snapshot` lacks in whole or in part.
 fn missing_data(snapshot: &Snapshot, wanted: &BTreeSet<String>) -> Vec<String> {
     let mut lines = Vec::new();
     for name in wanted {
@@ -351,13 +359,14 @@ fn missing_data(snapshot: &Snapshot, wanted: &BTreeSet<String>) -> Vec<String> {
     lines
 }
 
-/// A [`RestoreOptions`] whose snapshot and member are chosen.
+/// A restore whose snapshot and target member have been chosen.
 struct PlannedRestore {
     request: RestoreSnapshots,
     node: Name,
     snapshot: Snapshot,
-    /// The services that restart, each with its app.
+    /// The services that will restart, as pairs of app and service name.
     services: Vec<(String, String)>,
+    /// The description of the restore for its plan, its prompt and its journal event.
     what: String,
     /// See [`SnapshotRestored::remaining`].
     remaining: BTreeSet<String>,
@@ -392,7 +401,7 @@ impl PlannedRestore {
         let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
         journal::record(session, &connection.client, vec![event]).await;
         session
-            .warn_all(&unready_services(&connection.client, (&services, &node), interrupt).await?);
+            .warn_all(&unready_services(&connection.client, &services, &node, interrupt).await?);
 
         let at = snapshot.at;
         let snapshot = snapshot.label().to_owned();
@@ -401,15 +410,21 @@ impl PlannedRestore {
     }
 }
 
+/// The result of restoring a snapshot.
 #[derive(Debug, Serialize)]
 pub struct SnapshotRestored {
+    /// The name of the restored volume.
     pub restored: String,
-    /// With `--all`.
+    /// The other volumes that were restored with it because of `--all`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<String>,
+    /// The member that has the restored data.
     pub node: Name,
+    /// The label of the restored snapshot.
     pub snapshot: String,
+    /// When the snapshot was taken.
     pub at: Timestamp,
+    /// The name under which the replaced data was saved. `None` if nothing had to be saved.
     pub saved_as: Option<DataName>,
     /// The commands that restore the paths of a project directory which are in other snapshots.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]

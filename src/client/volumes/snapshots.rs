@@ -18,20 +18,29 @@ use crate::error::CommandError;
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 use crate::volumes::history::{
-    History, HistoryRow, LATEST, OWN_NAMES, check_unique_name, history, is_named, no_snapshot,
+    History, HistoryRow, LATEST, RESERVED_PREFIXES, check_unique_name, history, is_named, no_snapshot,
     parse_time, read_history,
 };
 use crate::volumes::{VolumePlan, groups_with};
 
 const NAME_LENGTH_MAX: usize = 64;
 
+/// The result of taking a manual snapshot.
 #[derive(Debug, Serialize)]
 pub struct SnapshotTaken {
+    /// The name of the volume.
     pub volume: String,
+    /// The name of the new snapshot.
     pub snapshot: String,
+    /// The members that store the snapshot.
     pub holders: Vec<Name>,
 }
 
+/// Plans to take a snapshot of `volume`. Without a `name`, the snapshot is called `manual-` plus the current time.
+///
+/// # Errors
+///
+/// Fails if the name is invalid, reserved or already used, or if the volume is not replicated.
 pub async fn take(
     session: &Session,
     connection: Connection,
@@ -40,25 +49,29 @@ pub async fn take(
 ) -> Result<PlannedChange<'_, VolumePlan, SnapshotTaken>, CommandError> {
     let name = name.unwrap_or_else(|| format!("manual-{}", wall_clock().compact()));
     let is_reserved = name == LATEST
-        || OWN_NAMES.iter().any(|own| name.starts_with(own))
+        || RESERVED_PREFIXES.iter().any(|own| name.starts_with(own))
         || parse_time(&name, wall_clock()).is_some();
     if is_reserved || !(1..=NAME_LENGTH_MAX).contains(&name.len()) || !is_plain_name(&name) {
         return Err(CommandError::usage(format!("a snapshot cannot be called {name:?}")).with_hint(format!(
             "use up to {NAME_LENGTH_MAX} letters, digits, '_', '.' and '-'; `--at` has its own meaning for \
              times, `latest`, and names that begin with {}",
-            OWN_NAMES.join(", ")
+            RESERVED_PREFIXES.join(", ")
         )));
     }
+
     if history(session, &connection, &volume, None).await?.iter().any(|row| row.name == name) {
         return Err(CommandError::user(format!("{volume} has a snapshot {name} already"))
             .with_hint(format!("`raptor volume forget {volume} {name}` deletes it")));
     }
+
     let groups = groups_with(&connection.client.app_sections().await?, &volume)?;
     Ok(PlannedChange::new(
         VolumePlan { plan: "take a snapshot of", volume: volume.clone() },
         async move {
-            let (members, mut holders) = (connection.client.members().await?, Vec::new());
-            let computers = connection.client.call(&GetComputers).await?;
+let members = connection.client.members().await?;
+let hosts = connection.client.call(&GetComputers).await?;
+
+let mut holders = Vec::new();
             for group in groups {
                 let request = TakeSnapshot {
                     required: Some(volume.clone()),
@@ -68,13 +81,13 @@ pub async fn take(
                 session.warn_all(&omissions(&group, &receipt));
 
                 let kept = receipt.holders;
-                if kept.iter().all(|holder| computers.is_shared(*holder, group.owner)) {
+                if kept.iter().all(|holder| hosts.is_shared(*holder, group.owner)) {
                     session.note(
                         "warning: no other computer has the snapshot; `raptor status` says why",
                     );
                 }
                 holders.extend(
-                    members.iter().filter(|it| kept.contains(&it.id)).map(|it| it.name.clone()),
+                    members.iter().filter(|member| kept.contains(&member.id)).map(|member| member.name.clone()),
                 );
             }
             Ok(SnapshotTaken { volume, snapshot: name, holders })
@@ -82,15 +95,23 @@ pub async fn take(
     ))
 }
 
+/// The result of deleting a snapshot.
 #[derive(Debug, Serialize)]
 pub struct Forgotten {
+    /// The name or id of the deleted snapshot, as the user gave it.
     pub forgotten: String,
+    /// The names of all volumes that the snapshot contained.
     pub volumes: Vec<String>,
-    /// The members that may still have the snapshot.
+    /// The unreachable members that may still have the snapshot.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<Name>,
 }
 
+/// Plans to delete the snapshot of `volume` with the name or id `name` from all reachable members.
+///
+/// # Errors
+///
+/// Fails if there is no such snapshot, or if different snapshots have that name.
 pub async fn forget(
     session: &Session,
     connection: Connection,
@@ -102,7 +123,7 @@ pub async fn forget(
     rows.retain(|row| is_named(row, &name));
     check_unique_name(&rows, &volume, &name)?;
 
-    // An id stands for one snapshot on one member. A name may also be on any other holder.
+    // An id stands for one snapshot on one member. A name may also exist on any other member that stores copies.
     let apps = records_with_removed(&connection.client.app_sections().await?);
     let mut holders = BTreeSet::<NodeId>::new();
     for row in rows.iter().filter(|row| row.name == name) {
@@ -136,23 +157,36 @@ pub async fn forget(
     ))
 }
 
+/// The result of checking the repositories that have snapshots of a volume.
 #[derive(Debug, Serialize)]
 pub struct Checked {
+    /// The name of the volume.
     pub volume: String,
+    /// The result for each repository.
     pub stores: Vec<CheckedStore>,
+    /// Whether the repositories were only located, so that the user can open them with restic.
     #[serde(skip)]
     pub is_for_restic: bool,
 }
 
+/// The result of checking one snapshot repository.
 #[derive(Debug, Serialize)]
 pub struct CheckedStore {
+    /// The member that stores the repository.
     pub holder: String,
-    /// The member that took its snapshots.
+    /// The member that took the snapshots in the repository.
     pub owner: String,
+    /// What the member found in the repository.
     #[serde(flatten)]
     pub check: StoreCheck,
 }
 
+/// Plans to verify every repository that has snapshots of `volume`. With `only_locates`, the members only report
+/// where their repositories are.
+///
+/// # Errors
+///
+/// Fails if the volume is unknown or has no snapshots.
 pub async fn check(
     session: &Session,
     connection: Connection,
@@ -175,10 +209,8 @@ pub async fn check(
                     None => format!("the former member {}", store.owner.short()),
                 };
                 let holder = holder.unwrap_or_default();
-                let (what, request) = (
-                    format!("{holder} to read its store"),
-                    CheckStore { node, store, only_locates },
-                );
+let what = format!("{holder} to read its store");
+let request = CheckStore { node, store, only_locates };
                 stores.push(CheckedStore {
                     check: announced(&what, connection.client.call(&request)).await?,
                     holder,

@@ -1,3 +1,5 @@
+//! Tests of how project files become manifests and uploads.
+
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
@@ -13,22 +15,22 @@ use super::*;
 use crate::apps::deploy::Project;
 use crate::apps::project_upload::read_files;
 
-/// A project folder, and what the cluster has got from it.
-struct Computer {
+/// A project directory, and the files that earlier deploys have sent from it to the cluster.
+struct TestProject {
     folder: TempDir,
-    earlier: Earlier,
+    earlier: DeployedFiles,
 }
 
-impl Computer {
+impl TestProject {
     fn new(files: &[&str]) -> Self {
-        let computer = Self {
+        let project = Self {
             folder: tempfile::tempdir().unwrap(),
-            earlier: Earlier::of(&AppRecord::default(), AppKey::new(b"a", "shop")),
+            earlier: DeployedFiles::of(&AppRecord::default(), AppKey::new(b"a", "shop")),
         };
         for name in files {
-            computer.write(name, name);
+            project.write(name, name);
         }
-        computer
+        project
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -40,8 +42,8 @@ impl Computer {
         fs::write(self.path(name), text).unwrap();
     }
 
-    /// The services `a` and `b` both have `mounts`.
-    fn try_deploy(&mut self, mounts: &str, only: &[String]) -> Result<ProjectFolder, CommandError> {
+    /// Simulates a deploy of an app whose services `a` and `b` both have `mounts`.
+    fn try_deploy(&mut self, mounts: &str, only: &[String]) -> Result<MountedFiles, CommandError> {
         let service = format!("{{image: x, volumes: [{mounts}]}}");
         self.write(
             "compose.yaml",
@@ -51,7 +53,7 @@ impl Computer {
         let reading = raptor_compose::read(&Request { folder, ..Request::default() }, &Project);
         let old = self.earlier.specs.last();
         let mut spec = raptor_api::deploy::choose_services(old, &reading.app, only).unwrap();
-        let files = ProjectFolder::read(self.folder.path(), &mut spec, only, &self.earlier)?;
+        let files = MountedFiles::read(self.folder.path(), &mut spec, only, &self.earlier)?;
         if let Some((digest, bytes)) = &files.upload.manifest {
             let manifest = self.earlier.key.open_manifest(bytes).unwrap();
             self.earlier.stored.extend(manifest.packs.keys().chain([digest]).cloned());
@@ -61,7 +63,7 @@ impl Computer {
         Ok(files)
     }
 
-    fn deploy(&mut self, mounts: &str) -> ProjectFolder {
+    fn deploy(&mut self, mounts: &str) -> MountedFiles {
         self.try_deploy(mounts, &[]).unwrap()
     }
 
@@ -78,18 +80,18 @@ impl Computer {
     }
 }
 
-fn sent(files: &ProjectFolder) -> usize {
+fn sent(files: &MountedFiles) -> usize {
     files.upload.packs.iter().map(|pack| pack.files.len()).sum()
 }
 
 #[test]
 fn manifest_has_what_is_mounted_and_nothing_else() {
-    let mut computer = Computer::new(&["data/a", "private"]);
-    fs::create_dir(computer.path("data/empty")).unwrap();
-    symlink("../private", computer.path("data/link")).unwrap();
-    let _socket = UnixListener::bind(computer.path("data/s")).unwrap();
-    let files = computer.deploy("'./data:/d'");
-    let written = &computer.manifest().written;
+    let mut project = TestProject::new(&["data/a", "private"]);
+    fs::create_dir(project.path("data/empty")).unwrap();
+    symlink("../private", project.path("data/link")).unwrap();
+    let _socket = UnixListener::bind(project.path("data/s")).unwrap();
+    let files = project.deploy("'./data:/d'");
+    let written = &project.manifest().written;
     let paths: Vec<&str> = written.keys().map(String::as_str).collect();
     assert_eq!(paths, ["files/data", "files/data/a", "files/data/empty", "files/data/link"]);
     assert_eq!(written["files/data/link"].content, Content::Link("../private".to_owned()));
@@ -99,79 +101,80 @@ fn manifest_has_what_is_mounted_and_nothing_else() {
 
 #[test]
 fn only_changed_files_are_sent_and_a_touch_is_no_change() {
-    let mut computer = Computer::new(&["site/a", "site/a-longer-name"]);
+    let mut project = TestProject::new(&["site/a", "site/a-longer-name"]);
     let mounts = "'./site:/s:ro'";
-    assert_eq!(sent(&computer.deploy(mounts)), 2);
-    let first = computer.spec().revision();
-    File::open(computer.path("site/a")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
-    assert!(computer.deploy(mounts).upload.is_empty());
-    assert_eq!(computer.spec().revision(), first);
-    computer.write("site/a", "2");
-    let files = computer.deploy(mounts);
+    assert_eq!(sent(&project.deploy(mounts)), 2);
+    let first = project.spec().revision();
+    File::open(project.path("site/a")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    assert!(project.deploy(mounts).upload.is_empty());
+    assert_eq!(project.spec().revision(), first);
+    project.write("site/a", "2");
+    let files = project.deploy(mounts);
     assert_eq!((sent(&files), files.changes.is_empty()), (1, true));
 
     // The cluster has lost its files.
-    (computer.earlier.stored, computer.earlier.manifests) = (BTreeSet::new(), BTreeMap::new());
-    assert_eq!(sent(&computer.deploy(mounts)), 2);
+project.earlier.stored.clear();
+project.earlier.manifests.clear();
+    assert_eq!(sent(&project.deploy(mounts)), 2);
 }
 
 #[test]
 fn deleted_file_is_data_removal_and_a_missing_path_is_no_change() {
-    let mut computer = Computer::new(&["data/a", "data/b"]);
+    let mut project = TestProject::new(&["data/a", "data/b"]);
     let mounts = "'./data:/d'";
-    computer.deploy(mounts);
-    fs::remove_file(computer.path("data/a")).unwrap();
-    let lines = computer.deploy(mounts).changes.lines();
+    project.deploy(mounts);
+    fs::remove_file(project.path("data/a")).unwrap();
+    let lines = project.deploy(mounts).changes.lines();
     assert_eq!(lines, ["1 file changes in paths that services write", "  - ./data/a"]);
-    let revision = computer.spec().revision();
-    fs::remove_dir_all(computer.path("data")).unwrap();
-    let files = computer.deploy(mounts);
+    let revision = project.spec().revision();
+    fs::remove_dir_all(project.path("data")).unwrap();
+    let files = project.deploy(mounts);
     assert!(files.changes.is_empty() && files.warnings.is_empty());
-    assert_eq!(computer.spec().revision(), revision);
+    assert_eq!(project.spec().revision(), revision);
 
-    computer.earlier.manifests.clear();
-    computer.write("data/c", "");
-    assert!(computer.deploy(mounts).changes.removes_data());
-    assert!(computer.deploy("'./new:/n'").warnings[0].contains("starts empty"));
+    project.earlier.manifests.clear();
+    project.write("data/c", "");
+    assert!(project.deploy(mounts).changes.removes_data());
+    assert!(project.deploy("'./new:/n'").warnings[0].contains("starts empty"));
 }
 
 #[test]
 fn data_is_not_hidden_by_read_only_mounts() {
-    let mut computer = Computer::new(&["data/a"]);
-    computer.earlier.data_paths.push("./data/uploads".to_owned());
-    computer.deploy("'./data:/d:ro'");
-    assert!(computer.mount("a").is_written);
+    let mut project = TestProject::new(&["data/a"]);
+    project.earlier.data_paths.push("./data/uploads".to_owned());
+    project.deploy("'./data:/d:ro'");
+    assert!(project.mount("a").is_written);
 }
 
 #[test]
 fn service_that_is_not_deployed_keeps_its_files() {
-    let mut computer = Computer::new(&["site/a"]);
-    computer.deploy("'./site:/s:ro'");
-    computer.write("site/a", "2");
-    computer.try_deploy("'./site:/s:ro'", &["a".to_owned()]).unwrap();
-    assert_ne!(computer.mount("a").digest, computer.mount("b").digest);
-    assert!(computer.manifest().copies.contains_key(computer.mount("b").digest));
-    assert_eq!(computer.manifest().pieces.len(), 2);
+    let mut project = TestProject::new(&["site/a"]);
+    project.deploy("'./site:/s:ro'");
+    project.write("site/a", "2");
+    project.try_deploy("'./site:/s:ro'", &["a".to_owned()]).unwrap();
+    assert_ne!(project.mount("a").digest, project.mount("b").digest);
+    assert!(project.manifest().copies.contains_key(project.mount("b").digest));
+    assert_eq!(project.manifest().pieces.len(), 2);
 }
 
 #[test]
 fn mounted_link_must_stay_in_the_project_folder() {
-    let mut computer = Computer::new(&["releases/2/www/a"]);
-    symlink("releases/2", computer.path("current")).unwrap();
-    symlink("/etc", computer.path("out")).unwrap();
-    computer.deploy("'./current/www:/w:ro'");
-    assert_eq!(computer.mount("a").path, "./releases/2/www");
+    let mut project = TestProject::new(&["releases/2/www/a"]);
+    symlink("releases/2", project.path("current")).unwrap();
+    symlink("/etc", project.path("out")).unwrap();
+    project.deploy("'./current/www:/w:ro'");
+    assert_eq!(project.mount("a").path, "./releases/2/www");
     for mounts in ["'./out:/o:ro'", "'./out/hosts:/o'", "'./out/none:/o'"] {
-        let error = computer.try_deploy(mounts, &[]).unwrap_err();
+        let error = project.try_deploy(mounts, &[]).unwrap_err();
         assert!(error.message().contains("leads out"), "{mounts}");
     }
 }
 
 #[test]
 fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
-    let computer =
-        Computer::new(&["repo/.git/config", "repo/app/real/Dockerfile", "private/Dockerfile"]);
-    computer.write("private/key", "#");
+    let project =
+        TestProject::new(&["repo/.git/config", "repo/app/real/Dockerfile", "private/Dockerfile"]);
+    project.write("private/key", "#");
     for (target, link) in [
         ("private/key", "repo/app/key"),
         ("private/key", "repo/key"),
@@ -179,11 +182,11 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
         ("private", "repo/app/out"),
         ("repo/app/real", "repo/app/in"),
     ] {
-        symlink(computer.path(target), computer.path(link)).unwrap();
+        symlink(project.path(target), project.path(link)).unwrap();
     }
-    let folder = computer.path("repo/app").display().to_string();
+    let folder = project.path("repo/app").display().to_string();
     let refusals = |(service, rest): (&str, &str), env_files: &[String]| {
-        computer.write(
+        project.write(
             "repo/app/compose.yaml",
             &format!("services: {{a: {{image: x, {service}}}}}\n{rest}"),
         );
@@ -212,7 +215,7 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
         assert_eq!(refusals((service, ""), &[]), "[]");
     }
     for link in ["repo/app/Dockerfile", "repo/app/.env"] {
-        symlink(computer.path("private/key"), computer.path(link)).unwrap();
+        symlink(project.path("private/key"), project.path(link)).unwrap();
     }
     assert!(refusals(("", ""), &[]).contains("leads out"));
     let named = [format!("{folder}/.env")];
@@ -222,34 +225,34 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
 
 #[test]
 fn file_that_cannot_be_copied_as_it_is_stops_the_deploy() {
-    let mut computer = Computer::new(&["data/a"]);
-    let files = computer.deploy("'./data:/d'");
-    computer.write("data/a", "data/b");
+    let mut project = TestProject::new(&["data/a"]);
+    let files = project.deploy("'./data:/d'");
+    project.write("data/a", "data/b");
     let error =
-        read_files(&files.upload.packs[0].files, &computer.earlier.key, |_| Ok(())).unwrap_err();
+        read_files(&files.upload.packs[0].files, &project.earlier.key, |_| Ok(())).unwrap_err();
     assert!(error.message().contains("has changed"));
     // Root can read any file, but none below a file.
-    let error = computer.try_deploy("'./data/a/b:/d'", &[]).unwrap_err();
+    let error = project.try_deploy("'./data/a/b:/d'", &[]).unwrap_err();
     assert!(error.message().contains("cannot read"));
-    fs::write(computer.path("data").join(OsStr::from_bytes(b"\xff")), "").unwrap();
-    assert!(computer.try_deploy("'./data:/d'", &[]).unwrap_err().message().contains("UTF-8"));
+    fs::write(project.path("data").join(OsStr::from_bytes(b"\xff")), "").unwrap();
+    assert!(project.try_deploy("'./data:/d'", &[]).unwrap_err().message().contains("UTF-8"));
 }
 
 #[test]
 fn service_that_is_not_deployed_follows_a_written_file_but_no_folder() {
     for (mounts, follows) in [("'./conf/c:/c'", true), ("'./conf:/c'", false)] {
-        let mut computer = Computer::new(&["conf/c"]);
-        computer.deploy(mounts);
-        computer.write("conf/c", "2");
-        let files = computer.try_deploy(mounts, &["a".to_owned()]).unwrap();
-        assert_eq!(computer.mount("a").digest == computer.mount("b").digest, follows);
-        assert_eq!(files.warnings.iter().any(|it| it.starts_with("b is replaced")), follows);
+        let mut project = TestProject::new(&["conf/c"]);
+        project.deploy(mounts);
+        project.write("conf/c", "2");
+        let files = project.try_deploy(mounts, &["a".to_owned()]).unwrap();
+        assert_eq!(project.mount("a").digest == project.mount("b").digest, follows);
+        assert_eq!(files.warnings.iter().any(|warning| warning.starts_with("b is replaced")), follows);
     }
 }
 
 #[test]
 fn first_deploy_does_not_claim_to_change_what_a_removed_app_may_have_left() {
-    let changes = Computer::new(&["app.db"]).deploy("'./app.db:/db'").changes;
+    let changes = TestProject::new(&["app.db"]).deploy("'./app.db:/db'").changes;
 
     assert_eq!(changes, FileChanges { offered: 1, ..FileChanges::default() });
 }

@@ -27,17 +27,18 @@ use crate::session::Session;
 /// An emulated virtual machine needs several minutes to copy a gigabyte.
 const COPY_TIMEOUT: Duration = Duration::from_secs(1_200);
 
+/// The Docker image for the members that run as containers inside the first machine.
 pub struct GuestImage {
     /// The image that the members run.
     name: String,
-    /// The image that they pull if they lack [`Self::name`].
+    /// The image that the members pull if they lack [`Self::name`].
     base: String,
     /// Whether a copy of the host's own system may serve as the image.
     may_copy_host: bool,
 }
 
 impl GuestImage {
-    /// `host` describes the first machine.
+    /// Determines the image from the configuration. `host` is the request for the first machine.
     pub async fn choose(
         session: &Session,
         ClusterSnapshot { config, modules, .. }: &ClusterSnapshot,
@@ -67,7 +68,8 @@ impl GuestImage {
         Ok(Self { name, base, may_copy_host })
     }
 
-    /// `new_host` is the machine that this command has just created. An older one may have its users' files.
+    /// Makes the image available in the cluster, preferably by copying the system of `new_host`. Only a machine
+    /// that this command has just created is copied, because an older one may contain its users' files.
     pub async fn provide(
         &self,
         session: &Session,
@@ -113,7 +115,7 @@ impl GuestImage {
         Ok(())
     }
 
-    /// Sends the image if this computer has it, and no registry gives it to the member.
+    /// Uploads the image from this host's Docker, unless the member can pull it from a registry.
     async fn send(
         &self,
         session: &Session,

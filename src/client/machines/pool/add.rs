@@ -30,16 +30,20 @@ const GRANTS_ROOT: &str = "warning: the pool's SSH key gives every full member r
 
 /// The hosts to add, and the options of `raptor pool add`.
 pub struct NewHosts {
+    /// The SSH destinations of the hosts.
     pub hosts: Vec<SshDestination>,
+    /// The private key with which this host logs in. `None` uses the user's SSH settings.
     pub identity_file: Option<PathBuf>,
-    /// A file with more hosts.
+    /// An inventory file that lists further hosts.
     pub inventory: Option<PathBuf>,
+    /// The MAC address with which members wake a single host through Wake-on-LAN.
     pub wake: Option<MacAddress>,
     /// The public key of a single host, or a file with it. The host then need not exist yet.
     pub host_key: Option<String>,
 }
 
-/// Also accepts a line of `ssh-keyscan`, which starts with the host's name.
+/// Parses a public host key from `argument`, or from the file that it names. Also accepts a line of `ssh-keyscan`,
+/// which starts with the host's name.
 fn parse_host_key(argument: &str) -> Result<String, CommandError> {
     let text = std::fs::read_to_string(argument).unwrap_or_else(|_| argument.to_owned());
     let without_host = text.lines().filter_map(|line| Some(line.split_once(' ')?.1));
@@ -54,10 +58,10 @@ fn parse_host_key(argument: &str) -> Result<String, CommandError> {
 
 /// A host that is to be added.
 struct Candidate {
-    /// How this computer logs in.
+    /// The SSH login with which this command reaches the host.
     login: SshTarget,
     host: SpareHost,
-    /// Whether the host is added even if this computer cannot log in.
+    /// Whether the host is added even if this command cannot log in.
     may_be_absent: bool,
 }
 
@@ -187,6 +191,7 @@ async fn candidates(
     Ok(candidates)
 }
 
+/// Authorises the pool's public `key` on one host, and adds the host to the configuration.
 async fn add(
     session: &Session,
     pool: &Pool<'_>,
@@ -269,7 +274,8 @@ fn explain(error: &PoolError) -> CommandError {
     CommandError::remote(chain(&failure.cause)).with_hint(hint)
 }
 
-/// This computer reaching a host says nothing about the members, so they log in too.
+/// Has the members log in to the added hosts, and notes any obstacle in `results`. A host that this command reaches
+/// may still be unreachable for the members.
 async fn check_from_members(
     session: &Session,
     pool: &Pool<'_>,

@@ -17,21 +17,31 @@ use crate::session::Session;
 
 pub(crate) const NOT_VISITED: &str = "no member could try to log in";
 
+/// The public SSH key of the pool.
 #[derive(Debug, Serialize)]
 pub struct PublicKey {
+    /// The key as a line of `authorized_keys`.
     pub public_key: String,
 }
 
+/// One spare host, as `pool ls` shows it.
 #[derive(Debug, Serialize)]
 pub struct SpareRow {
+    /// The name under which the pool lists the host.
     pub host: String,
+    /// The SSH destination at which members log in.
     pub destination: SshDestination,
+    /// Whether the host is free, in use or unusable.
     pub state: SpareState,
+    /// The name of the machine that uses the host, if there is one.
     pub machine: Option<Name>,
+    /// The MAC address for Wake-on-LAN, if one is configured.
     pub wake: Option<MacAddress>,
+    /// An explanation of `state`. It may be empty.
     pub detail: String,
 }
 
+/// The result of rotating the pool's SSH key.
 #[derive(Debug, Serialize)]
 pub struct Rotated {
     /// The hosts that do not have the new key yet.
@@ -142,9 +152,9 @@ pub async fn remove<'g>(
                 .await?;
                 "removed from the pool".clone_into(&mut result.step);
                 session.remark(&format!("{name}: {}", result.step));
-                result.details.extend(failure.map(|why| {
-                    format!("it may still accept the pool's key ({why}); {REMOVE_KEY_BY_HAND}")
-                }));
+if let Some(reason) = failure {
+result.details.push(format!("it may still accept the pool's key ({reason}); {REMOVE_KEY_BY_HAND}"));
+}
             }
             results.push(result);
         }
@@ -152,7 +162,7 @@ pub async fn remove<'g>(
     }))
 }
 
-/// The name under which the pool lists `destination`, which may be an alias in this user's `ssh_config`.
+/// Returns the name under which the pool lists `destination`, which may be an alias in this user's `ssh_config`.
 async fn listed_name(
     session: &Session,
     pool: &Pool<'_>,
@@ -171,7 +181,7 @@ async fn listed_name(
     })
 }
 
-/// The login with this user's own SSH settings.
+/// Returns a login to `destination` that uses this user's own SSH settings.
 pub(crate) fn own_login(
     session: &Session,
     destination: SshDestination,

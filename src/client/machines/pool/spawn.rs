@@ -1,4 +1,5 @@
-//! `raptor spawn --compute-type pool`: asks members to take spare hosts over, and waits for them.
+//! Implements `raptor spawn --compute-type pool`: asks members to set up spare hosts, and waits until those have
+//! joined.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,7 +56,8 @@ pub fn check<'k>(
     })
 }
 
-pub async fn run<'g>(
+/// Plans to turn free spare hosts into the machines of `request`.
+pub async fn plan<'g>(
     session: &'g Session,
     known: &ClusterSnapshot,
     request: &SpawnRequest,
@@ -79,7 +81,8 @@ pub async fn run<'g>(
     }))
 }
 
-/// Binds a new request to each of `count` hosts, and returns a member that reaches the host of each request.
+/// Chooses `count` free hosts, and binds a new machine request to each. Returns, for each request, a member that
+/// can reach its host.
 async fn assign_hosts(
     pool: &Pool<'_>,
     count: usize,
@@ -106,6 +109,8 @@ async fn assign_hosts(
         .collect())
 }
 
+/// Writes the machine requests of `plan`, each with a claim for its member in `creators`. Returns the machines'
+/// names.
 async fn write_requests(
     client: &ApiClient,
     plan: &Plan,
@@ -142,7 +147,7 @@ async fn wait_for(
     let deadline = Instant::now() + timeout;
     let mut results = Vec::new();
     for (request_id, name) in requested {
-        let error = failure_of(client, request_id, deadline)
+        let error = wait_for_join(client, request_id, deadline)
             .await
             .map_err(|error| error.with_hint(CONTINUES))?;
         let step = if error.is_some() {
@@ -162,8 +167,8 @@ async fn wait_for(
     Ok(results)
 }
 
-/// Waits until the machine has joined, or returns why it has not.
-async fn failure_of(
+/// Waits until a requested machine has joined. Returns `None` if it has, and otherwise the reason why it failed.
+async fn wait_for_join(
     client: &ApiClient,
     request_id: RequestId,
     deadline: Instant,
