@@ -144,15 +144,18 @@ impl ServiceSelector {
         &self,
         apps: &'a [AppStatus],
     ) -> Result<(&'a AppStatus, Option<&'a ServiceReport>), CommandError> {
-let current = if self.service.is_none() { current::current_app() } else { None };
-let current_status = apps.iter().find(|app| Some(&app.app) == current.as_ref());
+        let current = if self.service.is_none() { current::current_app() } else { None };
+        let current_status = apps.iter().find(|app| Some(&app.app) == current.as_ref());
         if self.first == CURRENT_APP {
             let error = CommandError::usage("name an app: there is no Compose file in this folder");
             let name =
                 current.ok_or_else(|| error.with_hint("`raptor services` lists all apps"))?;
             let error =
                 CommandError::user(format!("{name}, the app of this folder, is not deployed"));
-            return Ok((current_status.ok_or_else(|| error.with_hint("`raptor deploy` starts it"))?, None));
+            return Ok((
+                current_status.ok_or_else(|| error.with_hint("`raptor deploy` starts it"))?,
+                None,
+            ));
         }
 
         if let Some(app) = current_status
@@ -175,13 +178,13 @@ let current_status = apps.iter().find(|app| Some(&app.app) == current.as_ref());
         let mut found = services.filter(|(_, service)| service.service == self.first);
         match (found.next(), found.next()) {
             (Some((app, service)), None) if self.service.is_none() => Ok((app, Some(service))),
-            (Some((first, _)), Some((other, _))) if self.service.is_none() => {
+            (Some((first, _)), Some((second, _))) if self.service.is_none() => {
                 let error =
                     CommandError::user(format!("several apps have a service {:?}", self.first));
                 Err(error.with_hint(format!(
                     "write {}/{name} or {}/{name}",
                     first.app,
-                    other.app,
+                    second.app,
                     name = self.first
                 )))
             }

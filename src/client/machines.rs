@@ -79,23 +79,23 @@ async fn record_start(session: &Session, client: Option<&ApiClient>, command: &s
 /// The past-tense verbs with which the journal describes what a command did to a machine.
 #[derive(Clone, Copy)]
 struct OutcomeVerbs {
-/// The verb for a machine that raptor has created.
-spawned: &'static str,
-/// The verb for a machine that existed before raptor added it.
-adopted: &'static str,
+    /// The verb for a machine that raptor has created.
+    spawned: &'static str,
+    /// The verb for a machine that existed before raptor added it.
+    adopted: &'static str,
 }
 
 /// Records one journal event for each of `outcomes`. Does nothing without a `client`.
 async fn record_outcomes(
-session: &Session,
-client: Option<&ApiClient>,
-verbs: OutcomeVerbs,
-outcomes: &[MachineOutcome],
+    session: &Session,
+    client: Option<&ApiClient>,
+    verbs: OutcomeVerbs,
+    outcomes: &[MachineOutcome],
 ) {
     let Some(client) = client else { return };
     let event = |MachineOutcome { machine, is_adopted, failure, .. }: &MachineOutcome| {
-let verb = if *is_adopted { verbs.adopted } else { verbs.spawned };
-let text = format!("{verb} {machine}");
+        let verb = if *is_adopted { verbs.adopted } else { verbs.spawned };
+        let text = format!("{verb} {machine}");
         // Record only the name of the step, because the output of a module may contain a secret.
         let step = failure.as_ref().map(|failure| executor::failed_step(&failure.error));
         AuditEvent::new(EventKind::Machine, machine, &text).with_error(step.as_deref())
@@ -183,9 +183,9 @@ impl From<MachineOutcome> for MachineResult {
 
         let (exit_status, last_lines) = executor::error_output(&error);
         let mut details = Vec::new();
-if let Some(status) = exit_status {
-details.push(format!("exit status {status}"));
-}
+        if let Some(status) = exit_status {
+            details.push(format!("exit status {status}"));
+        }
         details.extend(last_lines.iter().map(|line| format!("| {line}")));
         details.extend(rollback.log_end.iter().map(|line| format!("| {line}")));
         details.extend(rollback.undone.iter().map(|what| format!("rolled back: {what}")));

@@ -61,7 +61,9 @@ pub(crate) fn own_volumes(
         member.zip(history).is_some_and(|(member, history)| history.has_been_on(member.id))
     };
 
-let of_app = known.iter().filter(|report| report.apps.iter().any(|user| user == app) || has_history_there(report));
+    let of_app = known
+        .iter()
+        .filter(|report| report.apps.iter().any(|user| user == app) || has_history_there(report));
     let mut own: Vec<VolumeReport> = of_app.filter(is_own).cloned().collect();
     own.retain(|report| report.name != project_volume(app));
     own.sort_by_key(|report| report.error.is_some());
@@ -125,42 +127,48 @@ pub(crate) fn undeleted_volumes(
 /// Returns sentences for the user about the directories and unnamed volumes of `app` that even `service rm
 /// --volumes` keeps.
 pub(crate) fn describe_kept_data(document: &Value, app: &str, members: &[Member]) -> Vec<String> {
-let Some(record) = records(document).remove(app) else { return Vec::new() };
+    let Some(record) = records(document).remove(app) else { return Vec::new() };
 
-let mut sentences = Vec::new();
-for (id, name) in app_data(app, &record) {
-let Some(member) = members.iter().find(|member| member.id == id) else { continue };
-let node = &member.name;
-if name.starts_with('/') {
-let held = if record_left_data(document, id, &name, app).is_some() {
-format!(". No rule removes the machine until `raptor volume rm {}`", hint_argument(&name))
-} else {
-String::new()
-};
-sentences.push(format!("{name} stays on {node}; only you delete it there{held}"));
-} else if name == project_volume(app) {
-sentences.push(format!("the project folder stays on {node}: `raptor volume rm {name} --node {node}` deletes it"));
-}
-}
+    let mut sentences = Vec::new();
+    for (id, name) in app_data(app, &record) {
+        let Some(member) = members.iter().find(|member| member.id == id) else { continue };
+        let node = &member.name;
+        if name.starts_with('/') {
+            let held = if record_left_data(document, id, &name, app).is_some() {
+                format!(
+                    ". No rule removes the machine until `raptor volume rm {}`",
+                    hint_argument(&name)
+                )
+            } else {
+                String::new()
+            };
+            sentences.push(format!("{name} stays on {node}; only you delete it there{held}"));
+        } else if name == project_volume(app) {
+            sentences.push(format!("the project folder stays on {node}: `raptor volume rm {name} --node {node}` deletes it"));
+        }
+    }
 
-// Compose finds unnamed volumes only through its old containers, which a prune removes.
-if record.intent.takeover.is_some() {
-for (name, volume) in &record.ownership.unnamed_volumes {
-sentences.push(format!(
+    // Compose finds unnamed volumes only through its old containers, which a prune removes.
+    if record.intent.takeover.is_some() {
+        for (name, volume) in &record.ownership.unnamed_volumes {
+            sentences.push(format!(
 "{} of {} is the volume {name}; if Compose's old container is gone, mount it by that name",
 volume.target, volume.service
 ));
-}
-}
-sentences
+        }
+    }
+    sentences
 }
 
 /// Returns the changes that mark the machines which keep data of `app` after its removal, so that no rule destroys
 /// them.
 pub(crate) fn leave_app_data(document: &Value, app: &str) -> Vec<FieldChange> {
-let apps = records(document);
-let Some(record) = apps.get(app) else { return Vec::new() };
-app_data(app, record).into_iter().filter_map(|(node, name)| record_left_data(document, node, &name, app)).collect()
+    let apps = records(document);
+    let Some(record) = apps.get(app) else { return Vec::new() };
+    app_data(app, record)
+        .into_iter()
+        .filter_map(|(node, name)| record_left_data(document, node, &name, app))
+        .collect()
 }
 
 /// Returns the change that records that `app` has left the data `name` on the machine of `node`. Returns `None` for
@@ -176,8 +184,10 @@ fn forget_path(
     path: &str,
     node: Option<&Name>,
 ) -> Result<(Name, FieldChange), CommandError> {
-    let mut found: Vec<_> =
-        machines.iter().filter(|(_, machine)| node.is_none_or(|node| machine.name == *node)).collect();
+    let mut found: Vec<_> = machines
+        .iter()
+        .filter(|(_, machine)| node.is_none_or(|node| machine.name == *node))
+        .collect();
     found.retain(|(_, machine)| machine.lifecycle.left_data.contains_key(path));
     match found[..] {
         [(id, machine)] => {
@@ -273,15 +283,16 @@ pub(crate) fn with_lost_data(text: String, data: &[String]) -> String {
 
 /// Formats `volumes` with their sizes, as in `shop_db (1.2 GB), shop_media (size unknown)`.
 pub fn describe(volumes: &[VolumeReport]) -> String {
-let describe_one = |volume: &VolumeReport| {
-let size = volume.size_bytes.map_or_else(|| "size unknown".to_owned(), bytes);
-let is_ambiguous = volumes.iter().any(|other| other.name == volume.name && other.node != volume.node);
-match &volume.node {
-Some(node) if is_ambiguous => format!("{} on {node} ({size})", volume.name),
-_ => format!("{} ({size})", volume.name),
-}
-};
-volumes.iter().map(describe_one).collect::<Vec<_>>().join(", ")
+    let describe_one = |volume: &VolumeReport| {
+        let size = volume.size_bytes.map_or_else(|| "size unknown".to_owned(), bytes);
+        let is_ambiguous =
+            volumes.iter().any(|other| other.name == volume.name && other.node != volume.node);
+        match &volume.node {
+            Some(node) if is_ambiguous => format!("{} on {node} ({size})", volume.name),
+            _ => format!("{} ({size})", volume.name),
+        }
+    };
+    volumes.iter().map(describe_one).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns one entry for each use that `apps` make of the volume `name`.
@@ -311,7 +322,10 @@ fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, Comma
     Ok(groups)
 }
 
-pub(crate) fn find_member<'a>(members: &'a [Member], name: &Name) -> Result<&'a Member, CommandError> {
+pub(crate) fn find_member<'a>(
+    members: &'a [Member],
+    name: &Name,
+) -> Result<&'a Member, CommandError> {
     members.iter().find(|member| member.name == *name).ok_or_else(|| {
         let known = members.iter().map(|member| member.name.as_str());
         CommandError::unknown("member", name.as_str(), known, "`raptor members` lists them")

@@ -74,18 +74,28 @@ impl AppSecrets {
         let mut stored: BTreeMap<_, _> =
             response.values.into_iter().map(|(name, text)| (name, Zeroizing::new(text))).collect();
 
-let records = secrets::records(document);
-let decrypt = secrets::open(session, document, connection.status.cluster_id)?;
-for (name, _) in records.iter().filter(|(_, record)| record.app() == Some(app)) {
-if !stored.contains_key(name.as_str()) && let Ok(text) = decrypt(name.as_str()) {
-stored.insert(name.to_string(), text);
-}
-}
+        let records = secrets::records(document);
+        let decrypt = secrets::open(session, document, connection.status.cluster_id)?;
+        for (name, _) in records.iter().filter(|(_, record)| record.app() == Some(app)) {
+            if !stored.contains_key(name.as_str())
+                && let Ok(text) = decrypt(name.as_str())
+            {
+                stored.insert(name.to_string(), text);
+            }
+        }
 
         let record = deploy::records(document).remove(app).unwrap_or_default();
         let kept = record.current_specs().chain(record.all_specs()).cloned().collect();
         let recipient_count = full_members(document).len();
-        Ok(Self { app: app.to_owned(), recipient_count, key, records, kept, stored, new: BTreeMap::new() })
+        Ok(Self {
+            app: app.to_owned(),
+            recipient_count,
+            key,
+            records,
+            kept,
+            stored,
+            new: BTreeMap::new(),
+        })
     }
 
     /// Chooses a value-dependent name for each secret of the Compose file, and makes the services and routes in
@@ -150,8 +160,10 @@ stored.insert(name.to_string(), text);
         self.store_values(spec, sealed);
 
         match spec.secrets().into_iter().find_map(|name| refusal(&self.records, name, &self.app)) {
-            Some(reason) => Err(CommandError::user(format!("{} cannot be deployed: {reason}", self.app))
-                .with_hint("store a value that apps share with `raptor secret set NAME`")),
+            Some(reason) => {
+                Err(CommandError::user(format!("{} cannot be deployed: {reason}", self.app))
+                    .with_hint("store a value that apps share with `raptor secret set NAME`"))
+            }
             None => Ok(()),
         }
     }
@@ -159,8 +171,8 @@ stored.insert(name.to_string(), text);
     /// Puts the `sealed` values, keyed by service, into secrets, and names each service's secret in `spec`. A
     /// secret contains one key per member, so in a large cluster several new services share a secret.
     fn store_values(&mut self, spec: &mut AppSpec, sealed: BTreeMap<String, SealedValues>) {
-let mut groups = Vec::new();
-let mut shared = Vec::new();
+        let mut groups = Vec::new();
+        let mut shared = Vec::new();
         for (name, values) in sealed {
             let service = spec.services.entry(name.clone()).or_default();
             // A worker gets the secrets of the services that it may run, and must not get more.
@@ -174,7 +186,8 @@ let mut shared = Vec::new();
             }
         }
 
-        let group_size = shared.len().div_ceil((MAX_RECIPIENT_KEYS / self.recipient_count.max(1)).max(1));
+        let group_size =
+            shared.len().div_ceil((MAX_RECIPIENT_KEYS / self.recipient_count.max(1)).max(1));
         groups.extend(shared.chunks(group_size.max(1)).map(<[_]>::to_vec));
 
         for group in groups {
@@ -195,16 +208,19 @@ let mut shared = Vec::new();
     /// Returns the name of the secret in which an earlier revision has the same `values` for `service`. Using a
     /// different secret would replace the tasks of the service.
     fn kept_secret(&self, service: &str, values: &SealedValues) -> Option<String> {
-let own_prefix = format!("service {service} ");
-let is_same = |secret: &&String| {
-let Some(text) = self.stored.get(*secret) else { return false };
-let Ok(stored) = serde_json::from_str::<SealedValues>(text) else { return false };
+        let own_prefix = format!("service {service} ");
+        let is_same = |secret: &&String| {
+            let Some(text) = self.stored.get(*secret) else { return false };
+            let Ok(stored) = serde_json::from_str::<SealedValues>(text) else { return false };
 
-values.keys().all(|id| stored.contains_key(id))
-&& stored.iter().all(|(id, (place, _))| !place.starts_with(&own_prefix) || values.contains_key(id))
-};
-let mut kept = self.kept.iter().filter_map(|spec| spec.services.get(service)?.sealed.as_ref());
-kept.find(is_same).cloned()
+            values.keys().all(|id| stored.contains_key(id))
+                && stored.iter().all(|(id, (place, _))| {
+                    !place.starts_with(&own_prefix) || values.contains_key(id)
+                })
+        };
+        let mut kept =
+            self.kept.iter().filter_map(|spec| spec.services.get(service)?.sealed.as_ref());
+        kept.find(is_same).cloned()
     }
 
     /// Adds a new secret whose name is made of the app's name, `part` and `id`. Returns that name.
@@ -222,8 +238,8 @@ kept.find(is_same).cloned()
         document: &Value,
         spec: &AppSpec,
     ) -> Result<Vec<FieldChange>, CommandError> {
-let needed = spec.secrets();
-let mut changes = Vec::new();
+        let needed = spec.secrets();
+        let mut changes = Vec::new();
         for (name, text) in self.new.iter().filter(|(name, _)| needed.contains(name.as_str())) {
             if self.stored.get(name.as_str()) != Some(text) {
                 let record = SecretRecord {
@@ -255,8 +271,11 @@ let mut changes = Vec::new();
     pub fn user_visible_names(&self, spec: &AppSpec) -> BTreeSet<String> {
         let mut names: BTreeSet<String> =
             self.records.keys().chain(self.new.keys()).map(Name::to_string).collect();
-        for name in
-            spec.services.values().filter_map(|service| service.sealed.as_ref()).chain(&spec.files_key)
+        for name in spec
+            .services
+            .values()
+            .filter_map(|service| service.sealed.as_ref())
+            .chain(&spec.files_key)
         {
             names.remove(name);
         }
@@ -266,23 +285,28 @@ let mut changes = Vec::new();
 
 /// Rejects basic-auth passwords and TLS certificates from the user's files that the gateway could not use.
 fn check_route_secrets(reading: &Reading) -> Result<(), CommandError> {
-    let value = |name: &str| reading.secrets.iter().find(|secret| secret.name == name).map(|secret| &secret.value);
+    let value = |name: &str| {
+        reading.secrets.iter().find(|secret| secret.name == name).map(|secret| &secret.value)
+    };
     for route in reading.app.services.values().flat_map(ServiceSpec::http_routes) {
         if let Some(BasicAuth { secret, .. }) = &route.options.basic_auth
             && let Some(Err(error)) = value(secret).map(|text| BasicAuth::logins(text))
         {
-            let rejection =
-                CommandError::user(format!("the secret {secret} is no use for basic_auth: {error}"));
-            return Err(
-                rejection.with_hint("write a line USER:PASSWORD for each user; it is stored encrypted")
-            );
+            let rejection = CommandError::user(format!(
+                "the secret {secret} is no use for basic_auth: {error}"
+            ));
+            return Err(rejection
+                .with_hint("write a line USER:PASSWORD for each user; it is stored encrypted"));
         }
         if let Some(own) = &route.certificate
             && let (Some(chain), Some(key)) = (value(&own.chain), value(&own.key))
         {
-            let (host, key) = (&route.host, PrivateKeyPem::new(key.to_string()));
+            let host = &route.host;
+            let key = PrivateKeyPem::new(key.to_string());
             check_certificate(host, &TlsCertificate { chain: chain.to_string(), key }).map_err(
-                |error| CommandError::user(format!("the certificate for {host} is no use: {error}")),
+                |error| {
+                    CommandError::user(format!("the certificate for {host} is no use: {error}"))
+                },
             )?;
         }
     }

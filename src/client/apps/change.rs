@@ -35,19 +35,19 @@ pub type AppService<'s> = (&'s AppStatus, &'s ServiceReport);
 
 /// Returns the qualified name of a service, `APP/SERVICE`.
 pub fn name_of(target: AppService<'_>) -> String {
-let (app, service) = target;
-format!("{}/{}", app.app, service.service)
+    let (app, service) = target;
+    format!("{}/{}", app.app, service.service)
 }
 
 /// The words that describe a change of a service, as in "scale shop/web to 3 tasks".
 #[derive(Clone, Copy)]
 pub(crate) struct Wording<'a> {
-/// The verb for the plan, such as "scale".
-pub(crate) verb: &'a str,
-/// The verb for the journal, such as "scaled".
-pub(crate) past_tense: &'a str,
-/// The text that follows the name of the service, such as " to 3 tasks". It may be empty.
-pub(crate) suffix: &'a str,
+    /// The verb for the plan, such as "scale".
+    pub(crate) verb: &'a str,
+    /// The verb for the journal, such as "scaled".
+    pub(crate) past_tense: &'a str,
+    /// The text that follows the name of the service, such as " to 3 tasks". It may be empty.
+    pub(crate) suffix: &'a str,
 }
 
 /// A change of one service: a write to the document, and the condition under which the write has taken effect.
@@ -71,24 +71,29 @@ pub struct ServiceWrite {
 impl ServiceWrite {
     /// Prepares to write `change`, which has taken effect as soon as a report of the service passes `is_done`.
     pub(crate) fn new(
-target: AppService<'_>,
-wording: Wording<'_>,
+        target: AppService<'_>,
+        wording: Wording<'_>,
         change: FieldChange,
         is_done: impl Fn(&ServiceReport) -> bool + Send + Sync + 'static,
     ) -> Self {
-let (app, service) = target;
-let Wording { verb, past_tense, suffix } = wording;
-let name = name_of(target);
-let request = WriteRequest { note: format!("{verb} {name}{suffix}"), changes: vec![change] };
-let is_dropped_job = service.job.is_some() && service.replicas() == Some(0);
+        let (app, service) = target;
+        let Wording { verb, past_tense, suffix } = wording;
+        let name = name_of(target);
+        let request =
+            WriteRequest { note: format!("{verb} {name}{suffix}"), changes: vec![change] };
+        let is_dropped_job = service.job.is_some() && service.replicas() == Some(0);
 
         Self {
             app: app.app.clone(),
             service: service.service.clone(),
             request,
-            event: AuditEvent::new(EventKind::Deploy, &app.app, &format!("{past_tense} {name}{suffix}")),
+            event: AuditEvent::new(
+                EventKind::Deploy,
+                &app.app,
+                &format!("{past_tense} {name}{suffix}"),
+            ),
             trigger: None,
-dropped_job: is_dropped_job.then(|| service.clone()),
+            dropped_job: is_dropped_job.then(|| service.clone()),
             before: service.clone(),
             is_done: Box::new(is_done),
         }
@@ -169,14 +174,17 @@ dropped_job: is_dropped_job.then(|| service.clone()),
         let mut last: Option<ServiceReport> = None;
         let waited = loop {
             let waiting = wait_for_app(client, &self.app, interrupt, CHANGE_TIMEOUT, |app| {
-                let report =
-                    app.and_then(|app| app.services.iter().find(|report| report.service == self.service));
+                let report = app.and_then(|app| {
+                    app.services.iter().find(|report| report.service == self.service)
+                });
                 let Some(report) = report else {
                     // A job that the app has dropped is listed only while it runs.
-if app.is_some() && let Some(job) = &self.dropped_job {
-return Some(Ok(job.clone()));
-}
-return Some(Err(CommandError::user(format!("{name} was removed meanwhile"))));
+                    if app.is_some()
+                        && let Some(job) = &self.dropped_job
+                    {
+                        return Some(Ok(job.clone()));
+                    }
+                    return Some(Err(CommandError::user(format!("{name} was removed meanwhile"))));
                 };
                 last = Some(report.clone());
                 (self.is_done)(report).then(|| Ok(report.clone()))
@@ -194,7 +202,8 @@ return Some(Err(CommandError::user(format!("{name} was removed meanwhile"))));
         match waited {
             Waited::Done(service) => {
                 let service = service?;
-                if let Some(Err(failure)) = self.trigger.and_then(|at| jobs::outcome(&service, at)) {
+                if let Some(Err(failure)) = self.trigger.and_then(|at| jobs::outcome(&service, at))
+                {
                     return Err(CommandError::user(format!("{}/{failure}", self.app))
                         .with_hint(format!("`raptor logs {name}` shows what it wrote")));
                 }
@@ -223,8 +232,12 @@ return Some(Err(CommandError::user(format!("{name} was removed meanwhile"))));
                     }
                     _ => format!("{name} is not ready"),
                 };
-                journal::record(session, client, vec![self.event.clone().with_error(Some(&message))])
-                    .await;
+                journal::record(
+                    session,
+                    client,
+                    vec![self.event.clone().with_error(Some(&message))],
+                )
+                .await;
                 Err(CommandError::user(message)
                     .with_hint(format!("see `raptor status` and `raptor logs {name}`")))
             }
@@ -234,11 +247,11 @@ return Some(Err(CommandError::user(format!("{name} was removed meanwhile"))));
 
 /// Prepares a change that runs a job once more, and is complete when that run has finished.
 fn run_again(target: AppService<'_>) -> ServiceWrite {
-let (app, service) = target;
+    let (app, service) = target;
     let at = wall_clock();
     let change = IntentFields(&app.app).stopped().entry(&service.service).unset();
-let wording = Wording { verb: "run", past_tense: "ran", suffix: "" };
-let mut write = ServiceWrite::new(target, wording, change, move |report| {
+    let wording = Wording { verb: "run", past_tense: "ran", suffix: "" };
+    let mut write = ServiceWrite::new(target, wording, change, move |report| {
         jobs::outcome(report, at).is_some()
     });
     write.request.changes = trigger(&app.app, &service.service, &app.revision, at).into();
@@ -258,7 +271,7 @@ let mut write = ServiceWrite::new(target, wording, change, move |report| {
 ///
 /// Fails if the tasks of the app are unknown, or if no id can be generated for the restart.
 pub fn restart(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
-let (app, service) = target;
+    let (app, service) = target;
     // Without the list of the old tasks, the restart would seem complete before it has begun.
     check_tasks_known(app)?;
 
@@ -268,7 +281,7 @@ let (app, service) = target;
 
     let nonce = clock::value_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let old: BTreeSet<String> = service.tasks.iter().map(|task| task.id.to_string()).collect();
-let wording = Wording { verb: "restart", past_tense: "restarted", suffix: "" };
+    let wording = Wording { verb: "restart", past_tense: "restarted", suffix: "" };
     let change = IntentFields(&app.app).restarts().entry(&service.service).set(&nonce);
     Ok(ServiceWrite::new(target, wording, change, move |report| {
         report.is_ready() && report.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
@@ -277,8 +290,8 @@ let wording = Wording { verb: "restart", past_tense: "restarted", suffix: "" };
 
 /// Prepares a change that stops all tasks of a service, or pauses a scheduled job.
 pub fn stop(target: AppService<'_>) -> ServiceWrite {
-let (app, service) = target;
-let wording = Wording { verb: "stop", past_tense: "stopped", suffix: "" };
+    let (app, service) = target;
+    let wording = Wording { verb: "stop", past_tense: "stopped", suffix: "" };
     let change = IntentFields(&app.app).stopped().entry(&service.service).set(&true);
     let mut write = ServiceWrite::new(target, wording, change, |report| {
         report.replicas() == Some(0) && report.tasks.is_empty()
@@ -298,7 +311,7 @@ let wording = Wording { verb: "stop", past_tense: "stopped", suffix: "" };
 ///
 /// Fails if the state of the app is unknown, because a job would then be taken for a server.
 pub fn start(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
-let (app, service) = target;
+    let (app, service) = target;
     check_tasks_known(app)?;
 
     // A scheduled job is only resumed, and runs at its next scheduled time.
@@ -306,9 +319,11 @@ let (app, service) = target;
         return Ok(run_again(target));
     }
 
-let wording = Wording { verb: "start", past_tense: "started", suffix: "" };
+    let wording = Wording { verb: "start", past_tense: "started", suffix: "" };
     let change = IntentFields(&app.app).stopped().entry(&service.service).unset();
-    Ok(ServiceWrite::new(target, wording, change, |report| report.wants_tasks() && report.is_ready()))
+    Ok(ServiceWrite::new(target, wording, change, |report| {
+        report.wants_tasks() && report.is_ready()
+    }))
 }
 
 /// The error for a requested number of tasks that is above the limit.
@@ -327,10 +342,10 @@ pub fn checked_replicas(count: u32) -> Result<u32, TooManyReplicas> {
 
 /// Prepares a change that sets the number of tasks of a service to `count`.
 pub fn scale(target: AppService<'_>, count: u32) -> ServiceWrite {
-let (app, service) = target;
-let tasks = if count == 1 { "task" } else { "tasks" };
-let suffix = format!(" to {count} {tasks}");
-let wording = Wording { verb: "scale", past_tense: "scaled", suffix: &suffix };
+    let (app, service) = target;
+    let tasks = if count == 1 { "task" } else { "tasks" };
+    let suffix = format!(" to {count} {tasks}");
+    let wording = Wording { verb: "scale", past_tense: "scaled", suffix: &suffix };
     let change = IntentFields(&app.app).scale().entry(&service.service).set(&count);
     ServiceWrite::new(target, wording, change, move |report| {
         report.replicas() == Some(count)

@@ -39,52 +39,52 @@ pub fn plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
     let running = record.and_then(running_spec);
     let before = running.map(copied_data).unwrap_or_default();
 
-let mut lines = Vec::new();
-for (name, exclusion) in copied_data(spec) {
-if before.get(&name) == Some(&exclusion) {
-continue;
-}
-lines.push(match exclusion {
-Some(reason) => format!("{name} is not copied to another member ({reason})"),
-None => format!("{name} is copied"),
-});
-}
+    let mut lines = Vec::new();
+    for (name, exclusion) in copied_data(spec) {
+        if before.get(&name) == Some(&exclusion) {
+            continue;
+        }
+        lines.push(match exclusion {
+            Some(reason) => format!("{name} is not copied to another member ({reason})"),
+            None => format!("{name} is copied"),
+        });
+    }
 
-let was_automatic = running.and_then(asked_failover).is_some();
-let failover = match (running, asked_failover(spec).is_some()) {
-(Some(_), true) if !was_automatic => Some("failover begins, which restarts the services"),
-(None, true) => Some("its data fails over"),
-(_, false) if was_automatic => Some("failover ends, which restarts the services"),
-_ => None,
-};
-if let Some(line) = failover {
-lines.push(line.to_owned());
-}
+    let was_automatic = running.and_then(asked_failover).is_some();
+    let failover = match (running, asked_failover(spec).is_some()) {
+        (Some(_), true) if !was_automatic => Some("failover begins, which restarts the services"),
+        (None, true) => Some("its data fails over"),
+        (_, false) if was_automatic => Some("failover ends, which restarts the services"),
+        _ => None,
+    };
+    if let Some(line) = failover {
+        lines.push(line.to_owned());
+    }
 
-if running.is_some_and(|old| old.copy_policies != spec.copy_policies) {
-lines.push("the settings of copies change".to_owned());
-}
-lines
+    if running.is_some_and(|old| old.copy_policies != spec.copy_policies) {
+        lines.push("the settings of copies change".to_owned());
+    }
+    lines
 }
 
 /// Takes a snapshot of all replicated volumes if `spec` changes an image of the app. Returns `None` if no snapshot
 /// was needed or none succeeded. A failure is only a warning.
 pub(crate) async fn snapshot_before_deploy(
     client: &ApiClient,
-record: Option<&AppRecord>,
-spec: &AppSpec,
+    record: Option<&AppRecord>,
+    spec: &AppSpec,
     progress: &dyn Progress,
 ) -> Option<PreDeploySnapshot> {
-let record = record?;
-let old = record.spec(record.observed.last_good.as_ref()?)?;
+    let record = record?;
+    let old = record.spec(record.observed.last_good.as_ref()?)?;
     let is_known =
         |image| old.services.values().flat_map(ServiceSpec::images).any(|old| old == image);
     if spec.services.values().flat_map(ServiceSpec::images).all(is_known) {
         return None;
     }
 
-let name = format!("before-deploy-{}", spec.revision());
-let mut volumes = Vec::new();
+    let name = format!("before-deploy-{}", spec.revision());
+    let mut volumes = Vec::new();
     let mut commands = Vec::new();
     for group in volume_groups(&spec.name, record) {
         let request = TakeSnapshot::new(group.owner, &group.app, SnapshotKind::BeforeDeploy, &name);
@@ -97,9 +97,9 @@ let mut volumes = Vec::new();
                 }
                 names.retain(|name| !receipt.left_out.contains_key(name));
                 let all = if names.len() > 1 { " --all" } else { "" };
-if let Some(first) = names.first() {
-commands.push(format!("raptor volume restore {first} --at {name}{all}"));
-}
+                if let Some(first) = names.first() {
+                    commands.push(format!("raptor volume restore {first} --at {name}{all}"));
+                }
                 volumes.extend(names);
             }
             Err(error) => progress.warn(&format!(
@@ -109,10 +109,10 @@ commands.push(format!("raptor volume restore {first} --at {name}{all}"));
         }
     }
 
-if volumes.is_empty() {
-return None;
-}
-Some(PreDeploySnapshot { name, volumes, commands })
+    if volumes.is_empty() {
+        return None;
+    }
+    Some(PreDeploySnapshot { name, volumes, commands })
 }
 
 /// Returns sentences for the user that say where newly replicated volumes are copied to, and what a changed
@@ -127,13 +127,17 @@ pub async fn describe_new_replication(
     };
     let before = before.filter(|record| record.observed.last_good.is_some());
     let known = before.map(|record| volume_groups(app, record)).unwrap_or_default();
-let known: Vec<&String> = known.iter().flat_map(|group| &group.volumes).map(|volume| &volume.name).collect();
-let members = client.members().await?;
-let name = |node: &NodeId| members.iter().find(|member| member.id == *node).map(|member| member.name.as_str());
+    let known: Vec<&String> =
+        known.iter().flat_map(|group| &group.volumes).map(|volume| &volume.name).collect();
+    let members = client.members().await?;
+    let name = |node: &NodeId| {
+        members.iter().find(|member| member.id == *node).map(|member| member.name.as_str())
+    };
 
-let mut lines = Vec::new();
+    let mut lines = Vec::new();
     for group in volume_groups(app, &record) {
-let names = group.volumes.iter().map(|volume| &volume.name).filter(|name| !known.contains(name));
+        let names =
+            group.volumes.iter().map(|volume| &volume.name).filter(|name| !known.contains(name));
         let names = names.map(String::as_str).collect::<Vec<_>>().join(", ");
         if names.is_empty() {
             continue;
@@ -171,8 +175,8 @@ let names = group.volumes.iter().map(|volume| &volume.name).filter(|name| !known
     };
     let after = format_duration(Duration::from_millis(after_ms));
     for VolumeGroup { owner, .. } in volume_groups(app, &record) {
-let grantors = record.ownership.grantors.get(&owner);
-let owner = name(&owner).unwrap_or_default();
+        let grantors = record.ownership.grantors.get(&owner);
+        let owner = name(&owner).unwrap_or_default();
         let names = grantors
             .and_then(|grantors| Some((name(&grantors.standby)?, name(&grantors.witness)?)));
         lines.push(match names {

@@ -38,10 +38,12 @@ pub(crate) fn with_dependencies(
     app: &AppSpec,
     only: &[String],
 ) -> Vec<String> {
-let mut chosen = only.to_vec();
-let mut pending = only.to_vec();
+    let mut chosen = only.to_vec();
+    let mut pending = only.to_vec();
     while let Some(name) = pending.pop() {
-        for dependency in app.services.get(&name).into_iter().flat_map(|service| service.depends_on.keys()) {
+        for dependency in
+            app.services.get(&name).into_iter().flat_map(|service| service.depends_on.keys())
+        {
             if !chosen.contains(dependency) && !is_deployed(record, dependency) {
                 chosen.push(dependency.clone());
                 pending.push(dependency.clone());
@@ -66,8 +68,8 @@ mod tests {
             "api": {"depends_on": {"db": {}}},
             "cache": {}, "db": {}, "mail": {},
         }));
-let file = file.unwrap();
-let web = ["web".to_owned()];
+        let file = file.unwrap();
+        let web = ["web".to_owned()];
         assert_eq!(with_dependencies(None, &file, &web), ["web", "api", "cache", "db"]);
         let running = app(json!({"api": {}, "cache": {"replicas": {"count": 0}}})).unwrap();
         let revisions = [("a".into(), running.to_canonical_json().into())].into();

@@ -18,7 +18,7 @@ use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::nested_mounts::{mark_nested_mounts, replaceable_plugin_mount};
 use raptor_model::{
     AppRecord, AppSpec, Attempt, Deploy, EventKind, FieldChange, Member, Name, NodeId, Progress,
-    Revision, SecretRecords, Status, Timestamp,
+    Revision, SecretRecords, Status,
 };
 use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
@@ -67,7 +67,7 @@ pub struct Deployment {
     pub files: MountedFiles,
     /// The images that come from this host's Docker, and must be pushed to the cluster.
     images: Vec<LocalImage>,
-jobs: RequestedJobs,
+    jobs: RequestedJobs,
     /// Whether `writes` change nothing except the record of who deployed the revision.
     is_unchanged: bool,
     /// Where the app's data is, and whether the deploy takes over a Docker Compose project.
@@ -343,19 +343,19 @@ impl Deployment {
                 && status.state == AppState::Ready
                 && status.revision == *self.attempt.revision()
         });
-if !self.is_unchanged || status.is_none() {
-return Ok(None);
-}
+        if !self.is_unchanged || status.is_none() {
+            return Ok(None);
+        }
 
-let outcome = DeployOutcome { result: DeployResult::AlreadyDeployed, status, error: None };
-Ok(Some(self.result(outcome, false)))
+        let outcome = DeployOutcome { result: DeployResult::AlreadyDeployed, status, error: None };
+        Ok(Some(self.result(outcome, false)))
     }
 
     /// Returns the plan without the scheduler's steps, which would need a request to the cluster.
     pub fn summary(&self) -> DeployPlan {
         let record = self.record.clone().unwrap_or_default();
-let old = deploy::running_spec(&record);
-let jobs = &self.jobs.names;
+        let old = deploy::running_spec(&record);
+        let jobs = &self.jobs.names;
 
         let mut changes = changes_with_order(&record, old, &self.spec, jobs);
         for change in changes.iter_mut().filter(|change| change.change == ChangeKind::Add) {
@@ -447,8 +447,8 @@ let jobs = &self.jobs.names;
         progress: &dyn Progress,
         interrupt: &Interrupt,
     ) -> Result<Deployed, CommandError> {
-let client = &self.connection.client;
-let app = &self.spec.name;
+        let client = &self.connection.client;
+        let app = &self.spec.name;
         for image in &self.images {
             push_image(session, &self.connection, image, progress).await?;
         }
@@ -483,7 +483,8 @@ let app = &self.spec.name;
             return Ok(Deployed { snapshot, ..self.result(started, false) });
         }
 
-        let has_earlier = self.record.as_ref().is_some_and(|record| record.observed.last_good.is_some());
+        let has_earlier =
+            self.record.as_ref().is_some_and(|record| record.observed.last_good.is_some());
         let (mut outcome, effects) =
             follow(client, app, &self.attempt, has_earlier, progress, interrupt).await?;
         // Jobs that the user named in an otherwise unchanged app belong to no attempt, so `follow` has not waited
@@ -511,8 +512,9 @@ let app = &self.spec.name;
             deployed.may_have_written = effects.writers();
         } else {
             // The deploy has succeeded, even if the connection fails now.
-            deployed.copies =
-                copies::describe_new_replication(client, app, self.record.as_ref()).await.unwrap_or_default();
+            deployed.copies = copies::describe_new_replication(client, app, self.record.as_ref())
+                .await
+                .unwrap_or_default();
             // An unreachable member may still serve an old revision, even if the app was removed in between.
             if let Ok(unconfirmed) = Unconfirmed::after_update(client, app, &services).await
                 && let Some(warning) = unconfirmed.warning()
@@ -522,7 +524,7 @@ let app = &self.spec.name;
             }
         }
 
-if is_given_up && let Some(takeover) = &self.data.takeover {
+        if is_given_up && let Some(takeover) = &self.data.takeover {
             session.remark("waiting for Compose's containers to run again");
             deployed.is_compose_back =
                 Some(wait_for_compose(client, app, takeover.node, interrupt).await);
@@ -538,14 +540,14 @@ if is_given_up && let Some(takeover) = &self.data.takeover {
     /// tasks.
     fn result(&self, outcome: DeployOutcome, has_no_member: bool) -> Deployed {
         let DeployOutcome { result, status, error } = outcome.checking_ports();
-let mut services = Vec::new();
-let mut log = Vec::new();
-let mut running = Revision::default();
+        let mut services = Vec::new();
+        let mut log = Vec::new();
+        let mut running = Revision::default();
         if let Some(mut status) = status {
             self.connection.name_places(&mut status);
-services = status.services;
-log = status.log;
-running = status.revision;
+            services = status.services;
+            log = status.log;
+            running = status.revision;
         }
 
         let kind = match result {
@@ -590,11 +592,11 @@ pub(crate) async fn follow(
     progress: &dyn Progress,
     interrupt: &Interrupt,
 ) -> Result<(DeployOutcome, ObservedEffects), CommandError> {
-let mut shown = BTreeMap::new();
-let mut effects = ObservedEffects::default();
+    let mut shown = BTreeMap::new();
+    let mut effects = ObservedEffects::default();
     let waiting = wait_for_app(client, app, interrupt, Duration::MAX, |status| {
-let problems = status.iter().flat_map(|status| &status.problems);
-for problem in problems.filter(|problem| !problem.is_warning()) {
+        let problems = status.iter().flat_map(|status| &status.problems);
+        for problem in problems.filter(|problem| !problem.is_warning()) {
             progress.warn(&problem.to_string());
         }
         // Until the members plan the new revision, they report the old one.
@@ -625,13 +627,18 @@ async fn confirm_taken_ports(
     interrupt: &Interrupt,
 ) -> Result<DeployOutcome, CommandError> {
     const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-    let is_taken =
-|outcome: &DeployOutcome| outcome.clone().checking_ports().result == DeployResult::PortTaken;
-let Some(status) = &outcome.status else { return Ok(outcome) };
-if !is_taken(&outcome) {
-return Ok(outcome);
-}
-    if status.services.iter().any(|service| service.published.is_empty() && !service.unpublished.is_empty()) {
+    let is_taken = |outcome: &DeployOutcome| {
+        outcome.clone().checking_ports().result == DeployResult::PortTaken
+    };
+    let Some(status) = &outcome.status else { return Ok(outcome) };
+    if !is_taken(&outcome) {
+        return Ok(outcome);
+    }
+    if status
+        .services
+        .iter()
+        .any(|service| service.published.is_empty() && !service.unpublished.is_empty())
+    {
         return Ok(outcome);
     }
 
@@ -642,7 +649,11 @@ return Ok(outcome);
 }
 
 /// Reports the state of each service to `progress` if it has changed. `shown` has the last text for each service.
-fn show_progress(status: &AppStatus, shown: &mut BTreeMap<String, String>, progress: &dyn Progress) {
+fn show_progress(
+    status: &AppStatus,
+    shown: &mut BTreeMap<String, String>,
+    progress: &dyn Progress,
+) {
     for service in &status.services {
         let Some(counts) = service.counts.filter(|counts| counts.replicas > 0) else { continue };
         let count = format!("{} / {}", counts.ready, counts.replicas);

@@ -41,8 +41,8 @@ impl ObservedEffects {
                 continue;
             }
 
-let down_now = if is_up { None } else { Some(now) };
-if let Some(Some(since)) = self.down_since.insert(name.clone(), down_now) {
+            let down_now = if is_up { None } else { Some(now) };
+            if let Some(Some(since)) = self.down_since.insert(name.clone(), down_now) {
                 *self.downtime.entry(name.clone()).or_default() += now - since;
             }
         }

@@ -69,7 +69,9 @@ pub(crate) fn unknown_members(spec: &AppSpec, networks: &Networks) -> BTreeSet<S
     let mut warnings = BTreeSet::new();
     for (name, service) in &spec.services {
         let named = service.ports.iter().flat_map(|port| &port.limits.members);
-        for member in named.filter(|member| networks.values().all(|network| network.name != **member)) {
+        for member in
+            named.filter(|member| networks.values().all(|network| network.name != **member))
+        {
             warnings.insert(format!("{name}: a port is limited to {member}, which is no member"));
         }
     }

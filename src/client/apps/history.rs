@@ -68,11 +68,11 @@ fn rows(record: &AppRecord) -> Vec<HistoryRow> {
     let mut deploys: Vec<_> = record.intent.deploys.iter().collect();
     deploys.sort_by_key(|(_, deploy)| deploy.at);
 
-let mut rows = Vec::new();
-let mut before = None;
+    let mut rows = Vec::new();
+    let mut before = None;
     for &(attempt, deploy) in &deploys {
-let revision = attempt.revision();
-let error = record.observed.failed.get(attempt).map(ToString::to_string);
+        let revision = attempt.revision();
+        let error = record.observed.failed.get(attempt).map(ToString::to_string);
         // A revision that has become ready forgets why its earlier attempts failed.
         let is_repeated = deploys.iter().any(|(other, later)| {
             other.revision() == revision
@@ -100,7 +100,16 @@ let error = record.observed.failed.get(attempt).map(ToString::to_string);
             before = spec;
         }
 
-rows.push(HistoryRow { attempt: attempt.clone(), revision: revision.to_string(), at: deploy.at, by: deploy.by.clone(), state, error, changes, images: spec.map(images).unwrap_or_default() });
+        rows.push(HistoryRow {
+            attempt: attempt.clone(),
+            revision: revision.to_string(),
+            at: deploy.at,
+            by: deploy.by.clone(),
+            state,
+            error,
+            changes,
+            images: spec.map(images).unwrap_or_default(),
+        });
     }
     rows
 }
@@ -119,8 +128,8 @@ mod tests {
         let services = [("web".to_owned(), ServiceSpec { environment, ..Default::default() })];
         let spec = AppSpec { services: services.into(), ..AppSpec::default() };
         record.intent.revisions.insert(revision, spec.to_canonical_json().into());
-let at = Timestamp::from_millis(millis);
-let replaces = replaces.map(Into::into);
+        let at = Timestamp::from_millis(millis);
+        let replaces = replaces.map(Into::into);
         record.intent.deploys.insert(attempt, Deploy::new("ann@home".to_owned(), at, replaces));
     }
 

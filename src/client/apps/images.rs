@@ -57,31 +57,31 @@ struct Pinned {
 /// Returns every image reference of `service` with its pull policy. The images of `pre_start` commands have no
 /// policy.
 fn references(service: &mut ServiceSpec) -> Vec<(&mut String, Option<&mut PullPolicy>)> {
-let mut references = Vec::new();
-if let Runtime::Docker { image, pull } = &mut service.runtime {
-references.push((image, Some(pull)));
-}
-for command in &mut service.pre_start {
-if let Some(image) = &mut command.image {
-references.push((image, None));
-}
-}
-references
+    let mut references = Vec::new();
+    if let Runtime::Docker { image, pull } = &mut service.runtime {
+        references.push((image, Some(pull)));
+    }
+    for command in &mut service.pre_start {
+        if let Some(image) = &mut command.image {
+            references.push((image, None));
+        }
+    }
+    references
 }
 
 /// Returns the pinned references and pull policies of the `last` revision, keyed by the reference without its
 /// digest.
 fn last_pins(last: Option<&AppSpec>) -> BTreeMap<String, (String, PullPolicy)> {
     let mut last = last.cloned().unwrap_or_default();
-let mut pins = BTreeMap::new();
-for (image, policy) in last.services.values_mut().flat_map(references) {
-let parsed = ImageReference::parse(image);
-if parsed.digest.is_some() {
-let policy = policy.map(|policy| *policy).unwrap_or_default();
-pins.insert(parsed.name(), (image.clone(), policy));
-}
-}
-pins
+    let mut pins = BTreeMap::new();
+    for (image, policy) in last.services.values_mut().flat_map(references) {
+        let parsed = ImageReference::parse(image);
+        if parsed.digest.is_some() {
+            let policy = policy.map(|policy| *policy).unwrap_or_default();
+            pins.insert(parsed.name(), (image.clone(), policy));
+        }
+    }
+    pins
 }
 
 /// Pins each image of `app` to a digest, so that all members run the same image. Returns the images that must be
@@ -93,7 +93,7 @@ pub(crate) async fn pin_images(
     last: Option<&AppSpec>,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<LocalImage>, CommandError> {
-let previous_pins = last_pins(last);
+    let previous_pins = last_pins(last);
     let mut wanted = BTreeMap::new();
     for (image, policy) in app.services.values_mut().flat_map(references) {
         if !image.is_empty() && ImageReference::parse(image).digest.is_none() {
@@ -104,8 +104,8 @@ let previous_pins = last_pins(last);
 
     let docker = DockerImages::new(DOCKER);
     let pins = wanted.into_iter().map(|(image, policy)| {
-let docker = &docker;
-let last = previous_pins.get(&image);
+        let docker = &docker;
+        let last = previous_pins.get(&image);
         async move {
             let pinned = if session.dry_run {
                 last.map(|(reference, policy)| Pinned {
@@ -136,12 +136,12 @@ let last = previous_pins.get(&image);
 
     let mut images = Vec::new();
     for Pinned { reference, local, warning, .. } in pins.into_values().flatten() {
-if let Some(image) = local {
-images.push(LocalImage { reference, image });
-}
-if let Some(warning) = warning {
-warnings.push(warning);
-}
+        if let Some(image) = local {
+            images.push(LocalImage { reference, image });
+        }
+        if let Some(warning) = warning {
+            warnings.push(warning);
+        }
     }
     Ok(images)
 }
@@ -230,7 +230,7 @@ async fn pin(
         _ => None,
     };
     let is_local = pinned.problem.is_some() && request.local.as_ref() == Some(&pinned.image);
-let local = if is_local { here } else { None };
+    let local = if is_local { here } else { None };
     Ok(Pinned {
         reference: pinned.image,
         policy: PullPolicy::Missing,
@@ -300,8 +300,9 @@ async fn save(
     let failed = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
     create_folder(&parent).map_err(|error| failed(&error))?;
     let directory = tempfile::Builder::new().prefix(".push-").tempdir_in(&parent)?;
-let wanted = layers.iter().cloned().collect();
-let saved = DockerImages::new(DOCKER).save(&local.image, wanted, directory.path().to_owned()).await;
+    let wanted = layers.iter().cloned().collect();
+    let saved =
+        DockerImages::new(DOCKER).save(&local.image, wanted, directory.path().to_owned()).await;
     let files = saved.map_err(|cause| failed(&cause).with_hint(cause.hint()))?;
     Ok(SavedImage { files, _directory: directory })
 }
@@ -329,8 +330,8 @@ impl SavedImage {
         let compressed = accepts_compressed && !matches!(endpoint, Endpoint::Unix(_));
         let files: Vec<_> =
             layers.values().chain([config]).filter(|file| missing.contains(&file.sha256)).collect();
-let total: u64 = files.iter().map(|file| file.bytes).sum();
-let transfer = Transfer::default();
+        let total: u64 = files.iter().map(|file| file.bytes).sum();
+        let transfer = Transfer::default();
         progress.stage(name, &format!("sending {}", bytes(total)));
         for file in files {
             let opened = tokio::fs::File::open(&file.path).await.map_err(|error| {
@@ -364,7 +365,11 @@ fn content_tag(image: &str, id: &str) -> String {
 
 /// Removes the builds of services that have both `image` and `build` if the image exists locally or can be pulled,
 /// as Compose does. An image that raptor built earlier is built again, because its files may have changed.
-pub(crate) async fn drop_needless_builds(session: &Session, client: &ApiClient, reading: &mut Reading) {
+pub(crate) async fn drop_needless_builds(
+    session: &Session,
+    client: &ApiClient,
+    reading: &mut Reading,
+) {
     let docker = DockerImages::new(DOCKER);
     for (name, service) in &reading.app.services {
         let Runtime::Docker { image, pull } = &service.runtime else { continue };
@@ -428,13 +433,16 @@ async fn build_platforms(
     let survey = Survey { app: app.name.clone(), ..Survey::default() };
     let docker = DockerClient::new(DOCKER);
     let local_architecture = docker.text(&["version", "--format", "{{.Server.Arch}}"]);
-    let (members, document, local_architecture) = tokio::join!(client.call(&survey), client.app_sections(), local_architecture);
-let members = members?;
-let record = records(&document?).remove(&app.name);
+    let (members, document, local_architecture) =
+        tokio::join!(client.call(&survey), client.app_sections(), local_architecture);
+    let members = members?;
+    let record = records(&document?).remove(&app.name);
     // If Docker does not work, the build itself reports a better error.
     let local_architecture = local_architecture.unwrap_or_default();
-    let has_default = std::env::var_os("DOCKER_DEFAULT_PLATFORM").is_some_and(|value| !value.is_empty());
-    let is_named = |options: &[String]| options.iter().any(|option| option.starts_with("--platform="));
+    let has_default =
+        std::env::var_os("DOCKER_DEFAULT_PLATFORM").is_some_and(|value| !value.is_empty());
+    let is_named =
+        |options: &[String]| options.iter().any(|option| option.starts_with("--platform="));
 
     for (name, build) in builds {
         let Some(service) = app.services.get(name) else { continue };
@@ -446,9 +454,9 @@ let record = records(&document?).remove(&app.name);
         if let Some(warning) = chosen.warning {
             session.note(&format!("warning: {name}: {warning}"));
         }
-if let Some(platform) = chosen.platform {
-platforms.insert(name.clone(), platform);
-}
+        if let Some(platform) = chosen.platform {
+            platforms.insert(name.clone(), platform);
+        }
     }
     Ok(platforms)
 }
@@ -462,9 +470,9 @@ async fn build_one(
     platform: Option<&str>,
 ) -> Result<String, CommandError> {
     let mut arguments = vec!["build", "--tag", image];
-if let Some(platform) = platform {
-arguments.extend(["--platform", platform]);
-}
+    if let Some(platform) = platform {
+        arguments.extend(["--platform", platform]);
+    }
     arguments.extend(build.options.iter().map(String::as_str));
     if build.dockerfile.is_some() {
         arguments.push("--file=-");
@@ -540,9 +548,9 @@ mod tests {
             AppSpec { services: [("web".to_owned(), web)].into(), ..AppSpec::default() }
         };
         let arm = BTreeSet::from(["arm64".to_owned()]);
-let mut first = app("a@sha256:0");
-let mut again = app("a@sha256:0");
-let mut other = app("a@sha256:1");
+        let mut first = app("a@sha256:0");
+        let mut again = app("a@sha256:0");
+        let mut other = app("a@sha256:1");
         set_architectures(&mut first, None, &[("a@sha256:0", &arm)].into());
         assert_eq!(first.services["web"].placement.architectures, arm);
         set_architectures(&mut again, Some(&first), &[("a@sha256:0", &BTreeSet::new())].into());

@@ -13,10 +13,10 @@ use crate::interrupt::Interrupt;
 
 /// The job runs that a deploy requests.
 pub(crate) struct RequestedJobs {
-/// The names of the jobs.
-pub(crate) names: BTreeSet<String>,
-/// The time of the request, which identifies the runs.
-pub(crate) at: Timestamp,
+    /// The names of the jobs.
+    pub(crate) names: BTreeSet<String>,
+    /// The time of the request, which identifies the runs.
+    pub(crate) at: Timestamp,
 }
 
 /// The reason why the run of a job did not succeed. The message begins with the job's name.
@@ -50,7 +50,7 @@ pub(crate) fn outcome(service: &ServiceReport, at: Timestamp) -> Option<Result<(
 pub(crate) async fn wait_for_jobs(
     client: &ApiClient,
     app: &str,
-jobs: &RequestedJobs,
+    jobs: &RequestedJobs,
     deployed: DeployOutcome,
     interrupt: &Interrupt,
 ) -> Result<DeployOutcome, CommandError> {
@@ -59,9 +59,10 @@ jobs: &RequestedJobs,
     }
     let waiting = wait_for_app(client, app, interrupt, Duration::MAX, |status| {
         let services = status.into_iter().flat_map(|status| &status.services);
-        let requested =
-            services.filter(|service| jobs.names.contains(&service.service) && service.wants_tasks());
-        let outcomes: Vec<_> = requested.map(|service| outcome(service, jobs.at)).collect::<Option<_>>()?;
+        let requested = services
+            .filter(|service| jobs.names.contains(&service.service) && service.wants_tasks());
+        let outcomes: Vec<_> =
+            requested.map(|service| outcome(service, jobs.at)).collect::<Option<_>>()?;
         let error = outcomes.into_iter().find_map(Result::err).map(|failure| failure.to_string());
         let result = if error.is_some() { DeployResult::JobFailed } else { DeployResult::Deployed };
         Some(DeployOutcome { result, status: status.cloned(), error })

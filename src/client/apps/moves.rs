@@ -56,8 +56,10 @@ impl DataMoves {
         let sized = |plan: DataMove| {
             let size = |name: &String| {
                 let mut all = listed.iter().flatten();
-                all.find(|volume| volume.name == *name && volume.node.as_ref() == Some(&plan.source_name))?
-                    .size_bytes
+                all.find(|volume| {
+                    volume.name == *name && volume.node.as_ref() == Some(&plan.source_name)
+                })?
+                .size_bytes
             };
             SizedMove { size_bytes: plan.volumes.iter().map(size).sum(), plan, moved: None }
         };
@@ -96,8 +98,8 @@ impl SizedMove {
     /// Describes the result of the move, including the data left on the source. Returns `None` if the move has not
     /// been performed.
     pub fn summary(&self) -> Option<String> {
-let moved = self.moved.as_ref()?;
-let DataMove { source_name, target_name, volumes, .. } = &self.plan;
+        let moved = self.moved.as_ref()?;
+        let DataMove { source_name, target_name, volumes, .. } = &self.plan;
         let services = list(&self.services());
         let mut lines = vec![format!("moved {services} to {target_name}")];
         lines.extend(moved.restored.saved_as.iter().map(|name| {
@@ -108,8 +110,9 @@ let DataMove { source_name, target_name, volumes, .. } = &self.plan;
                 "{source_name} has deleted its files; a snapshot has their last state"
             ));
         }
-        let old =
-            volumes.difference(&moved.restored.shared).filter(|name| !moved.removed.contains(*name));
+        let old = volumes
+            .difference(&moved.restored.shared)
+            .filter(|name| !moved.removed.contains(*name));
         lines.extend(old.map(|name| {
             format!("{source_name} keeps the old files until `raptor volume rm {name} --node {source_name}`")
         }));
@@ -175,17 +178,17 @@ let DataMove { source_name, target_name, volumes, .. } = &self.plan;
         let awaited: Vec<_> =
             self.plan.services.iter().map(|service| (app.clone(), service.clone())).collect();
         let unready = unready_services(client, &awaited, target_name, interrupt).await?;
-let moved_services = self.services();
-match moved_services.first() {
-Some(first) if !unready.is_empty() => Err(CommandError::user(format!(
+        let moved_services = self.services();
+        match moved_services.first() {
+            Some(first) if !unready.is_empty() => Err(CommandError::user(format!(
                 "{target_name} has the data, but {}",
                 unready.join("; ")
             ))
             .with_hint(format!(
                 "`raptor logs {first}` may say why; `raptor service move {first} {source_name}` \
                          goes back"
-))),
-_ => Ok(()),
+            ))),
+            _ => Ok(()),
         }
     }
 }

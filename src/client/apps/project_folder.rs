@@ -66,14 +66,14 @@ impl FileChanges {
         let count = self.changed + self.deleted.len();
         let what = if count == 1 { "file changes" } else { "files change" };
         let mut lines = Vec::new();
-if count > 0 {
-lines.push(format!("{count} {what} in paths that services write"));
-}
+        if count > 0 {
+            lines.push(format!("{count} {what} in paths that services write"));
+        }
         lines.extend(self.deleted.iter().take(LISTED_MAX).map(|path| format!("  - {path}")));
         let more = self.deleted.len().saturating_sub(LISTED_MAX);
-if more > 0 {
-lines.push(format!("  - and {more} more"));
-}
+        if more > 0 {
+            lines.push(format!("  - and {more} more"));
+        }
         lines.extend(self.unknown.iter().map(|path| {
             format!(
                 "  ? {path}: the earlier files are unknown; those that are gone here are deleted"
@@ -101,13 +101,13 @@ impl MountedFiles {
         only: &[String],
         secrets: &mut AppSecrets,
     ) -> Result<Self, CommandError> {
-spec.manifest = None;
-spec.files_key = None;
+        spec.manifest = None;
+        spec.files_key = None;
         if spec.services.values().flat_map(project_paths).next().is_none() {
             return Ok(Self::default());
         }
 
-        let mut earlier = DeployedFiles::of(record, secrets.files_key(spec));
+        let mut earlier = DeployedFiles::from_record(record, secrets.files_key(spec));
         earlier.stored = client.call(&ListProjectFiles).await?;
         for old in &earlier.specs {
             let Some(digest) = &old.manifest else { continue };
@@ -118,15 +118,15 @@ spec.files_key = None;
                     Some(_) => earlier.key.open_manifest(&bytes),
                     None => Manifest::parse(&bytes),
                 };
-if let Some(manifest) = found {
-earlier.manifests.insert(digest.clone(), manifest);
-}
+                if let Ok(manifest) = found {
+                    earlier.manifests.insert(digest.clone(), manifest);
+                }
             }
         }
 
-let directory = PathBuf::from(directory);
-let mut new = spec.clone();
-let only = only.to_vec();
+        let directory = PathBuf::from(directory);
+        let mut new = spec.clone();
+        let only = only.to_vec();
         let read = spawn_blocking(move || {
             Self::read(&directory, &mut new, &only, &earlier).map(|files| (files, new))
         });
@@ -144,7 +144,7 @@ let only = only.to_vec();
     ) -> Result<Self, CommandError> {
         let is_chosen = |name: &String| only.is_empty() || only.contains(name);
         let mut scan = Scan::new(directory)?;
-        for source in sources(spec, &is_chosen) {
+        for source in mount_sources(spec, &is_chosen) {
             if let MountSource::Project { path, .. } = source {
                 *path = scan.resolve(path)?;
                 scan.add(path)?;
@@ -159,11 +159,16 @@ let only = only.to_vec();
         let before = earlier.written();
         let mut manifest =
             Manifest { key: earlier.key.to_text().to_string(), ..Manifest::default() };
-        keep_files_of_other_services(&mut manifest, &mounts(spec, &|name| !is_chosen(name)), earlier, &before)?;
+        keep_files_of_other_services(
+            &mut manifest,
+            &mounts(spec, &|name| !is_chosen(name)),
+            earlier,
+            &before,
+        )?;
         let mut warnings =
             add_written_paths(&mut manifest, &mounts(spec, &is_chosen), &scan, earlier, &before);
 
-        for source in sources(spec, &is_chosen) {
+        for source in mount_sources(spec, &is_chosen) {
             let MountSource::Project { path, digest, is_written } = source else { continue };
             let top = location(path);
             *digest =
@@ -175,8 +180,15 @@ let only = only.to_vec();
             }
         }
 
-        warnings.extend(update_shared_file_mounts(spec, &is_chosen, earlier, &before, &manifest.written));
-        let changes = compare(&mounts(spec, &is_chosen), &manifest.written, earlier, &before);
+        warnings.extend(update_shared_file_mounts(
+            spec,
+            &is_chosen,
+            earlier,
+            &before,
+            &manifest.written,
+        ));
+        let changes =
+            find_file_changes(&mounts(spec, &is_chosen), &manifest.written, earlier, &before);
         let (digest, upload) = prepare_upload(manifest, &scan, earlier)?;
         spec.manifest = Some(digest);
         Ok(Self { upload, changes, warnings: scan.warnings.into_iter().chain(warnings).collect() })
@@ -200,7 +212,8 @@ struct DeployedFiles {
 }
 
 impl DeployedFiles {
-    fn of(record: &AppRecord, key: AppKey) -> Self {
+    /// Collects the revisions and data paths of `record`. The caller fills in `manifests` and `stored`.
+    fn from_record(record: &AppRecord, key: AppKey) -> Self {
         let is_desired = |revision: &Revision| {
             revision == record.intent.desired.revision()
                 && !record.observed.failed.contains_key(&record.intent.desired)
@@ -247,11 +260,11 @@ impl DeployedFiles {
 
     /// Returns the files that were most recently deployed to each writable path.
     fn written(&self) -> Tree {
-let mut tree = Tree::new();
-let empty = Tree::new();
+        let mut tree = Tree::new();
+        let empty = Tree::new();
         for (mount, manifest) in self.mounts() {
             let from = manifest.map_or(&empty, |manifest| &manifest.written);
-            replace(&mut tree, &location(mount.path), from);
+            replace_subtree(&mut tree, &location(mount.path), from);
         }
         tree
     }
@@ -267,7 +280,7 @@ let empty = Tree::new();
     }
 }
 
-fn sources<'s>(
+fn mount_sources<'s>(
     spec: &'s mut AppSpec,
     is_selected: &dyn Fn(&String) -> bool,
 ) -> Vec<&'s mut MountSource> {
@@ -281,7 +294,7 @@ fn mounts<'s>(spec: &'s AppSpec, is_selected: &dyn Fn(&String) -> bool) -> Vec<P
 }
 
 /// Replaces the subtree at `top` in `tree` with the same subtree of `from`.
-fn replace(tree: &mut Tree, top: &str, from: &Tree) {
+fn replace_subtree(tree: &mut Tree, top: &str, from: &Tree) {
     tree.retain(|path, _| !is_within(path, top));
     tree.extend(subtree(from, top).map(|(path, entry)| (path.clone(), entry.clone())));
 }
@@ -296,7 +309,7 @@ fn keep_files_of_other_services(
 ) -> Result<(), CommandError> {
     for mount in mounts {
         if mount.is_written {
-            replace(&mut manifest.written, &location(mount.path), before);
+            replace_subtree(&mut manifest.written, &location(mount.path), before);
             continue;
         }
         let Some(copy) = earlier.manifests.values().find_map(|old| old.copies.get(mount.digest))
@@ -321,7 +334,7 @@ fn add_written_paths(
     let (here, missing): (Vec<&ProjectPath<'_>>, Vec<&ProjectPath<'_>>) =
         mounts.iter().partition(|mount| scan.tree.contains_key(&location(mount.path)));
     for mount in here.into_iter().filter(|mount| mount.is_written) {
-        replace(&mut manifest.written, &location(mount.path), &scan.tree);
+        replace_subtree(&mut manifest.written, &location(mount.path), &scan.tree);
     }
     let mut warnings = BTreeSet::new();
     for mount in missing {
@@ -329,7 +342,7 @@ fn add_written_paths(
         // The data may have been deployed from another host, so its absence here is not a deletion.
         if mount.is_written && earlier.mounts().any(|(old, _)| paths_overlap(old.path, mount.path))
         {
-            replace(&mut manifest.written, &top, before);
+            replace_subtree(&mut manifest.written, &top, before);
             continue;
         }
         warnings.insert(format!(
@@ -358,7 +371,8 @@ fn update_shared_file_mounts(
                 continue;
             };
             let top = location(path);
-            let is_file = before.get(&top).or(new.get(&top)).is_some_and(|entry| !entry.is_folder());
+            let is_file =
+                before.get(&top).or(new.get(&top)).is_some_and(|entry| !entry.is_folder());
             if is_file && subtree_digest(before, &top) != subtree_digest(new, &top) {
                 *digest = earlier.digest(new, &top);
                 warnings.push(format!(
@@ -371,14 +385,14 @@ fn update_shared_file_mounts(
 }
 
 /// Compares the `new` files of the writable `mounts` with those that were deployed `before`.
-fn compare(
+fn find_file_changes(
     mounts: &[ProjectPath<'_>],
     new: &Tree,
     earlier: &DeployedFiles,
     before: &Tree,
 ) -> FileChanges {
-let mut changes = FileChanges::default();
-let mut touched = BTreeSet::new();
+    let mut changes = FileChanges::default();
+    let mut touched = BTreeSet::new();
     let mut offered = BTreeSet::new();
     for mount in mounts.iter().filter(|mount| mount.is_written) {
         let top = location(mount.path);
@@ -436,7 +450,9 @@ fn prepare_upload(
     let mut new = Vec::new();
     for sha256 in sizes.into_keys() {
         match (earlier.piece(&sha256), scan.files.get(&sha256)) {
-            (Some((piece, size)), local) if local.is_none() || is_worth_reusing(&piece.pack, size) => {
+            (Some((piece, size)), local)
+                if local.is_none() || is_worth_reusing(&piece.pack, size) =>
+            {
                 manifest.packs.insert(piece.pack.clone(), size);
                 manifest.pieces.insert(sha256, piece.clone());
             }

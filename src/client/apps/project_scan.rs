@@ -76,8 +76,8 @@ impl Scan {
     /// Scans everything at and below `path`, which must come from [`Self::resolve`]. Does nothing if the path does
     /// not exist.
     pub fn add(&mut self, path: &str) -> Result<(), CommandError> {
-let local = self.local(path);
-let top = location(path);
+        let local = self.local(path);
+        let top = location(path);
         match local.symlink_metadata() {
             _ if self.tree.contains_key(&top) => return Ok(()),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -156,7 +156,8 @@ pub(crate) fn check_links(directory: &Path, path: &Path) -> Result<(), ProjectFi
     // A path that does not exist cannot leak anything.
     let Ok(real) = fs::canonicalize(path) else { return Ok(()) };
     let directory = fs::canonicalize(directory)?;
-    let repository = directory.ancestors().find(|ancestor| ancestor.join(".git").exists()).unwrap_or(&directory);
+    let repository =
+        directory.ancestors().find(|ancestor| ancestor.join(".git").exists()).unwrap_or(&directory);
     let is_foreign = |link: &Path| {
         let place = link.parent().and_then(|parent| fs::canonicalize(parent).ok());
         link.is_symlink() && place.is_some_and(|place| place.starts_with(repository))

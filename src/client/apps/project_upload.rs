@@ -142,8 +142,8 @@ impl Upload {
         let stored = client.call(&ListProjectFiles).await?;
         let packs: Vec<&Pack> =
             self.packs.iter().filter(|pack| !stored.contains(&pack.digest)).collect();
-let total: u64 = packs.iter().map(|pack| pack.size).sum();
-let transfer = Transfer::default();
+        let total: u64 = packs.iter().map(|pack| pack.size).sum();
+        let transfer = Transfer::default();
         let shown: &dyn Progress = if total > MEGABYTE { progress } else { &NoProgress };
         shown.stage(NAME, &format!("sending {}", display::bytes(total)));
         for pack in packs {
@@ -175,27 +175,27 @@ impl Pack {
     /// nothing.
     async fn send(&self, client: &ApiClient, transfer: &Transfer) -> Result<(), CommandError> {
         let (sender, mut chunks) = mpsc::channel::<io::Result<Vec<u8>>>(CHUNK_QUEUE);
-let files = self.files.clone();
-let key = self.key.clone();
-let count = transfer.counter();
+        let files = self.files.clone();
+        let key = self.key.clone();
+        let count = transfer.counter();
         let reading = spawn_blocking(move || {
             let read = read_files(&files, &key, |bytes| {
                 count(bytes);
                 sender.blocking_send(Ok(bytes.to_vec())).map_err(|_| ErrorKind::BrokenPipe.into())
             });
-// If the receiver is gone, the upload failed first, and the files are not to blame.
-match read {
-Err(error) if !sender.is_closed() => Some(error),
-_ => None,
-}
+            // If the receiver is gone, the upload failed first, and the files are not to blame.
+            match read {
+                Err(error) if !sender.is_closed() => Some(error),
+                _ => None,
+            }
         });
         let body = Body::wrap_stream(poll_fn(move |context| chunks.poll_recv(context)));
         let request = PutBlob::new(BlobKind::ProjectFile, self.digest.clone());
         let Err(error) = client.upload(&request, body).await else { return Ok(()) };
 
-match tokio::time::timeout(CAUSE_TIMEOUT, reading).await {
-Ok(Ok(Some(cause))) => Err(cause),
-_ => Err(error.into()),
-}
+        match tokio::time::timeout(CAUSE_TIMEOUT, reading).await {
+            Ok(Ok(Some(cause))) => Err(cause),
+            _ => Err(error.into()),
+        }
     }
 }

@@ -23,8 +23,8 @@ pub(crate) fn keeps_crashing(task: &TaskReport) -> bool {
 /// each service that does not.
 pub(crate) async fn unready_services(
     client: &ApiClient,
-services: &[(String, String)],
-node: &Name,
+    services: &[(String, String)],
+    node: &Name,
     interrupt: &Interrupt,
 ) -> Result<Vec<String>, CommandError> {
     let is_settled = |report: &ServiceReport| {
@@ -35,7 +35,8 @@ node: &Name,
     };
     let mut unready = Vec::new();
     let waited = wait_until(client, interrupt, READY_TIMEOUT, |apps: &[AppStatus]| {
-        let reports = apps.iter().flat_map(|app| app.services.iter().map(|report| (&app.app, report)));
+        let reports =
+            apps.iter().flat_map(|app| app.services.iter().map(|report| (&app.app, report)));
         let reports: Vec<_> = reports
             .filter(|(app, report)| services.contains(&((*app).clone(), report.service.clone())))
             .collect();

@@ -70,11 +70,12 @@ pub async fn plan<'a>(
         })));
     }
 
-let suffix = format!(" to {}", member.name);
-let wording = Wording { verb: "move", past_tense: "moved", suffix: &suffix };
+    let suffix = format!(" to {}", member.name);
+    let wording = Wording { verb: "move", past_tense: "moved", suffix: &suffix };
     let change = IntentFields(&app.app).moves().entry(&service.service).set(&member.node);
     let mut write = ServiceWrite::new(target, wording, change, move |report| {
-        report.is_ready() && report.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
+        report.is_ready()
+            && report.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
     });
     write
         .request

@@ -41,7 +41,10 @@ pub enum OwnVolumes {
     Deleted(Vec<VolumeReport>),
 }
 
-fn volume_names<S: serde::Serializer>(volumes: &[VolumeReport], serializer: S) -> Result<S::Ok, S::Error> {
+fn volume_names<S: serde::Serializer>(
+    volumes: &[VolumeReport],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(volumes.iter().map(|volume| &volume.name))
 }
 
@@ -103,7 +106,8 @@ pub async fn plan_removal(
         check_tasks_known(status)?;
     }
     let statuses = before.iter().flat_map(|status| status.volumes.clone());
-    let copied = statuses.filter(|status| status.copied_at.is_some()).map(|status| status.volume).min();
+    let copied =
+        statuses.filter(|status| status.copied_at.is_some()).map(|status| status.volume).min();
 
     let mut changes = removal_changes(&app, &records(&document), &listed, wall_clock());
     changes.extend(leave_app_data(&document, &app));

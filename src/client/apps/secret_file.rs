@@ -27,8 +27,8 @@ pub fn read(path: &str) -> io::Result<Option<SecretFile>> {
     if file.take(SIZE_MAX + 1).read_to_end(&mut content)? as u64 > SIZE_MAX {
         return Err(io::Error::other(format!("a secret has at most {} KiB", SIZE_MAX / 1024)));
     }
-let mode = metadata.mode() & 0o777;
-let owner = Some((metadata.uid(), metadata.gid()));
+    let mode = metadata.mode() & 0o777;
+    let owner = Some((metadata.uid(), metadata.gid()));
     Ok(Some(SecretFile { content, mode, owner }))
 }
 

@@ -43,8 +43,8 @@ pub(crate) async fn find_data(
         ));
     }
 
-let mut members = Vec::new();
-let mut takeover = record.intent.takeover.clone();
+    let mut members = Vec::new();
+    let mut takeover = record.intent.takeover.clone();
     let is_first = record.observed.last_good.is_none();
     if is_first {
         members = survey_members(connection, reading, spec, &record).await?;
@@ -75,7 +75,9 @@ let mut takeover = record.intent.takeover.clone();
     if !plan.refusals.is_empty() {
         return Err(rejection(spec, &plan.refusals));
     }
-if !in_place.is_empty() && takeover.is_some_and(|takeover| !is_takeover_directory(directory, &takeover, &members)) {
+    if !in_place.is_empty()
+        && takeover.is_some_and(|takeover| !is_takeover_directory(directory, &takeover, &members))
+    {
         let paths = in_place.into_iter().collect::<Vec<_>>().join(", ");
         plan.warnings
             .push(format!("the app uses {paths} on its member: your files are not sent there"));
@@ -113,10 +115,16 @@ fn rejection(spec: &AppSpec, reasons: &[String]) -> CommandError {
 }
 
 /// Returns whether `directory` on this host is the very project directory that `takeover` takes over.
-fn is_takeover_directory(directory: &Path, takeover: &Takeover, members: &[MemberInventory]) -> bool {
-let member = members.iter().find(|member| member.node == takeover.node);
-let host = member.and_then(|member| member.inventory.as_ref()).map(|inventory| inventory.computer.clone());
-host == file_id(Path::new("/")) && file_id(Path::new(&takeover.folder)) == file_id(directory)
+fn is_takeover_directory(
+    directory: &Path,
+    takeover: &Takeover,
+    members: &[MemberInventory],
+) -> bool {
+    let member = members.iter().find(|member| member.node == takeover.node);
+    let host = member
+        .and_then(|member| member.inventory.as_ref())
+        .map(|inventory| inventory.computer.clone());
+    host == file_id(Path::new("/")) && file_id(Path::new(&takeover.folder)) == file_id(directory)
 }
 
 /// Waits until `node` has undone a failed takeover. Returns `false` after a timeout or an interrupt.
@@ -128,7 +136,8 @@ pub(crate) async fn wait_for_compose(
 ) -> bool {
     let survey = Survey { app: app.to_owned(), ..Survey::default() };
     let is_undone = |member: &MemberInventory| {
-        member.node == node && member.inventory.as_ref().is_some_and(|inventory| !inventory.is_taking_over)
+        member.node == node
+            && member.inventory.as_ref().is_some_and(|inventory| !inventory.is_taking_over)
     };
     let undone = async {
         while !client.call(&survey).await.is_ok_and(|members| members.iter().any(is_undone)) {

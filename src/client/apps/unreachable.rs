@@ -264,7 +264,7 @@ impl Unconfirmed {
                 list(&self.surplus_on)
             ));
         }
-if parts.is_empty() { None } else { Some(parts.join("; ")) }
+        if parts.is_empty() { None } else { Some(parts.join("; ")) }
     }
 
     /// Returns whether a reachable member has reported that a stopped service still has tasks.

@@ -47,7 +47,9 @@ use crate::interrupt::Interrupt;
 use crate::machines::cluster_snapshot::{self, ClusterSnapshot};
 use crate::machines::expiry::{self, Expiry};
 use crate::machines::pool::reject_as_workers;
-use crate::machines::{self, MachineResult, OutcomeVerbs, RunReport, first_remote, needs, sudo, throwaway};
+use crate::machines::{
+    self, MachineResult, OutcomeVerbs, RunReport, first_remote, needs, sudo, throwaway,
+};
 use crate::session::Session;
 
 const SPAWN_COUNT_MAX: usize = 1000;
@@ -68,10 +70,10 @@ impl Addition {
     /// Reads the cluster for `spawn`, after destroying any of its machines that have expired.
     pub async fn for_spawn(session: &Session) -> Result<Self, CommandError> {
         // An expired cluster of this name must not be continued.
-let name = match session.cluster.clone().or(read_contexts(session)?.current) {
-Some(name) => name,
-None => ClusterSnapshot::nothing(session)?.cluster,
-};
+        let name = match session.cluster.clone().or(read_contexts(session)?.current) {
+            Some(name) => name,
+            None => ClusterSnapshot::nothing(session)?.cluster,
+        };
         if let Err(error) = expiry::destroy_expired(session, &name, wall_clock()).await {
             session.note(&format!("expired machines are left: {}", error.on_one_line()));
         }
@@ -121,7 +123,10 @@ None => ClusterSnapshot::nothing(session)?.cluster,
     ) -> Result<Self, CommandError> {
         let known = match connection {
             Some(connection) => {
-                ClusterSnapshot::fetch(session, connection, |_, setting| trust::is_for_adding(setting)).await?
+                ClusterSnapshot::fetch(session, connection, |_, setting| {
+                    trust::is_for_adding(setting)
+                })
+                .await?
             }
             None => ClusterSnapshot::nothing(session)?,
         };
@@ -279,7 +284,14 @@ None => ClusterSnapshot::nothing(session)?.cluster,
 
         // All machines that one plan creates have the same types.
         if let Some(MachineToAdd { record, .. }) = jobs.first() {
-needs::agree_to_nesting(session, &executor, &record.compute_type, &record.server_type, &known.world).await?;
+            needs::agree_to_nesting(
+                session,
+                &executor,
+                &record.compute_type,
+                &record.server_type,
+                &known.world,
+            )
+            .await?;
         }
 
         let expiry = prepare_lifetimes(session, &known, &mut jobs).await?;
@@ -290,7 +302,9 @@ needs::agree_to_nesting(session, &executor, &record.compute_type, &record.server
                 && !job.record.role.is_worker()
                 && first_remote::is_remote(&job.record.compute_type)
         };
-if let Some(client) = &client && jobs.iter().any(is_remote) {
+        if let Some(client) = &client
+            && jobs.iter().any(is_remote)
+        {
             first_remote::announce(session, &client.members().await.unwrap_or_default());
         }
 
@@ -315,7 +329,7 @@ if let Some(client) = &client && jobs.iter().any(is_remote) {
         // For a restored cluster, the user has the key already.
         if known.connection.is_none() && session.assumed_document.is_none() {
             let is_throwaway = expiry.is_some() && known.config.backup.targets.is_empty();
-if !is_throwaway && let Some(genesis) = &built.genesis {
+            if !is_throwaway && let Some(genesis) = &built.genesis {
                 throwaway::print_key(session, genesis.cluster_id());
             }
         }
@@ -326,7 +340,14 @@ if !is_throwaway && let Some(genesis) = &built.genesis {
             &built.outcomes,
         )
         .await;
-run_hooks(session, &known.config.hooks, &records, &built.outcomes, built.members.as_deref()).await;
+        run_hooks(
+            session,
+            &known.config.hooks,
+            &records,
+            &built.outcomes,
+            built.members.as_deref(),
+        )
+        .await;
         drop(founding);
 
         // The progress display must be gone before the prompt.
@@ -462,9 +483,9 @@ async fn with_current_addresses(
             _ => continue,
         };
         if let Some((request_id, record)) = taken_over {
-let now = &there.name;
-let before = &record.name;
-session.note(&format!("{place} now belongs to {now}, not to {before}"));
+            let now = &there.name;
+            let before = &record.name;
+            session.note(&format!("{place} now belongs to {now}, not to {before}"));
             if let Some(record) = world.machines.get_mut(&request_id) {
                 record.access = None;
             }
@@ -518,7 +539,8 @@ fn set_ssh_destination(world: &mut ClusterState, node: NodeId, target: &SlaveTar
 fn save_endpoints(session: &Session, built: &BatchReport, connected: Option<&Connection>) {
     let Some(genesis) = &built.genesis else { return };
     let connected = connected.map(|connection| &connection.endpoint);
-    let accesses = built.outcomes.iter().filter(|outcome| outcome.node.is_some() && !outcome.role.is_worker());
+    let accesses =
+        built.outcomes.iter().filter(|outcome| outcome.node.is_some() && !outcome.role.is_worker());
     let accesses = accesses.filter_map(|outcome| outcome.access.as_ref());
     endpoint_cache::keep_keys(session, genesis.cluster_id(), accesses, true);
     let kept = read_contexts(session).and_then(|mut contexts| {
@@ -585,7 +607,8 @@ async fn prepare_lifetimes(
         }
         expiry.schedule(session)?;
     } else if let (Some(connection), Some(document)) = (&known.connection, &known.document) {
-        throwaway::keep_key(session, &connection.client, document, connection.status.cluster_id).await?;
+        throwaway::keep_key(session, &connection.client, document, connection.status.cluster_id)
+            .await?;
     }
     Ok(expiry)
 }
@@ -603,8 +626,9 @@ async fn run_hooks(
     for outcome in outcomes.iter().filter(|outcome| outcome.failure.is_none()) {
         let made =
             outcome.request_id.and_then(|request_id| Some((request_id, records.get(&request_id)?)));
-        let machine =
-            made.map(|(request_id, record)| hooks::machine(request_id, &record_with_outcome(record, outcome)));
+        let machine = made.map(|(request_id, record)| {
+            hooks::machine(request_id, &record_with_outcome(record, outcome))
+        });
         for event in trust::LOCAL_EVENTS {
             let happened = match event {
                 HookEvent::AfterStartInstance => !outcome.is_adopted,
@@ -629,7 +653,7 @@ async fn run_hooks(
 /// Returns `record` updated with the name, node id and access details that the machine ended up with.
 fn record_with_outcome(record: &MachineRecord, outcome: &MachineOutcome) -> MachineRecord {
     let name = outcome.machine.parse::<Name>().unwrap_or_else(|_| record.name.clone());
-MachineRecord { name, access: outcome.access.clone(), node: outcome.node, ..record.clone() }
+    MachineRecord { name, access: outcome.access.clone(), node: outcome.node, ..record.clone() }
 }
 
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
@@ -654,8 +678,8 @@ async fn restart_agents(
         return Ok(Some(connection));
     }
 
-let mut is_started = false;
-let mut is_missing = false;
+    let mut is_started = false;
+    let mut is_missing = false;
     for ssh in known_endpoints(session, targets)? {
         session.note(&format!("{}: no member answers; starting its agent", ssh.destination));
         match repair(session, &ssh).await {

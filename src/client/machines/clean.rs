@@ -107,7 +107,8 @@ pub fn plan(
         )));
     }
 
-    let mut work = find_work(home, &layout).map_err(|error| CommandError::file("read", home, &error))?;
+    let mut work =
+        find_work(home, &layout).map_err(|error| CommandError::file("read", home, &error))?;
     let keys = Home::new(home).recovery_folder();
     match keys.read_dir().map(Iterator::count) {
         Ok(count) if count > 0 && !delete_recovery_keys => session.note(&format!(
@@ -122,7 +123,8 @@ pub fn plan(
     let installed_elsewhere = home != Path::new(&layout.home())
         && Path::new(&layout.library()).symlink_metadata().is_ok();
     if installed_elsewhere {
-        let (library, home) = (layout.library(), layout.home());
+        let library = layout.library();
+        let home = layout.home();
         session.note(&format!(
             "raptor is also installed on this machine, in {library} and {home}: `sudo raptor --home {} \
              clean` removes it",
@@ -251,24 +253,26 @@ fn find_work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
     let is_there = |path: &PathBuf| path.symlink_metadata().is_ok();
     // Without machines, the directory has only Vagrant's own state.
     let vagrant = home.join("vagrant");
-    let is_unused = subdirectories(&vagrant)?.iter().all(|directory| directory.ends_with(VAGRANT_HOME));
+    let is_unused =
+        subdirectories(&vagrant)?.iter().all(|directory| directory.ends_with(VAGRANT_HOME));
 
-let mut owned: Vec<PathBuf> = OWNED.iter().map(|name| home.join(name)).collect();
-if is_unused {
-owned.push(vagrant);
-}
+    let mut owned: Vec<PathBuf> = OWNED.iter().map(|name| home.join(name)).collect();
+    if is_unused {
+        owned.push(vagrant);
+    }
 
     let mut installed = Vec::new();
     if home == Path::new(&layout.home()) {
         installed.extend(install::traces(layout).into_iter().map(PathBuf::from));
         let command = PathBuf::from(layout.command());
         let is_ours = |target: PathBuf| target.starts_with(layout.library());
-if fs::read_link(&command).is_ok_and(is_ours) {
-installed.push(command);
-}
+        if fs::read_link(&command).is_ok_and(is_ours) {
+            installed.push(command);
+        }
         installed.retain(is_there);
     }
-    let remove = owned.into_iter().filter(is_there).filter(|path| !installed.contains(path)).collect();
+    let remove =
+        owned.into_iter().filter(is_there).filter(|path| !installed.contains(path)).collect();
     Ok(CleanupPlan { stop: running_homes(home)?, remove, installed })
 }
 

@@ -60,7 +60,8 @@ impl ClusterSnapshot {
     ) -> Result<Self, CommandError> {
         let document = connection.client.document().await?;
         let LoadedConfig { config, modules, .. } =
-            trust::confirmed(session, Some(&document), |setting| is_used(&document, setting)).await?;
+            trust::confirmed(session, Some(&document), |setting| is_used(&document, setting))
+                .await?;
         let members = connection.client.members().await?;
         let now = wall_clock();
         Ok(Self {
@@ -129,8 +130,9 @@ impl ClusterSnapshot {
         for compute_type in config.compute_types.keys() {
             match list_machines(session, &config, compute_type, cluster_id).await {
                 Ok(listed) => {
-                    let records =
-                        listed.iter().map(|found| (found.request_id, machine_record(found, compute_type)));
+                    let records = listed
+                        .iter()
+                        .map(|found| (found.request_id, machine_record(found, compute_type)));
                     machines.extend(records);
                 }
                 Err(error) => session.detail(&format!("{compute_type}: {error:#}")),
@@ -160,7 +162,11 @@ impl ClusterSnapshot {
     pub(crate) fn local_member(&self, session: &Session) -> Option<NodeId> {
         let connection = self.connection.as_ref()?;
         let is_here = connection.endpoint == Endpoint::Unix(session.agent_socket());
-if is_here && join::is_own(&Home::new(&session.home)) { Some(connection.status.node) } else { None }
+        if is_here && join::is_own(&Home::new(&session.home)) {
+            Some(connection.status.node)
+        } else {
+            None
+        }
     }
 
     /// Returns whether the cluster has gained a machine, a member or a rule since this snapshot. Fails if the
@@ -180,7 +186,9 @@ if is_here && join::is_own(&Home::new(&session.home)) { Some(connection.status.n
     /// Returns whether the cluster is temporary, so that its recovery key can be deleted with it. See
     /// [`throwaway`].
     pub(crate) fn is_throwaway(&self) -> bool {
-        self.document.as_ref().is_some_and(|document| throwaway::is_throwaway(document, &self.world))
+        self.document
+            .as_ref()
+            .is_some_and(|document| throwaway::is_throwaway(document, &self.world))
     }
 
     /// Returns whether this is a temporary cluster that was never founded, because the first `spawn --ttl` was
@@ -243,8 +251,9 @@ if is_here && join::is_own(&Home::new(&session.home)) { Some(connection.status.n
             for request_id in &gone {
                 let Some(record) = self.world.machines.get(request_id) else { continue };
                 let Some(access) = &record.access else { continue };
-let spawned = if is_existing_host(&record.compute_type) { None } else { Some(*request_id) };
-contexts.forget(&self.cluster, &endpoint_for(access, spawned));
+                let spawned =
+                    if is_existing_host(&record.compute_type) { None } else { Some(*request_id) };
+                contexts.forget(&self.cluster, &endpoint_for(access, spawned));
                 if let MachineAccess::Ssh { destination, .. } = access {
                     forget_keys(session, *request_id, destination);
                 }

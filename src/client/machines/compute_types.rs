@@ -69,7 +69,7 @@ pub async fn check_available(
     session: &Session,
     compute_type: Option<String>,
 ) -> Result<(String, String), CommandError> {
-    let driver = open(session, compute_type).await?;
+    let driver = open_driver(session, compute_type).await?;
     let available = driver.check().await.map_err(|error| to_error(&error))?;
     Ok((driver.name().to_owned(), available.summary))
 }
@@ -83,12 +83,12 @@ pub async fn catalog(
     session: &Session,
     compute_type: Option<String>,
 ) -> Result<(String, Option<Catalog>), CommandError> {
-    let driver = open(session, compute_type).await?;
+    let driver = open_driver(session, compute_type).await?;
     let catalog = driver.catalog().await.map_err(|error| to_error(&error))?;
     Ok((driver.name().to_owned(), catalog))
 }
 
-async fn open(
+async fn open_driver(
     session: &Session,
     compute_type: Option<String>,
 ) -> Result<Box<dyn Driver>, CommandError> {
@@ -128,8 +128,8 @@ pub struct ImageBuild {
     server_type: String,
     /// The name of the image to create.
     pub image: String,
-config: Config,
-modules: Modules,
+    config: Config,
+    modules: Modules,
     secrets: SecretLookup,
 }
 
@@ -182,13 +182,21 @@ impl ImageBuild {
         progress: Arc<dyn Progress>,
         interrupt: Interrupt,
     ) -> Result<(), CommandError> {
-let Self { compute_type, server_type, image, config, modules, secrets } = self;
-let executor = executor(session, config, modules, secrets, progress, interrupt);
-// The temporary machine joins no cluster.
-needs::agree_to_nesting(session, &executor, &compute_type, &server_type, &ClusterState::default()).await?;
+        let Self { compute_type, server_type, image, config, modules, secrets } = self;
+        let executor = executor(session, config, modules, secrets, progress, interrupt);
+        // The temporary machine joins no cluster.
+        needs::agree_to_nesting(
+            session,
+            &executor,
+            &compute_type,
+            &server_type,
+            &ClusterState::default(),
+        )
+        .await?;
 
-let client = agent::open_if_any(session).await?.map(|connection| connection.client);
-Box::pin(executor.create_image(&compute_type, &server_type, &image, client.as_ref())).await?;
+        let client = agent::open_if_any(session).await?.map(|connection| connection.client);
+        Box::pin(executor.create_image(&compute_type, &server_type, &image, client.as_ref()))
+            .await?;
         Ok(())
     }
 }
@@ -216,8 +224,8 @@ pub(crate) async fn destroy_leftovers(
 
 fn executor(
     session: &Session,
-config: Config,
-modules: Modules,
+    config: Config,
+    modules: Modules,
     secrets: SecretLookup,
     progress: Arc<dyn Progress>,
     interrupt: Interrupt,

@@ -117,7 +117,9 @@ impl DiskChecks {
         match verdict {
             Ok(false) => return None,
             Ok(true) => {}
-            Err(error) => session.note(&format!("warning: cannot check the disk of {name}: {why:#}")),
+            Err(error) => {
+                session.note(&format!("warning: cannot check the disk of {name}: {error:#}"));
+            }
         }
         Some(Loss::of_unknown_data(name))
     }

@@ -214,9 +214,9 @@ pub async fn plan_drain(
         if options.leave_data {
             data.moves.clear();
         }
-        drained
-            .staying
-            .retain(|service| data.moves.iter().all(|planned| !planned.services().contains(service)));
+        drained.staying.retain(|service| {
+            data.moves.iter().all(|planned| !planned.services().contains(service))
+        });
         drained.data = data;
         drained.omit_global_services();
     }
@@ -277,7 +277,7 @@ impl Drained {
         let waited = tokio::select! {
             waited = waiting => waited?,
             reasons = wait_until_stuck(client, scope, remaining.subscribe()) => {
-                return Err(stuck(node, &reasons));
+                return Err(stuck_error(node, &reasons));
             }
         };
         match waited {
@@ -391,9 +391,11 @@ fn warn_of_unreachable(session: &Session, node: &Name) {
     session.note(&format!("warning: the agent of {node} does not answer, so raptor can neither see nor stop what runs there"));
 }
 
-fn stuck(node: &Name, reasons: &BTreeMap<String, String>) -> CommandError {
-    let services: Vec<String> =
-        reasons.iter().map(|(service, reason)| format!("{service} ({})", printable(reason))).collect();
+fn stuck_error(node: &Name, reasons: &BTreeMap<String, String>) -> CommandError {
+    let services: Vec<String> = reasons
+        .iter()
+        .map(|(service, reason)| format!("{service} ({})", printable(reason)))
+        .collect();
     CommandError::user(format!("{node} still runs {}", services.join(", "))).with_hint(format!(
         "each service moves as soon as another member can run it; `raptor drain {node} --undo` ends the drain"
     ))

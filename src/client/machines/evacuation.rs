@@ -48,7 +48,7 @@ pub struct Evacuation {
 }
 
 impl Evacuation {
-    /// Asks the cluster what the removal means for its data.
+    /// Asks the cluster which data must move, and which would be lost, if the members in `request` are removed.
     ///
     /// # Errors
     /// Fails if the agent cannot make the plan. With `force`, that is only a warning.
@@ -247,7 +247,9 @@ impl Evacuation {
                         session.note(&format!("warning: the last snapshot lacks {omission}"));
                     }
                 }
-                Err(error) => session.note(&format!("warning: {app} gets no last snapshot: {error}")),
+                Err(error) => {
+                    session.note(&format!("warning: {app} gets no last snapshot: {error}"));
+                }
             }
         }
         Ok(())

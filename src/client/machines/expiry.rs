@@ -61,14 +61,15 @@ pub(crate) fn check(
     name: &str,
     ttl: Duration,
 ) -> Result<(), CommandError> {
-let Some(entry) = known.config.compute_types.get(name) else { return Ok(()) };
-if SELF_EXPIRING_DRIVERS.contains(&entry.driver.as_str()) {
-return Ok(());
-}
+    let Some(entry) = known.config.compute_types.get(name) else { return Ok(()) };
+    if SELF_EXPIRING_DRIVERS.contains(&entry.driver.as_str()) {
+        return Ok(());
+    }
 
     let setting = |key: &str| entry.parameters.get(key).and_then(Value::as_str);
     let secret = setting("token_secret").zip(known.document.as_ref());
-    let is_shared = secret.is_some_and(|(secret, document)| document[SECRETS].get(secret).is_some());
+    let is_shared =
+        secret.is_some_and(|(secret, document)| document[SECRETS].get(secret).is_some());
     // Local members use the plug-ins and files of this home.
     let is_helper = |record: &MachineRecord| {
         matches!(&record.access, Some(MachineAccess::Local { home }) if home.starts_with(&session.home))
@@ -89,7 +90,8 @@ return Ok(());
              compute_types.{name}.token_secret {name}`"
         )
     };
-    let message = format!("--ttl would not end these machines: no member could destroy them on {name}");
+    let message =
+        format!("--ttl would not end these machines: no member could destroy them on {name}");
     Err(CommandError::user(message).with_hint(format!("{hint}; or leave out --ttl")))
 }
 
@@ -111,7 +113,11 @@ impl Expiry {
 
     fn path(&self, home: &Path) -> PathBuf {
         let first = self.machines.first().map(ToString::to_string).unwrap_or_default();
-        expiry_directory(home).join(format!("{}.{first}.{}.json", self.cluster, self.machines.len()))
+        expiry_directory(home).join(format!(
+            "{}.{first}.{}.json",
+            self.cluster,
+            self.machines.len()
+        ))
     }
 
     /// Writes the expiry file unless it exists, and makes sure that a watcher runs.
@@ -132,7 +138,9 @@ impl Expiry {
     /// Cancels the expiry if all machines were rolled back, and otherwise schedules it again. Creating the machines
     /// may have taken longer than their lifetime, so that the watcher has already exited.
     pub fn update_after_creation(&self, session: &Session, outcomes: &[MachineOutcome]) {
-let is_undone = |outcome: &MachineOutcome| outcome.failure.as_ref().is_some_and(|failure| failure.rollback.left.is_empty());
+        let is_undone = |outcome: &MachineOutcome| {
+            outcome.failure.as_ref().is_some_and(|failure| failure.rollback.left.is_empty())
+        };
         if outcomes.iter().all(is_undone) {
             self.cancel(&session.home);
         } else if let Err(error) = self.schedule(session) {
@@ -209,7 +217,7 @@ let is_undone = |outcome: &MachineOutcome| outcome.failure.as_ref().is_some_and(
         context.connections.retain(stays);
         context.endpoints.retain(stays);
         if context.connections.is_empty() && context.endpoints.is_empty() {
-if is_throwaway && let Some(genesis) = &context.genesis {
+            if is_throwaway && let Some(genesis) = &context.genesis {
                 recovery_key::forget(&home, genesis.cluster_id());
             }
             contexts.remove(&self.cluster);
@@ -233,9 +241,9 @@ pub(crate) fn scheduled(home: &Path) -> impl Iterator<Item = Expiry> {
 }
 
 pub(crate) fn cancel_all(home: &Path, cluster: &Name) {
-for expiry in scheduled(home).filter(|expiry| expiry.cluster == *cluster) {
-expiry.cancel(home);
-}
+    for expiry in scheduled(home).filter(|expiry| expiry.cluster == *cluster) {
+        expiry.cancel(home);
+    }
 }
 
 /// Destroys the machines of `cluster` that expire at or before `limit`. Does nothing in a dry run.
@@ -244,13 +252,15 @@ pub(crate) async fn destroy_expired(
     cluster: &Name,
     limit: Timestamp,
 ) -> Result<(), CommandError> {
-if session.dry_run {
-return Ok(());
-}
+    if session.dry_run {
+        return Ok(());
+    }
 
-let due: Vec<Expiry> = scheduled(&session.home).filter(|expiry| expiry.cluster == *cluster && expiry.at <= limit).collect();
-for expiry in due {
-Box::pin(expiry.destroy(session, false)).await?;
+    let due: Vec<Expiry> = scheduled(&session.home)
+        .filter(|expiry| expiry.cluster == *cluster && expiry.at <= limit)
+        .collect();
+    for expiry in due {
+        Box::pin(expiry.destroy(session, false)).await?;
     }
     Ok(())
 }
@@ -290,8 +300,8 @@ pub async fn watch(session: &Session, path: &Path) -> Result<(), CommandError> {
     let file = File::open(path).map_err(|error| CommandError::file("open", path, &error))?;
     let (Ok(()), Some(expiry)) = (file.try_lock(), read(path)) else { return Ok(()) };
     let mut next = expiry.at.after(DELAY);
-let session = &expiry.unattended_session(session);
-let mut is_throwaway = false;
+    let session = &expiry.unattended_session(session);
+    let mut is_throwaway = false;
     for _ in 0..TRIES_MAX {
         // Use the wall clock, which keeps running while the host is suspended.
         while path.try_exists().unwrap_or(true) && wall_clock() < next {

@@ -15,7 +15,8 @@ pub(crate) fn is_remote(compute_type: &str) -> bool {
 /// Shows the warning of [`warn`] before a remote full member is added, if `members` include a `local` member and no
 /// remote full member yet.
 pub(crate) fn announce(session: &Session, members: &[Member]) {
-    let has_remote = members.iter().any(|member| is_remote(&member.compute_type) && !member.role.is_worker());
+    let has_remote =
+        members.iter().any(|member| is_remote(&member.compute_type) && !member.role.is_worker());
     if !has_remote && members.iter().any(|member| member.compute_type == "local") {
         warn(session);
     }

@@ -54,7 +54,9 @@ pub enum JoinOptions {
 pub async fn plan(session: &Session, options: &JoinOptions) -> Plan {
     let mut plan = Plan::default();
     let ticket_cluster = match options {
-        JoinOptions::Ticket(text) => text.parse().ok().map(|ticket: Ticket| ticket.genesis.cluster_id()),
+        JoinOptions::Ticket(text) => {
+            text.parse().ok().map(|ticket: Ticket| ticket.genesis.cluster_id())
+        }
         JoinOptions::Host(_) => None,
     };
     if let Some((id, cluster)) = membership(&Home::new(&session.home)).await
@@ -163,8 +165,8 @@ async fn join_as_user(
     ticket: Ticket,
     name: &Name,
 ) -> Result<Name, CommandError> {
-let home = executor.home();
-let config = executor.config();
+    let home = executor.home();
+    let config = executor.config();
     let progress = executor.progress();
     check_listen(config.mesh.listen)?;
 
@@ -260,9 +262,8 @@ fn home_error(error: &HomeError) -> CommandError {
         HomeError::Lock(_) => {
             command_error.with_hint("this machine's agent is already running: `raptor status`")
         }
-        HomeError::OtherCluster { .. } => {
-            command_error.with_hint("to leave that cluster, run `raptor clean` on this machine first")
-        }
+        HomeError::OtherCluster { .. } => command_error
+            .with_hint("to leave that cluster, run `raptor clean` on this machine first"),
         _ => command_error,
     }
 }
@@ -281,8 +282,8 @@ async fn ask_for_ticket(
         .map_err(|cause| failed(cause.why))?;
 
     let layout = InstallPaths::default();
-let binary = layout.program();
-let home = layout.home();
+    let binary = layout.program();
+    let home = layout.home();
     let words = ["-o", "json", "ticket", "create", "--uses", "1", "--ttl", "10m"];
     let mut command = Command::new([binary.as_str(), "--home", &home].into_iter().chain(words));
     command.sudo = sudo;

@@ -89,8 +89,8 @@ pub async fn spawn_and_keep(
         if keep.count == 0 { Plan::default() } else { addition.plan_spawn(session, &request)? };
     addition.check_dry_run(session, &plan, &interrupt).await?;
     let compute_type = keep.rule.sources(&request.compute_type).concat();
-let rule = keep.name.clone();
-let ttl_ms = request.ttl_ms;
+    let rule = keep.name.clone();
+    let ttl_ms = request.ttl_ms;
     plan.push(PlanAction::Keep { rule, min, compute_type, ttl_ms }, "--keep was given");
 
     let config = known.config.clone();
@@ -107,8 +107,8 @@ let ttl_ms = request.ttl_ms;
             return Ok(report);
         }
 
-let title = format!("rule {}", keep.name);
-let progress = session.ui.progress();
+        let title = format!("rule {}", keep.name);
+        let progress = session.ui.progress();
         let work = async {
             let connection = agent::open(session).await?;
             if let Some(image) = &image {
@@ -246,8 +246,8 @@ async fn add_rule(
     client.write(&WriteRequest { note: format!("add rule {name}"), changes }).await?;
 
     let startup_timeout = Duration::from_millis(config.fleet.node_startup_timeout_ms);
-let mut shown = String::new();
-let mut since = Instant::now();
+    let mut shown = String::new();
+    let mut since = Instant::now();
     loop {
         let plan = client.call(&GetFleetPlan).await?;
         let state = plan.rules.iter().find(|state| state.rule == *name);
@@ -258,19 +258,20 @@ let mut since = Instant::now();
         let progress = format!("{alive} of {} machines run, {coming} are being created", rule.min);
         if progress != shown {
             show(&progress);
-shown = progress;
-since = Instant::now();
+            shown = progress;
+            since = Instant::now();
         }
 
         let failure =
             tombstones(&client.sections(&[RETIRED]).await?).into_iter().find(|(id, gone)| {
                 gone.failed && gone.rule.as_ref() == Some(name) && !earlier.contains_key(id)
             });
-let timeout = if coming == 0 { STALL_TIMEOUT } else { startup_timeout };
-let message = if let Some((_, gone)) = failure {
-format!("{}: {}", gone.name, gone.reason)
-} else if since.elapsed() > timeout {
-let wait = plan.waits.into_iter().find(|wait| wait.rule.iter().all(|rule| rule == name));
+        let timeout = if coming == 0 { STALL_TIMEOUT } else { startup_timeout };
+        let message = if let Some((_, gone)) = failure {
+            format!("{}: {}", gone.name, gone.reason)
+        } else if since.elapsed() > timeout {
+            let wait =
+                plan.waits.into_iter().find(|wait| wait.rule.iter().all(|rule| rule == name));
             wait.map_or(shown, |wait| wait.message)
         } else {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -151,12 +151,13 @@ fn member_targets(
     let records = trust::machine_records(session, document);
     let target = |member: Member| {
         let mut target = Target { name: member.name.to_string(), ..Target::default() };
-        if let Some((id, record)) = records.iter().find(|(_, record)| record.node == Some(member.id))
+        if let Some((id, record)) =
+            records.iter().find(|(_, record)| record.node == Some(member.id))
             && let Some(access) = &record.access
         {
-let spawned = if is_existing_host(&record.compute_type) { None } else { Some(*id) };
-target.endpoint = Some(endpoint_for(access, spawned));
-target.request_id = Some(*id);
+            let spawned = if is_existing_host(&record.compute_type) { None } else { Some(*id) };
+            target.endpoint = Some(endpoint_for(access, spawned));
+            target.request_id = Some(*id);
             match access {
                 MachineAccess::Ssh { host_keys, .. } => target.host_keys.clone_from(host_keys),
                 MachineAccess::Local { home } if !home.is_dir() => target.endpoint = None,
@@ -209,6 +210,7 @@ impl Target {
         matches!(self.endpoint, Some(Endpoint::Unix(_)))
     }
 
+    /// Returns the id of the machine's record with its recorded SSH host keys, if there is a record.
     fn recorded(&self) -> Option<(RequestId, &[String])> {
         self.request_id.map(|id| (id, self.host_keys.as_slice()))
     }
@@ -224,11 +226,17 @@ impl Target {
         let opening = async {
             if let Endpoint::Unix(socket) = endpoint {
                 let home = socket.ancestors().nth(2).unwrap_or(Path::new("/"));
-let binary = std::env::current_exe().map_err(|error| error.to_string())?;
-let home = quote(&home.to_string_lossy());
-let program = quote(&binary.to_string_lossy());
-let transport = Transport::Host { host: Arc::new(LocalHost::new(&self.name, "/")), sudo: false };
-return Ok(Shell { transport, variables: format!("home={home} program={program}") });
+                let binary = std::env::current_exe().map_err(|error| error.to_string())?;
+                let home = quote(&home.to_string_lossy());
+                let program = quote(&binary.to_string_lossy());
+                let transport = Transport::Host {
+                    host: Arc::new(LocalHost::new(&self.name, "/")),
+                    sudo: false,
+                };
+                return Ok(Shell {
+                    transport,
+                    variables: format!("home={home} program={program}"),
+                });
             }
 
             // A running agent can do the same without a password.
@@ -251,12 +259,12 @@ return Ok(Shell { transport, variables: format!("home={home} program={program}")
     ///
     /// Fails if that agent is unreachable or rejects commands.
     pub async fn through_agent(&self, client: Option<&ApiClient>) -> Result<Shell, FailureCause> {
-let (client, member) = match (client, &self.member) {
-(Some(client), Some(member)) if self.is_alive() => (client, member),
-_ => return Err("its agent does not answer".to_owned().into()),
-};
-let transport = Transport::Agent { client: client.clone(), node: member.name.to_string() };
-let shell = Shell { transport, variables: "home=".to_owned() };
+        let (client, member) = match (client, &self.member) {
+            (Some(client), Some(member)) if self.is_alive() => (client, member),
+            _ => return Err("its agent does not answer".to_owned().into()),
+        };
+        let transport = Transport::Agent { client: client.clone(), node: member.name.to_string() };
+        let shell = Shell { transport, variables: "home=".to_owned() };
 
         // The member's own configuration may reject commands. The agent then says so on standard output.
         let mut output = Vec::new();
@@ -273,17 +281,17 @@ let shell = Shell { transport, variables: "home=".to_owned() };
 
 /// A way to run shell scripts on one machine.
 pub struct Shell {
-transport: Transport,
-/// The shell assignments that precede each script.
-variables: String,
+    transport: Transport,
+    /// The shell assignments that precede each script.
+    variables: String,
 }
 
 /// How a script gets to its machine.
 enum Transport {
-/// Directly, on this host or over SSH.
-Host { host: Arc<dyn Host>, sudo: bool },
-/// Through the agent of the member `node`.
-Agent { client: ApiClient, node: String },
+    /// Directly, on this host or over SSH.
+    Host { host: Arc<dyn Host>, sudo: bool },
+    /// Through the agent of the member `node`.
+    Agent { client: ApiClient, node: String },
 }
 
 impl Shell {
@@ -312,10 +320,13 @@ impl Shell {
         match &self.transport {
             Transport::Host { host, sudo } => {
                 let mut stream = host.bridge(argv, *sudo).await?;
-                stream.write_all(text.as_bytes()).await.map_err(|error| cause(host, error))?;
-                stream.flush().await.map_err(|error| cause(host, error))?;
+                stream
+                    .write_all(text.as_bytes())
+                    .await
+                    .map_err(|error| failure_cause(host, error))?;
+                stream.flush().await.map_err(|error| failure_cause(host, error))?;
                 let copied = tokio::io::copy(&mut stream, &mut output).await;
-                copied.map(drop).map_err(|error| cause(host, error))
+                copied.map(drop).map_err(|error| failure_cause(host, error))
             }
             Transport::Agent { client, node } => {
                 let (mut open, input) = tokio::io::duplex(text.len());
@@ -335,7 +346,7 @@ impl Shell {
     }
 }
 
-fn cause(host: &Arc<dyn Host>, error: std::io::Error) -> FailureCause {
+fn failure_cause(host: &Arc<dyn Host>, error: std::io::Error) -> FailureCause {
     match error.downcast() {
         Ok(cause) => HostError::new(host.name(), "running", cause).into(),
         Err(error) => chain(&error).into(),

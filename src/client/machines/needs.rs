@@ -40,8 +40,8 @@ pub async fn check_pair(
 pub(crate) async fn agree_to_nesting(
     session: &Session,
     executor: &MachineExecutor,
-compute_type: &str,
-server_type: &str,
+    compute_type: &str,
+    server_type: &str,
     cluster: &ClusterState,
 ) -> Result<(), CommandError> {
     // Machines that exist already have no driver.
@@ -54,7 +54,7 @@ server_type: &str,
     session.alert(WARNING);
     if session.ui.can_confirm() {
         confirm_unless_no(session, "give them these rights").await
-    } else if session.yes || are_all_members_local(executor, cluster).await {
+    } else if session.yes || are_all_members_on_this_host(executor, cluster).await {
         Ok(())
     } else {
         confirm(session, "let members on other computers become root on this one").await
@@ -62,7 +62,7 @@ server_type: &str,
 }
 
 /// Returns whether raptor has created the machines of all members on this host.
-async fn are_all_members_local(executor: &MachineExecutor, cluster: &ClusterState) -> bool {
+async fn are_all_members_on_this_host(executor: &MachineExecutor, cluster: &ClusterState) -> bool {
     let mut scopes = BTreeMap::new();
     for (name, entry) in &executor.config().compute_types {
         if [LOCAL_DRIVER, "docker", "vagrant"].contains(&entry.driver.as_str())

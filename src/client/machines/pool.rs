@@ -33,7 +33,8 @@ use crate::error::CommandError;
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 
-pub(crate) const REMOVE_KEY_BY_HAND: &str = "delete the line with `raptor-pool` from its authorized_keys";
+pub(crate) const REMOVE_KEY_BY_HAND: &str =
+    "delete the line with `raptor-pool` from its authorized_keys";
 
 /// The pool of spare hosts, as one member's document shows it.
 pub struct Pool<'g> {
@@ -95,7 +96,10 @@ impl<'g> Pool<'g> {
 
     /// Asks the agent to create, rotate or forget keys of the pool. Returns the public key that is current
     /// afterwards.
-    pub(crate) async fn change_key(&mut self, change: &ChangePoolKey) -> Result<String, CommandError> {
+    pub(crate) async fn change_key(
+        &mut self,
+        change: &ChangePoolKey,
+    ) -> Result<String, CommandError> {
         let key = self.client.call(change).await?;
         self.public_key = Some(key.clone());
         Ok(key)

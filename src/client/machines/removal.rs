@@ -91,7 +91,7 @@ impl Removal {
     ) -> Result<(Self, Plan), CommandError> {
         let is_all = matches!(request, DestroyRequest::All);
         let known = match agent::open_if_any(session).await {
-            Ok(connection) => read(session, connection).await?,
+            Ok(connection) => read_cluster(session, connection).await?,
             Err(error) if !is_all && !force && error.kind() == ErrorKind::Remote => {
                 return Err(error.with_detail(
                     "only a member knows which data the machines have; --force destroys them unchecked",
@@ -111,13 +111,15 @@ impl Removal {
         }
         let has_modules = |name: &str| {
             let server_type = known.config.server_types.get(name);
-            server_type.is_some_and(|server_type| server_type.modules.iter().any(|module| module != BASIC_MODULE))
+            server_type.is_some_and(|server_type| {
+                server_type.modules.iter().any(|module| module != BASIC_MODULE)
+            })
         };
         for leftover in remove::leftovers(&plan, &known.world, has_modules) {
             session.note(&leftover);
         }
 
-if !is_all && let Some(connection) = &known.connection {
+        if !is_all && let Some(connection) = &known.connection {
             warn_if_cut_off(session, connection);
         }
         let evacuation =
@@ -151,7 +153,7 @@ if !is_all && let Some(connection) = &known.connection {
         names: Vec<String>,
         force: bool,
     ) -> Result<(Self, Plan), CommandError> {
-        let mut known = read(session, agent::open_if_any(session).await?).await?;
+        let mut known = read_cluster(session, agent::open_if_any(session).await?).await?;
         check_missing_members(session, &mut known).await;
         let request = remove::PruneRequest {
             names,
@@ -217,7 +219,10 @@ if !is_all && let Some(connection) = &known.connection {
 
         // After an interrupted `destroy --all` the fleet is still paused.
         let has_rules = !known.config.rules.is_empty() || known.config.fleet.paused;
-if self.is_all && has_rules && let Some(client) = &client {
+        if self.is_all
+            && has_rules
+            && let Some(client) = &client
+        {
             end_rules(client).await?;
         }
         let context = DestroyContext {
@@ -253,7 +258,11 @@ if self.is_all && has_rules && let Some(client) = &client {
         }
 
         let unreached = known.forget(session, plan, &outcomes);
-let verbs = if self.uninstalls { OutcomeVerbs { spawned: "destroyed", adopted: "evicted" } } else { OutcomeVerbs { spawned: "pruned", adopted: "pruned" } };
+        let verbs = if self.uninstalls {
+            OutcomeVerbs { spawned: "destroyed", adopted: "evicted" }
+        } else {
+            OutcomeVerbs { spawned: "pruned", adopted: "pruned" }
+        };
         machines::record_outcomes(session, recorder.as_ref(), verbs, &outcomes).await;
         for orphan in data.orphans {
             session.note(&orphan.to_string());
@@ -359,12 +368,15 @@ fn evacuation_request(known: &ClusterSnapshot, plan: &Plan) -> PlanEvacuation {
     request
 }
 
-async fn read(
+/// Reads the cluster from a member, or from the drivers if there is no `connection`.
+async fn read_cluster(
     session: &Session,
     connection: Option<Connection>,
 ) -> Result<ClusterSnapshot, CommandError> {
     match connection {
-        Some(connection) => ClusterSnapshot::fetch(session, connection, trust::is_for_machines).await,
+        Some(connection) => {
+            ClusterSnapshot::fetch(session, connection, trust::is_for_machines).await
+        }
         // The founding may have been interrupted: the machines exist, but no member knows them.
         None => {
             ClusterSnapshot::from_drivers(session).await?.ok_or_else(|| agent::none(session).into())
@@ -404,11 +416,11 @@ fn unreached_host(endpoint: &Endpoint) -> MachineResult {
 impl MachineResult {
     /// Turns a failure into a warning that the host was forgotten, if `force` is set.
     fn forgotten_if(self, force: bool) -> Self {
-if !force {
-return self;
-}
-let Some(error) = &self.error else { return self };
-let details = vec![format!("forgotten, but raptor may still run there ({error})")];
+        if !force {
+            return self;
+        }
+        let Some(error) = &self.error else { return self };
+        let details = vec![format!("forgotten, but raptor may still run there ({error})")];
         Self { machine: self.machine, step: "forgotten".to_owned(), details, ..Self::default() }
     }
 }
@@ -449,10 +461,10 @@ async fn check_missing_members(session: &Session, known: &mut ClusterSnapshot) {
         member.is_some_and(|member| matches!(member.status, Status::Failed | Status::Left))
     };
     let gone: BTreeSet<NodeId> = known.world.members.keys().copied().filter(is_gone).collect();
-let Some(connection) = &known.connection else { return };
-if gone.is_empty() {
-return;
-}
+    let Some(connection) = &known.connection else { return };
+    if gone.is_empty() {
+        return;
+    }
 
     let reachable: BTreeSet<NodeId> =
         others(session, connection).await.iter().map(|other| other.status.node).collect();
@@ -477,17 +489,18 @@ async fn ask_drivers(
         return BTreeSet::new();
     };
     let machines = &known.world.machines;
-    let of_gone =
-        || machines.iter().filter(|(_, record)| record.node.is_some_and(|node| gone.contains(&node)));
+    let of_gone = || {
+        machines.iter().filter(|(_, record)| record.node.is_some_and(|node| gone.contains(&node)))
+    };
     let compute_types: BTreeSet<&str> =
         of_gone().map(|(_, record)| record.compute_type.as_str()).collect();
 
     let mut lists = BTreeMap::new();
     for compute_type in compute_types {
         let listed = list_running(session, known, compute_type, cluster, secrets.clone()).await;
-if let Some(listed) = listed {
-lists.insert(compute_type, listed);
-}
+        if let Some(listed) = listed {
+            lists.insert(compute_type, listed);
+        }
     }
 
     let matching = of_gone().filter(|(request_id, record)| {
@@ -522,11 +535,15 @@ async fn list_running(
     }
 
     let driver = configuration::open_driver(session, &known.config, compute_type, secrets).ok()?;
-let scope = driver.scope().await.ok()?;
-let machines = driver.list(cluster).await.ok()?;
+    let scope = driver.scope().await.ok()?;
+    let machines = driver.list(cluster).await.ok()?;
     let existing = machines.iter().map(|machine| machine.request_id).collect();
     let running = machines.into_iter().filter(|machine| machine.running);
-    Some(DriverListing { scope, existing, running: running.map(|machine| machine.request_id).collect() })
+    Some(DriverListing {
+        scope,
+        existing,
+        running: running.map(|machine| machine.request_id).collect(),
+    })
 }
 
 /// What a login to a host reveals about its membership.

@@ -40,7 +40,9 @@ pub async fn plan(
     interrupt: Interrupt,
 ) -> Result<MachineChange<'_>, CommandError> {
     let identity_file = options.identity_file.as_deref().map(absolute_key_file).transpose()?;
-if !session.dry_run && let Some(first) = targets.first() {
+    if !session.dry_run
+        && let Some(first) = targets.first()
+    {
         unlock_key(session, &first.destination, identity_file.clone()).await?;
     }
     let mut addition = Addition::for_slave(session, &targets, identity_file).await?;

@@ -23,7 +23,7 @@ pub struct SpawnOptions {
     pub count: usize,
     /// The number of machines that a new rule keeps running (`--keep`). `None` adds no rule.
     pub keep: Option<u32>,
-    /// The name to use for the machines. `None` generates names.
+    /// The name of the machine, or the stem of several names. `None` generates names.
     pub name: Option<Name>,
     /// The labels that each new member gets.
     pub labels: Labels,

@@ -145,7 +145,7 @@ pub async fn plan(session: &Session, context: Option<Context>) -> Result<StartPl
     let connection = agent::open_if_any(session).await.ok().flatten();
     let off = stopped_machines(session, context.as_ref(), connection.as_ref()).await?;
     stopped.extend(off.into_iter().map(StoppedAgent::Machine));
-    stopped.extend(remote(context.as_ref()));
+    stopped.extend(remote_agents(context.as_ref()));
     Ok(StartPlan { start: stopped.iter().map(StoppedAgent::label).collect() })
 }
 
@@ -171,7 +171,7 @@ pub async fn perform(session: &Session, context: Option<Context>) -> Result<Star
         started.extend(results);
     }
 
-    let remote = remote(context);
+    let remote = remote_agents(context);
     if !matches!(connection, Ok(Some(_))) && !remote.is_empty() {
         started.extend(start_all(session, &remote).await);
         connection = agent::open_if_any(session).await;
@@ -281,7 +281,8 @@ fn visible_directories(path: &Path) -> Vec<PathBuf> {
     directories
 }
 
-fn remote(context: Option<&Context>) -> Vec<StoppedAgent> {
+/// Returns the agents on the SSH hosts in `context`, whether or not they are running.
+fn remote_agents(context: Option<&Context>) -> Vec<StoppedAgent> {
     let known = context.into_iter().flat_map(|context| &context.connections);
     let endpoints = known.filter_map(|endpoint| match endpoint {
         Endpoint::Ssh(ssh) => Some(StoppedAgent::Remote(ssh.clone())),
@@ -382,9 +383,9 @@ async fn stopped_machines(
         return Ok(Vec::new());
     };
 
-let mut records = None;
-let mut secrets = compute::no_secrets();
-let mut document = None;
+    let mut records = None;
+    let mut secrets = compute::no_secrets();
+    let mut document = None;
     if let Some(connection) = connection {
         let current = connection.client.sections(&[CLUSTER, CONFIG, MACHINES, SECRETS]).await?;
         // Include members that still count as alive, because the others notice a stop only after some seconds.
@@ -394,8 +395,8 @@ let mut document = None;
             return Ok(Vec::new());
         }
         secrets = secrets::open(session, &current, cluster)?;
-records = Some(wanted);
-document = Some(current);
+        records = Some(wanted);
+        document = Some(current);
     }
 
     let loaded = trust::confirmed(session, document.as_ref(), |setting| {

@@ -105,9 +105,12 @@ pub(crate) async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
         Err(error) => return Err(error.into()),
     }
 
-    let is_unreachable = async || matches!(client.status().await, Err(ClientError::Unreachable { .. }));
+    let is_unreachable =
+        async || matches!(client.status().await, Err(ClientError::Unreachable { .. }));
     let gone = async {
-        while supervisor.is_some_and(|record| record.is_alive(home.root())) || !is_unreachable().await {
+        while supervisor.is_some_and(|record| record.is_alive(home.root()))
+            || !is_unreachable().await
+        {
             tokio::time::sleep(STOP_INTERVAL).await;
         }
     };

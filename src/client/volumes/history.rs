@@ -58,7 +58,7 @@ pub struct HistoryRow {
     /// The repository that contains the snapshot.
     #[serde(skip)]
     pub store: StoreId,
-    /// The id of the member that has the repository, or that reads it from the backup target.
+    /// The id of the member that the listing names for this repository.
     #[serde(skip)]
     pub holder_id: NodeId,
     /// The complete metadata of the snapshot.
@@ -102,7 +102,8 @@ pub(crate) async fn read_history(
         None => client.call(&ListSnapshots).await?,
     };
     let members = client.members().await?;
-    let name = |node| members.iter().find(|member| member.id == node).map(|member| member.name.clone());
+    let name =
+        |node| members.iter().find(|member| member.id == node).map(|member| member.name.clone());
 
     let mut rows = Vec::new();
     for store in &list.stores {
@@ -132,8 +133,13 @@ pub(crate) async fn read_history(
     }
     if rows.is_empty() {
         let used = app_volumes(&records(&client.app_sections().await?));
-let stored = list.stores.iter().flat_map(|store| &store.snapshots).flat_map(|snapshot| snapshot.volumes.keys());
-let known: BTreeSet<&str> = stored.chain(used.iter().map(|volume| &volume.name)).map(String::as_str).collect();
+        let stored = list
+            .stores
+            .iter()
+            .flat_map(|store| &store.snapshots)
+            .flat_map(|snapshot| snapshot.volumes.keys());
+        let known: BTreeSet<&str> =
+            stored.chain(used.iter().map(|volume| &volume.name)).map(String::as_str).collect();
         if !known.contains(volume) {
             return Err(CommandError::unknown(
                 "volume",
@@ -151,33 +157,43 @@ let known: BTreeSet<&str> = stored.chain(used.iter().map(|volume| &volume.name))
 ///
 /// A date or time stands for the end of that day, minute or second. A time of day means its latest occurrence.
 pub(crate) fn parse_time(word: &str, now: Timestamp) -> Option<Timestamp> {
-let word = word.trim_end_matches(" UTC");
+    let word = word.trim_end_matches(" UTC");
 
-let today = now.date_and_time();
-if word.contains(':') && let Some(time) = end_of_period(&format!("{}{word}", &today[..11])) {
-// The minute that has just begun ends after `now`, but is still today's.
-let is_future = time.since(now).as_secs() > 60;
-return Some(if is_future { time.before(Duration::from_secs(24 * 3600)) } else { time });
-}
+    let today = now.date_and_time();
+    if word.contains(':')
+        && let Some(time) = end_of_period(&format!("{}{word}", &today[..11]))
+    {
+        // The minute that has just begun ends after `now`, but is still today's.
+        let is_future = time.since(now).as_secs() > 60;
+        return Some(if is_future { time.before(Duration::from_secs(24 * 3600)) } else { time });
+    }
 
-if let Some(time) = end_of_period(word) {
-return Some(time);
-}
-let ago = parse_duration(word.trim_end_matches(" ago")).ok()?;
-Some(now.before(ago))
+    if let Some(time) = end_of_period(word) {
+        return Some(time);
+    }
+    let ago = parse_duration(word.trim_end_matches(" ago")).ok()?;
+    Some(now.before(ago))
 }
 
 /// Parses a date with an optional, possibly partial time, and returns the last millisecond of that period.
 /// A timestamp that ends in `Z` is taken as it is.
 fn end_of_period(text: &str) -> Option<Timestamp> {
-let time_length = text.len().checked_sub("YYYY-MM-DD".len())?;
-let padding = if text.ends_with('Z') { "" } else { " 23:59:59.999".get(time_length..).unwrap_or_default() };
-humantime::parse_rfc3339_weak(&format!("{text}{padding}")).ok().map(Timestamp::from)
+    let time_length = text.len().checked_sub("YYYY-MM-DD".len())?;
+    let padding = if text.ends_with('Z') {
+        ""
+    } else {
+        " 23:59:59.999".get(time_length..).unwrap_or_default()
+    };
+    humantime::parse_rfc3339_weak(&format!("{text}{padding}")).ok().map(Timestamp::from)
 }
 
 /// Returns the snapshot whose name or id is `word`. Failing that, returns the latest snapshot of the kind that
 /// `word` names, or the latest one up to the time that it names.
-pub(crate) fn choose<'a>(rows: &'a [HistoryRow], word: &str, now: Timestamp) -> Option<&'a HistoryRow> {
+pub(crate) fn choose<'a>(
+    rows: &'a [HistoryRow],
+    word: &str,
+    now: Timestamp,
+) -> Option<&'a HistoryRow> {
     let last = |matches: &dyn Fn(&HistoryRow) -> bool| rows.iter().rfind(|row| matches(row));
     let until =
         if word == LATEST { Some(Timestamp::from_millis(u64::MAX)) } else { parse_time(word, now) };
@@ -202,12 +218,12 @@ pub(crate) fn choose<'a>(rows: &'a [HistoryRow], word: &str, now: Timestamp) -> 
 /// Fails if `word` is `fork` and there are several forks. A fork is dated by when it was saved, so the latest fork
 /// need not contain the latest writes.
 pub(crate) fn check_single_fork(rows: &[HistoryRow], word: &str) -> Result<(), CommandError> {
-if word != FORK {
-return Ok(());
-}
+    if word != FORK {
+        return Ok(());
+    }
 
-let forks = rows.iter().filter(|row| row.kind == SnapshotKind::Fork);
-let names: BTreeSet<&String> = forks.map(|row| &row.name).collect();
+    let forks = rows.iter().filter(|row| row.kind == SnapshotKind::Fork);
+    let names: BTreeSet<&String> = forks.map(|row| &row.name).collect();
     if names.len() < 2 {
         return Ok(());
     }

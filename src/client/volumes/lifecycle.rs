@@ -138,7 +138,11 @@ pub async fn forget(
             format!("{action} (its files stay, but a rule may remove the machine with them)");
         confirm(session, &question).await?;
         connection.client.write(&WriteRequest { note: action, changes: vec![change] }).await?;
-Ok(VolumeChanged { change: VolumeChange::Forgotten(path), driver: VolumeDriver::Folder, node: Some(node) })
+        Ok(VolumeChanged {
+            change: VolumeChange::Forgotten(path),
+            driver: VolumeDriver::Folder,
+            node: Some(node),
+        })
     }))
 }
 
@@ -149,10 +153,10 @@ Ok(VolumeChanged { change: VolumeChange::Forgotten(path), driver: VolumeDriver::
 /// replaced. A single instance moves, so the result is empty.
 pub fn staying(volumes: &[VolumeReport], name: &str) -> Vec<Name> {
     let used = volumes.iter().filter(|volume| volume.name == name && !volume.apps.is_empty());
-if used.clone().count() <= 1 {
-return Vec::new();
-}
-used.filter(|volume| volume.error.is_none()).filter_map(|volume| volume.node.clone()).collect()
+    if used.clone().count() <= 1 {
+        return Vec::new();
+    }
+    used.filter(|volume| volume.error.is_none()).filter_map(|volume| volume.node.clone()).collect()
 }
 
 /// Plans to create an empty volume, and to make the apps that use its name switch to it. Without `node`, the volume
@@ -184,8 +188,9 @@ pub async fn create(
     let node = node.unwrap_or_else(|| connection.status.name.clone());
     let is_here = |copy: &VolumeReport| copy.node.as_ref() == Some(&node);
     let staying = staying(&copies, &name);
-    copies
-        .retain(|copy| is_here(copy) || copy.node.as_ref().is_none_or(|owner| !staying.contains(owner)));
+    copies.retain(|copy| {
+        is_here(copy) || copy.node.as_ref().is_none_or(|owner| !staying.contains(owner))
+    });
 
     let is_pinned = uses.iter().any(|volume| !volume.placed_by.is_empty());
     let mut question =
@@ -275,18 +280,18 @@ async fn record_new_owner(
     uses: &[AppVolume],
     staying: &[Name],
 ) -> Result<(), CommandError> {
-let members = connection.client.members().await?;
-let document = connection.client.sections(&[APPS, MACHINES, VOLUMES]).await?;
+    let members = connection.client.members().await?;
+    let document = connection.client.sections(&[APPS, MACHINES, VOLUMES]).await?;
     let Some(new) = members.iter().find(|member| member.name == *node) else { return Ok(()) };
-let apps = records(&document);
+    let apps = records(&document);
     let stays = |volume: &AppVolume| {
         let owner = members.iter().find(|member| Some(member.id) == volume.node);
         owner.is_some_and(|owner| owner.id == new.id || staying.contains(&owner.name))
     };
 
-let mut summary = String::new();
-let mut changes = Vec::new();
-for volume in uses.iter().filter(|volume| !stays(volume) && !volume.placed_by.is_empty()) {
+    let mut summary = String::new();
+    let mut changes = Vec::new();
+    for volume in uses.iter().filter(|volume| !stays(volume) && !volume.placed_by.is_empty()) {
         let AppVolume { app, name, .. } = volume;
         let Some(record) = apps.get(app) else { continue };
         changes.extend(
@@ -295,9 +300,11 @@ for volume in uses.iter().filter(|volume| !stays(volume) && !volume.placed_by.is
                 .iter()
                 .filter_map(|key| HistoryWriter { app, record }.set_owner(key, new.id)),
         );
-if let Some(old) = volume.node && let Some(change) = record_left_data(&document, old, name, app) {
-changes.push(change);
-}
+        if let Some(old) = volume.node
+            && let Some(change) = record_left_data(&document, old, name, app)
+        {
+            changes.push(change);
+        }
         summary = format!("the volume {name} is on {node}");
     }
 

@@ -64,12 +64,12 @@ pub(crate) async fn back_up(
     required: Option<&str>,
     targets: Vec<String>,
 ) -> Vec<VolumeBackup> {
-if targets.is_empty() {
-return Vec::new();
-}
+    if targets.is_empty() {
+        return Vec::new();
+    }
 
-let mut unsaved = Vec::new();
-for group in groups {
+    let mut unsaved = Vec::new();
+    for group in groups {
         let request = TakeSnapshot {
             required: required.map(str::to_owned),
             ..TakeSnapshot::new(group.owner, &group.app, SnapshotKind::Scheduled, "")
@@ -80,8 +80,8 @@ for group in groups {
         }
     }
 
-let mut backups = Vec::new();
-for target in targets {
+    let mut backups = Vec::new();
+    for target in targets {
         let request = BackUpVolumes { target: target.clone() };
         let sent =
             announced(&format!("{target} to store the volumes"), client.call(&request)).await;
@@ -114,7 +114,8 @@ pub async fn back_up_volume(
     target: Option<String>,
 ) -> Result<PlannedChange<'_, VolumePlan, Vec<VolumeBackup>>, CommandError> {
     let document = connection.client.document().await?;
-    let mut targets: Vec<String> = volume_targets(&document).into_iter().map(|(name, _)| name).collect();
+    let mut targets: Vec<String> =
+        volume_targets(&document).into_iter().map(|(name, _)| name).collect();
     targets.retain(|name| target.as_ref().is_none_or(|wanted| wanted == name));
     if targets.is_empty() {
         let which = target.map(|name| format!(" with the name {name:?}")).unwrap_or_default();
@@ -126,8 +127,8 @@ pub async fn back_up_volume(
     Ok(PlannedChange::new(
         VolumePlan { plan: "back up volume", volume: volume.clone() },
         async move {
-let client = &connection.client;
-let cluster = connection.status.cluster_id;
+            let client = &connection.client;
+            let cluster = connection.status.cluster_id;
             throwaway::keep_key(session, client, &document, cluster).await?;
             Ok(back_up(client, &groups, Some(&volume), targets).await)
         },
@@ -146,15 +147,20 @@ pub struct Recoveries {
 /// Returns the name of one volume from each group whose owner has left the cluster. Recovering it recovers its
 /// group.
 async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
-let members: BTreeSet<NodeId> = client.members().await?.iter().map(|member| member.id).collect();
-let mut lost = groups(&client.app_sections().await?);
-lost.retain(|group| !members.contains(&group.owner));
+    let members: BTreeSet<NodeId> =
+        client.members().await?.iter().map(|member| member.id).collect();
+    let mut lost = groups(&client.app_sections().await?);
+    lost.retain(|group| !members.contains(&group.owner));
 
-// Avoid naming the project directory, because it may have other parts on other members.
-let representative = |group: VolumeGroup| {
-group.volumes.into_iter().map(|volume| volume.name).min_by_key(|name| name.ends_with(".project"))
-};
-Ok(lost.into_iter().filter_map(representative).collect())
+    // Avoid naming the project directory, because it may have other parts on other members.
+    let representative = |group: VolumeGroup| {
+        group
+            .volumes
+            .into_iter()
+            .map(|volume| volume.name)
+            .min_by_key(|name| name.ends_with(".project"))
+    };
+    Ok(lost.into_iter().filter_map(representative).collect())
 }
 
 /// Recovers from the backup target `from` the project directories, local images and volumes that no member has. The
@@ -169,8 +175,8 @@ pub(crate) async fn recover_all(
         until_interrupted("project folders and images", client.call(&request), interrupt).await?;
     let mut all = Recoveries { recovered: Vec::new(), errors };
     for volume in lost_volumes(client).await? {
-let what = format!("{volume} to be unpacked");
-let from = Some(from.clone());
+        let what = format!("{volume} to be unpacked");
+        let from = Some(from.clone());
         let operator = Some(journal::operator());
         let request =
             RecoverVolume { volume: volume.clone(), target, is_dry_run: false, from, operator };
@@ -199,9 +205,10 @@ pub async fn recover_lost(
     node: Option<Name>,
     interrupt: Interrupt,
 ) -> Result<PlannedChange<'_, VolumePlan, Recoveries>, CommandError> {
-let members = connection.client.members().await?;
-let lost = lost_volumes(&connection.client).await?;
-    let target = node.map(|name| find_member(&members, &name).map(|member| member.id)).transpose()?;
+    let members = connection.client.members().await?;
+    let lost = lost_volumes(&connection.client).await?;
+    let target =
+        node.map(|name| find_member(&members, &name).map(|member| member.id)).transpose()?;
     let what =
         [lost.as_slice(), &["missing project folders and images".to_owned()]].concat().join(", ");
     let volume = format!("{what} from {from}");

@@ -31,9 +31,9 @@ pub fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
     let mut lines = vec![format!("{} {verb} on {owner_name}", services.join(", "))];
     if plan.is_resumption {
         lines.push(format!("{owner_name} keeps its data, and gives up its lease"));
-if previous.is_some() {
-lines.push("Standby and witness may fail over until they hear of this. Then both sides write until they meet, and the standby's writes become a fork".to_owned());
-}
+        if previous.is_some() {
+            lines.push("Standby and witness may fail over until they hear of this. Then both sides write until they meet, and the standby's writes become a fork".to_owned());
+        }
         return lines;
     }
 
@@ -72,7 +72,9 @@ lines.push("Standby and witness may fail over until they hear of this. Then both
     if !plan.fits_placement {
         lines.push(format!("The file places services elsewhere than on {owner_name}"));
     }
-if plan.owner != plan.previous_owner && let Some(previous) = previous {
+    if plan.owner != plan.previous_owner
+        && let Some(previous) = previous
+    {
         lines.push(format!(
             "If {previous} still runs, both write until they meet; then its newer writes are kept as a fork"
         ));
@@ -82,11 +84,14 @@ if plan.owner != plan.previous_owner && let Some(previous) = previous {
 
 /// Returns warnings that may make the user prefer bringing a member back to this recovery.
 fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<String> {
-    let unreachable =
-        members.iter().filter(|member| member.id != plan.previous_owner && member.status == Status::Failed);
+    let unreachable = members
+        .iter()
+        .filter(|member| member.id != plan.previous_owner && member.status == Status::Failed);
     let unreachable = abridged_list(unreachable.map(|member| &member.name), NAMES_MAX);
-    let missing = images.iter().filter(|image| image.nodes.is_empty() && image.apps.contains(&plan.app));
-    let missing = abridged_list(missing.filter_map(|image| image.image.split('@').next()), NAMES_MAX);
+    let missing =
+        images.iter().filter(|image| image.nodes.is_empty() && image.apps.contains(&plan.app));
+    let missing =
+        abridged_list(missing.filter_map(|image| image.image.split('@').next()), NAMES_MAX);
 
     let mut lines = Vec::new();
     if !plan.fits_placement {
@@ -170,9 +175,9 @@ impl PlannedRecovery {
 
         // A recovery must work even if the images or the apps cannot be listed.
         let mut images = client.call(&ListImages).await.unwrap_or_default();
-if request.from.is_some() {
-images.clear();
-}
+        if request.from.is_some() {
+            images.clear();
+        }
         session.warn_all(&caveats(&planned.plan, &members, &images));
         if connection.status.may_be_cut_off() {
             session.note(&format!(
@@ -232,11 +237,11 @@ images.clear();
         let Recovery { plan, restored } = &recovery;
         session.warn_all(&restored.warnings);
 
-let mut services = Vec::new();
-if plan.stranded.is_empty() {
-services.extend(plan.services.iter().map(|name| (plan.app.clone(), name.clone())));
-}
-session.warn_all(&unready_services(client, &services, &plan.owner_name, interrupt).await?);
+        let mut services = Vec::new();
+        if plan.stranded.is_empty() {
+            services.extend(plan.services.iter().map(|name| (plan.app.clone(), name.clone())));
+        }
+        session.warn_all(&unready_services(client, &services, &plan.owner_name, interrupt).await?);
 
         let lines = describe_result(&recovery);
         Ok(RecoveryReport { recovery, lines })
@@ -267,8 +272,8 @@ mod tests {
 
     #[test]
     fn recovery_names_an_image_of_its_app_that_no_member_has() {
-let node = key(1).node_id();
-let name: Name = "b".parse().unwrap();
+        let node = key(1).node_id();
+        let name: Name = "b".parse().unwrap();
         let plan = RecoveryPlan {
             app: "shop".to_owned(),
             previous_owner: node,

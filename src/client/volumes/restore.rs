@@ -400,8 +400,7 @@ impl PlannedRestore {
         session.warn_all(&warnings);
         let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
         journal::record(session, &connection.client, vec![event]).await;
-        session
-            .warn_all(&unready_services(&connection.client, &services, &node, interrupt).await?);
+        session.warn_all(&unready_services(&connection.client, &services, &node, interrupt).await?);
 
         let at = snapshot.at;
         let snapshot = snapshot.label().to_owned();

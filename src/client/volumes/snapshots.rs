@@ -18,8 +18,8 @@ use crate::error::CommandError;
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 use crate::volumes::history::{
-    History, HistoryRow, LATEST, RESERVED_PREFIXES, check_unique_name, history, is_named, no_snapshot,
-    parse_time, read_history,
+    History, HistoryRow, LATEST, RESERVED_PREFIXES, check_unique_name, history, is_named,
+    no_snapshot, parse_time, read_history,
 };
 use crate::volumes::{VolumePlan, groups_with};
 
@@ -68,10 +68,10 @@ pub async fn take(
     Ok(PlannedChange::new(
         VolumePlan { plan: "take a snapshot of", volume: volume.clone() },
         async move {
-let members = connection.client.members().await?;
-let hosts = connection.client.call(&GetComputers).await?;
+            let members = connection.client.members().await?;
+            let hosts = connection.client.call(&GetComputers).await?;
 
-let mut holders = Vec::new();
+            let mut holders = Vec::new();
             for group in groups {
                 let request = TakeSnapshot {
                     required: Some(volume.clone()),
@@ -87,7 +87,10 @@ let mut holders = Vec::new();
                     );
                 }
                 holders.extend(
-                    members.iter().filter(|member| kept.contains(&member.id)).map(|member| member.name.clone()),
+                    members
+                        .iter()
+                        .filter(|member| kept.contains(&member.id))
+                        .map(|member| member.name.clone()),
                 );
             }
             Ok(SnapshotTaken { volume, snapshot: name, holders })
@@ -209,8 +212,8 @@ pub async fn check(
                     None => format!("the former member {}", store.owner.short()),
                 };
                 let holder = holder.unwrap_or_default();
-let what = format!("{holder} to read its store");
-let request = CheckStore { node, store, only_locates };
+                let what = format!("{holder} to read its store");
+                let request = CheckStore { node, store, only_locates };
                 stores.push(CheckedStore {
                     check: announced(&what, connection.client.call(&request)).await?,
                     holder,

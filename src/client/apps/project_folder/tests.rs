@@ -25,7 +25,7 @@ impl TestProject {
     fn new(files: &[&str]) -> Self {
         let project = Self {
             folder: tempfile::tempdir().unwrap(),
-            earlier: DeployedFiles::of(&AppRecord::default(), AppKey::new(b"a", "shop")),
+            earlier: DeployedFiles::from_record(&AppRecord::default(), AppKey::new(b"a", "shop")),
         };
         for name in files {
             project.write(name, name);
@@ -113,8 +113,8 @@ fn only_changed_files_are_sent_and_a_touch_is_no_change() {
     assert_eq!((sent(&files), files.changes.is_empty()), (1, true));
 
     // The cluster has lost its files.
-project.earlier.stored.clear();
-project.earlier.manifests.clear();
+    project.earlier.stored.clear();
+    project.earlier.manifests.clear();
     assert_eq!(sent(&project.deploy(mounts)), 2);
 }
 
@@ -246,7 +246,10 @@ fn service_that_is_not_deployed_follows_a_written_file_but_no_folder() {
         project.write("conf/c", "2");
         let files = project.try_deploy(mounts, &["a".to_owned()]).unwrap();
         assert_eq!(project.mount("a").digest == project.mount("b").digest, follows);
-        assert_eq!(files.warnings.iter().any(|warning| warning.starts_with("b is replaced")), follows);
+        assert_eq!(
+            files.warnings.iter().any(|warning| warning.starts_with("b is replaced")),
+            follows
+        );
     }
 }
 

@@ -152,9 +152,11 @@ pub async fn remove<'g>(
                 .await?;
                 "removed from the pool".clone_into(&mut result.step);
                 session.remark(&format!("{name}: {}", result.step));
-if let Some(reason) = failure {
-result.details.push(format!("it may still accept the pool's key ({reason}); {REMOVE_KEY_BY_HAND}"));
-}
+                if let Some(reason) = failure {
+                    result.details.push(format!(
+                        "it may still accept the pool's key ({reason}); {REMOVE_KEY_BY_HAND}"
+                    ));
+                }
             }
             results.push(result);
         }
