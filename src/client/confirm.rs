@@ -8,7 +8,11 @@ use crate::error::{CommandError, ErrorKind, ExitStatus};
 use crate::session::Session;
 use crate::ui::DefaultChoice;
 
-/// Asks `question`, unless `--yes` was given. Ctrl-C ends the question.
+/// Asks the user to confirm `question`, unless `--yes` was given. The default choice is no.
+///
+/// # Errors
+///
+/// Fails if the user declines or presses Ctrl-C, or if there is no terminal to ask on.
 pub async fn confirm(session: &Session, question: &str) -> Result<(), CommandError> {
     if session.yes {
         return Ok(());
@@ -22,7 +26,11 @@ pub async fn confirm(session: &Session, question: &str) -> Result<(), CommandErr
     session.ui.confirm(question, DefaultChoice::No).await
 }
 
-/// [`confirm`] for a question whose "no" does not end the command.
+/// Like [`confirm`], but returns `false` instead of an error if the user declines.
+///
+/// # Errors
+///
+/// Fails if the user presses Ctrl-C, or if there is no terminal to ask on.
 pub async fn agrees(session: &Session, question: &str) -> Result<bool, CommandError> {
     match confirm(session, question).await {
         Err(error)
@@ -35,7 +43,7 @@ pub async fn agrees(session: &Session, question: &str) -> Result<bool, CommandEr
     }
 }
 
-/// Asks `question`, unless `--yes` was given. Enter means yes.
+/// Asks the user to confirm `question`, unless `--yes` was given. The default choice is yes.
 pub async fn confirm_unless_no(session: &Session, question: &str) -> Result<(), CommandError> {
     if session.yes {
         return Ok(());
@@ -43,7 +51,8 @@ pub async fn confirm_unless_no(session: &Session, question: &str) -> Result<(), 
     session.ui.confirm(question, DefaultChoice::Yes).await
 }
 
-/// [`confirm_unless_no`] for a question that comes up during the work; none without a terminal.
+/// Returns a callback with which the executor can ask for confirmation while it works. Returns `None` if
+/// there is no terminal.
 pub(crate) fn callback(session: &Session) -> Option<Confirm> {
     if !session.ui.is_interactive() {
         return None;

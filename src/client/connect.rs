@@ -1,8 +1,9 @@
 //! Finds the agent that a command talks to.
 //!
-//! [`agent`] tries this home's own agent, then the endpoints that [`contexts`] stores, then those that the
-//! drivers list (`endpoint_cache`). `reconnect_members` steps in if the member that answers is cut off, and
-//! [`reconnecting_client`] or [`cluster_watch`] if it goes away during a long command.
+//! [`agent`] first tries the agent of this home directory, then the endpoints that [`contexts`] stores, and
+//! then the machines that the compute drivers list (`endpoint_cache`). [`reconnect_members`] looks for a
+//! better member if the first is cut off from the cluster. [`reconnecting_client`] and [`cluster_watch`]
+//! switch to another member if the connection is lost during a long command.
 
 pub mod agent;
 pub mod ci_job;

@@ -32,7 +32,9 @@ const BUFFER_SIZE: usize = 64 * 1024;
 /// The arguments of a copy. As with scp, each source and the target is a local path, `NODE:PATH` or `APP/SERVICE:PATH`.
 #[derive(Debug, Clone)]
 pub struct CopyRequest {
+/// The files or directories to copy.
     pub sources: Vec<String>,
+/// The destination. It must be a directory if there are several sources.
     pub target: String,
     /// Whether directories may be copied.
     pub recursive: bool,
@@ -40,27 +42,33 @@ pub struct CopyRequest {
     pub preserve: bool,
 }
 
-/// How much has arrived at the target. The receiver prints this as JSON.
+/// The amount of data that has arrived at the target. The receiver prints these totals as JSON.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyTotals {
+/// The number of files that were copied.
     pub files: u64,
+/// The total size of the copied files.
     pub bytes: u64,
 }
 
-/// The plan or the result for one source.
+/// The plan or the result of copying one source.
 #[derive(Debug, Clone, Serialize)]
 pub struct CopyRow {
+/// The source, as a local path or as `MEMBER:PATH` or `TASK:PATH`.
     pub source: String,
+/// The destination, in the same form as `source`.
     pub target: String,
-    /// `None` in a plan, and after a failure.
+/// The amount that was copied. `None` in a plan, and after a failure.
     #[serde(flatten)]
     pub copied: Option<CopyTotals>,
+/// The reason why this source was not copied, or `None` if nothing failed.
     pub error: Option<String>,
 }
 
 /// The plan or the result of a copy. It has one row for each source, in the order of [`CopyRequest::sources`].
 #[derive(Debug, Clone, Serialize)]
 pub struct CopyReport {
+/// One row for each source.
     pub copies: Vec<CopyRow>,
 }
 
@@ -136,15 +144,16 @@ fn audit(sources: &[Side], target: &Side) -> AuditedCommand {
     AuditedCommand { kind: EventKind::Exec, place: places.join(","), program: "cp".to_owned() }
 }
 
-/// The member or service, and the path there; none for a path of this computer.
+/// Splits `text` into the member or service and the path there. Returns `None` for a path on this host.
 fn split_remote(text: &str) -> Option<(&str, &str)> {
     text.split_once(':').filter(|(place, _)| {
         !place.is_empty() && !place.starts_with(['.', '/', '~']) && place.matches('/').count() < 2
     })
 }
 
-/// The name of the copy in a folder. With `.` the source's content is put there.
-fn name_of(path: &str) -> &str {
+/// Returns the name that a copy of `path` gets in a target directory. `.` means that only the content of
+/// `path` is copied.
+fn name_in_target(path: &str) -> &str {
     let means_contents = path == "~/" || path.trim_end_matches('/').ends_with("/.");
     if means_contents {
         return ".";
@@ -155,23 +164,28 @@ fn name_of(path: &str) -> &str {
 /// The source or the target of a copy.
 #[derive(Debug, Default)]
 struct Side {
-    /// For people: the member or task. Empty for this computer.
+/// The name of the member or task, for messages. Empty for this host.
     place: String,
     path: String,
+/// The member on which the sender or receiver runs, or `None` for this host.
     node: Option<String>,
-    /// The words that start raptor on the member.
+/// The command line that starts raptor on the member or in the task.
     program: Vec<String>,
+/// The Docker container that `path` is in, if the task is a container.
     container: Option<String>,
-    /// For a path of a host, the home that knows where tasks may have planted links.
+/// raptor's home directory on the host, which records where tasks may have planted symbolic links. `None` for
+/// a path in a task.
     home: Option<String>,
 }
 
 impl Side {
+/// Resolves an argument of `raptor cp` to this host, a member or a task.
     async fn find(session: &Session, client: &ApiClient, text: &str) -> Result<Self, CommandError> {
         let Some((place, path)) = split_remote(text) else {
             let home = Some(session.home.display().to_string());
             return Ok(Self { path: text.to_owned(), home, ..Self::default() });
         };
+
         let (user, name) = split_user(place);
         let members = client.members().await?;
         let member = match find_member(&members, name) {
@@ -182,6 +196,7 @@ impl Side {
             }
         };
         check_user(client, &member, user).await?;
+
         let path = match path {
             "~" => "~/".to_owned(),
             _ if path.starts_with('/') || path.starts_with("~/") => path.to_owned(),
@@ -193,6 +208,7 @@ impl Side {
         Ok(Self { place: member, path, node, program, container: None, home })
     }
 
+/// Resolves `place`, which is `APP/SERVICE` or `APP/SERVICE.SLOT`, to a task. Prefers a task that is ready.
     async fn in_task(
         session: &Session,
         client: &ApiClient,
@@ -230,6 +246,7 @@ impl Side {
             let count = tasks.len();
             session.note(&format!("using {place}, one of {count} tasks; {name}.N:PATH is task N"));
         }
+
         let request = CommandRequest {
             app: app.app.clone(),
             target: task.id.to_string(),
@@ -239,14 +256,15 @@ impl Side {
         };
         let command = client.call(&request).await?;
         let mut program = command.argv;
-        // Without a program, `docker exec` ends with the container.
-        let container = task.is_container.then(|| program.drain(..).next_back()).flatten();
+// The request has no command, so the last argument of `docker exec` is the container.
+let container = if task.is_container { program.drain(..).next_back() } else { None };
         program.push(OWN_PROGRAM.to_owned());
         let path = if path.is_empty() { "./" } else { path }.to_owned();
         let node = Some(command.node.to_string());
         Ok(Self { place, path, node, program, container, home: None })
     }
 
+/// Formats this side for messages, as `PATH` or `PLACE:PATH`.
     fn shown(&self) -> String {
         if self.place.is_empty() {
             self.path.clone()
@@ -255,35 +273,46 @@ impl Side {
         }
     }
 
-    fn task(&self, verb: &str, words: &[&str]) -> Vec<String> {
+/// Returns the command line that runs `raptor agent task SUBCOMMAND ARGUMENTS` on this side.
+fn task_command(&self, subcommand: &str, arguments: &[&str]) -> Vec<String> {
         let mut argv = self.program.clone();
-        argv.extend(["agent", "task", verb].map(str::to_owned));
+        argv.extend(["agent", "task", subcommand].map(str::to_owned));
         if let Some(home) = &self.home {
             argv.extend(["--member-home".to_owned(), home.clone()]);
         }
-        argv.extend(words.iter().map(|word| (*word).to_owned()));
+        argv.extend(arguments.iter().map(|argument| (*argument).to_owned()));
         argv
     }
 
+/// Returns the command line that writes this side's path as a tar archive to standard output.
     fn sender(&self) -> Vec<String> {
         let Some(container) = &self.container else {
-            return self.task("send", &["--", &self.path]);
+return self.task_command("send", &["--", &self.path]);
         };
         let source = format!("{container}:{}", self.path);
         ["docker", "cp", "--follow-link", &source, "-"].map(str::to_owned).to_vec()
     }
 
+/// Returns the command line that unpacks a tar archive from standard input at this side's path.
     fn receiver(&self, request: &CopyRequest, name: &str) -> Vec<String> {
-        // Several sources need a folder.
+// With several sources, the target must be a directory.
         let path = format!("{}{}", self.path, if request.sources.len() > 1 { "/." } else { "" });
-        let mut words = Vec::new();
-        words.extend(request.recursive.then_some("--recursive"));
-        words.extend(request.preserve.then_some("--preserve"));
-        words.extend(self.container.iter().flat_map(|id| ["--container", id.as_str()]));
-        words.extend(["--", name, path.as_str()]);
-        self.task("receive", &words)
+
+let mut arguments = Vec::new();
+if request.recursive {
+arguments.push("--recursive");
+}
+if request.preserve {
+arguments.push("--preserve");
+}
+if let Some(container) = &self.container {
+arguments.extend(["--container", container.as_str()]);
+}
+arguments.extend(["--", name, path.as_str()]);
+self.task_command("receive", &arguments)
     }
 
+/// Runs a sender or receiver on this side. If it fails, its standard error becomes the error message.
     async fn run(
         &self,
         client: &ApiClient,
@@ -291,35 +320,38 @@ impl Side {
         input: impl AsyncRead + Unpin,
         output: impl AsyncWrite + Unpin,
     ) -> Result<(), CommandError> {
-        let mut said = vec![0_u8; BUFFER_SIZE];
-        let errors = Cursor::new(said.as_mut_slice());
+        let mut stderr = vec![0_u8; BUFFER_SIZE];
+        let errors = Cursor::new(stderr.as_mut_slice());
         let status = if let Some(node) = &self.node {
             let request = TerminalRequest { rows: 0, columns: 0, term: String::new(), argv };
             let stream = client.upgrade(&OpenTerminal::new(node, request)).await?;
             remote_program::converse(node, stream, input, output, errors, stream::empty()).await?
         } else {
-            run_here(&argv, input, output, errors).await?
+            run_locally(&argv, input, output, errors).await?
         };
-        let said = String::from_utf8_lossy(&said);
-        let said = printable(said.trim_end_matches('\0').trim_start_matches("error: "));
-        let why = if said.is_empty() { format!("it ended with status {status}") } else { said };
+
+        let stderr = String::from_utf8_lossy(&stderr);
+        let stderr = printable(stderr.trim_end_matches('\0').trim_start_matches("error: "));
+        let reason = if stderr.is_empty() { format!("it ended with status {status}") } else { stderr };
         let place = if self.place.is_empty() { "this computer" } else { &self.place };
         match status {
             0 => Ok(()),
-            2 => Err(CommandError::remote(format!("{place} cannot copy: {why}"))
+            2 => Err(CommandError::remote(format!("{place} cannot copy: {reason}"))
                 .with_hint(OTHER_VERSION)),
             // `docker cp` mounts the pins again, and reports a deleted file only in its message.
-            _ if self.container.is_some() && why.contains(PINS_DIRECTORY) => Err(
+            _ if self.container.is_some() && reason.contains(PINS_DIRECTORY) => Err(
                 CommandError::user(format!("on {place}: a file that it mounts has been replaced"))
                     .with_hint("`raptor service restart` gives the service the new file"),
             ),
-            _ => Err(CommandError::user(format!("on {place}: {why}"))),
+            _ => Err(CommandError::user(format!("on {place}: {reason}"))),
         }
     }
 }
 
-/// The program is never killed: when its pipes close, it removes what is incomplete and ends.
-async fn run_here(
+/// Runs this raptor binary with `argv` as a child process, and returns its exit status.
+///
+/// The process is never killed. When its pipes close, it removes incomplete files and exits.
+async fn run_locally(
     argv: &[String],
     mut input: impl AsyncRead + Unpin,
     mut output: impl AsyncWrite + Unpin,
@@ -333,15 +365,17 @@ async fn run_here(
     else {
         return Err(io::ErrorKind::NotConnected.into());
     };
-    // A program that takes no more input says why.
-    let feed = async move { tokio::io::copy(&mut input, &mut stdin).await.or(io::Result::Ok(0)) };
-    let (result, remarks) =
-        (tokio::io::copy(&mut stdout, &mut output), tokio::io::copy(&mut stderr, &mut errors));
-    tokio::try_join!(feed, result, remarks)?;
+
+// Ignore write errors. A process that stops reading reports the reason on standard error.
+let copy_input = async move { tokio::io::copy(&mut input, &mut stdin).await.or(io::Result::Ok(0)) };
+let copy_output = tokio::io::copy(&mut stdout, &mut output);
+let copy_errors = tokio::io::copy(&mut stderr, &mut errors);
+tokio::try_join!(copy_input, copy_output, copy_errors)?;
     Ok(child.wait().await?.code().unwrap_or(1))
 }
 
-/// Passes the archive on, and reports its bytes. The total is known if it is of one file.
+/// Forwards the tar archive, and calls `report` with the bytes so far and the total. The total is only known
+/// if the archive contains a single file.
 async fn relay(
     mut from: DuplexStream,
     mut to: DuplexStream,
@@ -365,6 +399,7 @@ async fn relay(
     Ok(())
 }
 
+/// Copies one source to the target, and reports the progress.
 async fn copy_one(
     client: &ApiClient,
     source: &Side,
@@ -377,20 +412,22 @@ async fn copy_one(
     let label = source.shown();
     let mut response = [0_u8; 100];
     progress.stage(&label, &format!("copying to {}", target.shown()));
-    let unpack = target.receiver(request, name_of(&source.path));
+    let unpack = target.receiver(request, name_in_target(&source.path));
     let (sent, _, received) = tokio::join!(
         source.run(client, source.sender(), tokio::io::empty(), packed),
         relay(from, to, |moved, total| progress.transferred(&label, moved, total)),
         target.run(client, unpack, arriving, Cursor::new(response.as_mut_slice())),
     );
-    // The side that fails first makes the other fail, too. A closed pipe would count as success.
+
+// The side that fails first makes the other side fail with a closed pipe. Report the first failure, because
+// a closed pipe would count as success.
     let mut errors = [sent.err(), received.err()].into_iter().flatten().peekable();
-    let is_whole = errors.peek().is_none();
+    let is_complete = errors.peek().is_none();
     let cause = errors.find(|error| error.kind() != ErrorKind::ClosedPipe);
 
     let response = String::from_utf8_lossy(&response);
     let copied = match serde_json::from_str::<CopyTotals>(response.trim_end_matches('\0')) {
-        Ok(copied) if is_whole => copied,
+        Ok(copied) if is_complete => copied,
         _ => {
             progress.failed(&label, "not copied");
             let cause = cause.unwrap_or_else(|| CommandError::remote("the target ended early"));
@@ -421,10 +458,10 @@ mod tests {
     #[test]
     fn name_of_a_copy_never_leaves_the_target() {
         for (path, name) in [("a/b", "b"), ("a/b/", "b"), ("~/.profile", ".profile")] {
-            assert_eq!(name_of(path), name);
+            assert_eq!(name_in_target(path), name);
         }
         for path in [".", "..", "/", "~/", "~/.", "a/.", "a/./", "a/.."] {
-            assert_eq!(name_of(path), ".", "{path}");
+            assert_eq!(name_in_target(path), ".", "{path}");
         }
     }
 }

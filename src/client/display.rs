@@ -2,20 +2,21 @@
 
 use std::time::Duration;
 
-/// A number of bytes in a readable unit.
+/// Formats a number of bytes with a binary unit, such as `512 B` or `1.5 GiB`.
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [(&str, u64); 4] =
         [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     match UNITS.iter().find(|(_, size)| bytes >= *size) {
         None => format!("{bytes} B"),
         Some((unit, size)) => {
-            let (whole, tenths) = (bytes / size, bytes % size * 10 / size);
+let whole = bytes / size;
+let tenths = bytes % size * 10 / size;
             format!("{whole}.{tenths} {unit}")
         }
     }
 }
 
-/// Prints the two largest units: `2d 3h`, `5m 7s`.
+/// Formats a duration with its two largest units, such as `2d 3h` or `5m 7s`.
 pub fn format_duration(duration: Duration) -> String {
     const UNITS: [(u64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
     let seconds = duration.as_secs();
@@ -30,14 +31,14 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// Whether a character makes a terminal do something else than show it or go to the next line or column.
+/// Returns whether `character` could control a terminal or reorder its text. Newlines and tabs are safe.
 pub fn is_unsafe(character: char) -> bool {
-    // Also separators of lines, and what changes the direction of the text (Unicode Standard Annex 9).
+// The ranges are the line separators and the bidirectional controls (Unicode Standard Annex 9).
     (character.is_control() && !matches!(character, '\n' | '\t'))
         || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Text from another machine on one line, without control characters for the terminal.
+/// Makes untrusted text safe to print, by joining its lines and replacing control characters.
 pub fn printable(text: &str) -> String {
     let shown = |character: char| match character {
         '\n' | '\t' => ' ',
@@ -47,7 +48,11 @@ pub fn printable(text: &str) -> String {
     text.trim_end().replace('\r', "").chars().map(shown).collect()
 }
 
-/// Reads `90s`, `10m`, `2h`, `1day 3h`.
+/// Parses a duration such as `90s`, `10m`, `2h` or `1day 3h`.
+///
+/// # Errors
+///
+/// Returns a message for the user if `text` is malformed or the duration is zero.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(Duration::ZERO) => Err("the time must be longer than 0".to_owned()),

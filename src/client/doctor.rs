@@ -1,4 +1,5 @@
-//! Collects what `raptor doctor` needs. [`diagnosis`] judges it, and [`bundle`] packs it for others.
+//! Collects the evidence for `raptor doctor`. [`diagnosis`] evaluates it, and [`bundle`] packs it into a
+//! support bundle.
 
 pub mod bundle;
 pub mod diagnosis;
@@ -26,58 +27,74 @@ use crate::network::port_check::PortCheck;
 use crate::session::Session;
 use crate::status::ClusterStatus;
 
-/// Machines that are examined at once.
+/// The maximum number of machines that are examined at the same time.
 pub const CONCURRENT: usize = 32;
 
-/// More than the limits in the script together.
+/// The timeout for a script on a machine. It exceeds the sum of the timeouts inside the survey script.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Machines whose ports are tried at once. Each port needs a file descriptor, and a Mac allows only 256.
+/// The number of machines whose ports are checked at the same time. Each port needs a file descriptor, and
+/// macOS allows only 256.
 const CONCURRENT_PORT_CHECKS: usize = 3;
 
 const APPS_TIMEOUT: Duration = Duration::from_secs(10);
 
 const LINKS_TIMEOUT: Duration = Duration::from_secs(10);
 
-const OUTPUT_LENGTH_MAX: u64 = 2 << 20;
+/// The maximum number of bytes that are read from a script's output.
+const MAX_OUTPUT_BYTES: u64 = 2 << 20;
 
-const SURVEY: &str = include_str!("doctor/survey.sh");
+/// The script that prints a machine's state, in sections that start with `=== NAME`.
+const SURVEY_SCRIPT: &str = include_str!("doctor/survey.sh");
 
-/// The logs of a machine in the bundle, and the scripts that print them.
+/// The file names of a machine's logs in the bundle, each with the script that prints the log.
 const LOGS: [(&str, &str); 2] =
     [("agent.log", "agent_log 5000"), ("modules.log", include_str!("doctor/module_logs.sh"))];
 
-/// Key in the document's `backups` for the last `raptor backup`. The others are names of targets.
+/// The key in the document's `backups` section that records the last `raptor backup`. The other keys are the
+/// names of backup targets.
 pub(crate) const MANUAL_BACKUP: &str = "by hand";
 
 pub use raptor_api::fields::RECOVERY_SAVED;
 
-/// Examines all machines also for one `node`, because clocks, keys and links are judged by comparison.
+/// Collects the evidence from all machines. With `with_logs`, also collects their logs for a bundle.
+///
+/// All machines are examined even if `node` selects one, because clocks, keys and links are judged by
+/// comparison.
+///
+/// # Errors
+///
+/// Fails unless `node` matches exactly one machine.
 pub async fn examine(
     session: &Session,
     targets: &Targets,
     node: Option<&str>,
     with_logs: bool,
 ) -> Result<Cluster, CommandError> {
-    if let Some(word) = node.filter(|_| targets.connection.is_ok()) {
-        choose(&targets.all.iter().collect::<Vec<_>>(), word)?;
-    }
-    let each = targets.all.iter().map(|it| Box::pin(machine(session, targets, it, with_logs)));
-    let status = async {
-        let connection = targets.connection.as_ref().ok()?;
-        Some(ClusterStatus::read(&connection.client, connection.status.clone()).await.agent)
-    };
-    let (mut machines, status): (Vec<Machine>, _) =
-        tokio::join!(stream::iter(each).buffered(CONCURRENT).collect(), status);
-    // This home may know two addresses of one machine.
-    let mut seen = BTreeSet::new();
-    machines.retain(|it| seen.insert(it.target.name.clone()));
-    machines.sort_by(|one, other| one.target.name.cmp(&other.target.name));
-    check_ports(targets, &mut machines).await;
-    let all: Vec<&Target> = machines.iter().map(|it| &it.target).collect();
-    let only = node.map(|word| choose(&all, word).map(|place| all[place].name.clone()));
-    let config = configuration::as_written(session, targets.document.as_ref());
-    let key_file = status.as_ref().map(|it| Home::new(&session.home).recovery_file(it.cluster_id));
+if let Some(name) = node
+&& targets.connection.is_ok()
+{
+choose(&targets.all.iter().collect::<Vec<_>>(), name)?;
+}
+
+let examinations = targets.all.iter().map(|target| Box::pin(examine_machine(session, targets, target, with_logs)));
+let status = async {
+let connection = targets.connection.as_ref().ok()?;
+Some(ClusterStatus::read(&connection.client, connection.status.clone()).await.agent)
+};
+let (mut machines, status): (Vec<Machine>, _) =
+tokio::join!(stream::iter(examinations).buffered(CONCURRENT).collect(), status);
+
+// Two stored addresses may lead to the same machine.
+let mut seen = BTreeSet::new();
+machines.retain(|machine| seen.insert(machine.target.name.clone()));
+machines.sort_by(|left, right| left.target.name.cmp(&right.target.name));
+check_ports(targets, &mut machines).await;
+
+let all: Vec<&Target> = machines.iter().map(|machine| &machine.target).collect();
+let only = node.map(|name| choose(&all, name).map(|index| all[index].name.clone()));
+let config = configuration::as_written(session, targets.document.as_ref());
+let key_file = status.as_ref().map(|status| Home::new(&session.home).recovery_file(status.cluster_id));
     Ok(Cluster {
         only: only.transpose()?,
         machines,
@@ -90,6 +107,7 @@ pub async fn examine(
     })
 }
 
+/// Checks whether this host can reach each machine's published ports, and stores the result in the machine.
 async fn check_ports(targets: &Targets, machines: &mut [Machine]) {
     // Other checks report an agent that does not respond.
     let Some(client) = targets.client() else { return };
@@ -107,7 +125,8 @@ async fn check_ports_of(machine: &mut Machine, services: &[ServiceReport]) {
     machine.ports = PortCheck::run(&machine.target.name, endpoint, services).await;
 }
 
-async fn machine(
+/// Collects the evidence from one machine, over SSH if possible and otherwise through its agent.
+async fn examine_machine(
     session: &Session,
     targets: &Targets,
     target: &Target,
@@ -115,41 +134,48 @@ async fn machine(
 ) -> Machine {
     let mut machine = Machine { target: target.clone(), ..Machine::default() };
     // Logins that are bound to fail would only fill the machine's log.
-    let is_tried = targets.has_logins || target.is_here() || !target.is_alive();
-    let direct = if is_tried { target.direct(session).await } else { None };
-    let login = direct.as_ref().filter(|_| !target.is_here());
-    machine.login = login.map(|opened| match opened {
-        // The login itself works, and a command that needs the password asks for it.
-        Err(cause) if cause.needs_sudo_password && target.is_alive() => Ok(()),
-        Err(cause) => Err(cause.clone()),
-        Ok(_) => Ok(()),
-    });
+let should_log_in = targets.has_logins || target.is_here() || !target.is_alive();
+let direct = if should_log_in { target.direct(session).await } else { None };
+if !target.is_here() {
+machine.login = direct.as_ref().map(|opened| match opened {
+// The login itself works, and a command that needs the password asks for it.
+Err(cause) if cause.needs_sudo_password && target.is_alive() => Ok(()),
+Err(cause) => Err(cause.clone()),
+Ok(_) => Ok(()),
+});
+}
+
     let shell = match direct {
         Some(Ok(shell)) => Ok(shell),
         _ => target.through_agent(targets.client()).await,
     };
     match shell {
         Ok(shell) => {
-            let began = wall_clock();
-            let (text, failure) = output(&shell, SURVEY).await;
-            machine.set_survey(&text, began, wall_clock());
+            let started = wall_clock();
+            let (text, failure) = output(&shell, SURVEY_SCRIPT).await;
+            machine.set_survey(&text, started, wall_clock());
             machine.failure = failure;
-            for (file, script) in LOGS.into_iter().filter(|_| with_logs) {
-                let (log, failure) = output(&shell, script).await;
-                machine.logs.insert(file, log + &failure.unwrap_or_default());
-            }
+if with_logs {
+for (file, script) in LOGS {
+let (log, failure) = output(&shell, script).await;
+machine.logs.insert(file, log + &failure.unwrap_or_default());
+}
+}
         }
         Err(cause) => machine.failure = Some(format!("no SSH login works, and {}", cause.why)),
     }
+
     if machine.is_silent() {
         machine.login_command = target.login_command(session);
     }
-    if let Some(name) = machine.section("machine").and_then(name_in)
+    if let Some(name) = machine.section("machine").and_then(name_in_machine_file)
         && target.member.is_none()
     {
         machine.target.name = name.to_string();
     }
-    if let Some(client) = targets.client().filter(|_| target.is_alive()) {
+if let Some(client) = targets.client()
+&& target.is_alive()
+{
         let request = GetMesh { node: Some(target.name.clone()) };
         machine.mesh =
             timeout(LINKS_TIMEOUT, client.call(&request)).await.ok().and_then(Result::ok);
@@ -157,24 +183,24 @@ async fn machine(
     machine
 }
 
-/// What a script has printed, and why it has not come to its end.
+/// Runs `script`, and returns its output together with an error message if it did not finish.
 pub async fn output(shell: &Shell, script: &str) -> (String, Option<String>) {
     let (writer, reader) = tokio::io::duplex(64 * 1024);
     let mut bytes = Vec::new();
-    let reading = async { reader.take(OUTPUT_LENGTH_MAX).read_to_end(&mut bytes).await };
-    let (ended, _) = tokio::join!(timeout(SCRIPT_TIMEOUT, shell.run(script, writer)), reading);
-    let failure = match ended {
-        Ok(ended) => ended.err().map(|cause| cause.why),
+    let reading = async { reader.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).await };
+    let (result, _) = tokio::join!(timeout(SCRIPT_TIMEOUT, shell.run(script, writer)), reading);
+    let failure = match result {
+        Ok(result) => result.err().map(|cause| cause.why),
         Err(_) => Some(format!("no answer within {} s", SCRIPT_TIMEOUT.as_secs())),
     };
     (String::from_utf8_lossy(&bytes).into_owned(), failure)
 }
 
-/// The name in the machine's own file.
+/// Reads the machine's name from its own `agent.json`. Returns `None` if that file cannot be read.
 pub async fn stored_name(shell: &Shell) -> Option<String> {
-    name_in(&output(shell, r#"cat "$home/agent/agent.json""#).await.0).map(|name| name.to_string())
+    name_in_machine_file(&output(shell, r#"cat "$home/agent/agent.json""#).await.0).map(|name| name.to_string())
 }
 
-fn name_in(machine_file: &str) -> Option<Name> {
+fn name_in_machine_file(machine_file: &str) -> Option<Name> {
     Some(serde_json::from_str::<MachineFile>(machine_file).ok()?.description.name)
 }

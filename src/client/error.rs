@@ -14,25 +14,29 @@ use serde_json::json;
 
 use crate::file_ownership::chown_hint;
 
-/// The hint if an agent's answer cannot be read.
+/// The hint for a response from an agent that cannot be parsed.
 pub const OTHER_VERSION: &str =
     "the agent may have another version: compare `raptor version` with `raptor members`";
 
-/// Who can act on an error.
+/// The category of an error, which tells who can act on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
     /// The user asked for something that is not possible.
     User,
+/// The configuration or a submitted value is invalid.
     Config,
+/// An agent or another machine is unreachable or has failed.
     Remote,
+/// raptor itself has a bug.
     Bug,
-    /// The reader of the output is gone. This is no failure, and nothing is printed.
+/// The process that reads the output has exited. This is not a failure, and nothing is printed.
     ClosedPipe,
-    /// Ctrl-C, or the user declined.
+/// The user pressed Ctrl-C, or declined a confirmation.
     Stopped,
 }
 
 impl ErrorKind {
+/// Returns the stable name of the kind in JSON output.
     fn word(self) -> &'static str {
         match self {
             Self::User => "user",
@@ -45,13 +49,15 @@ impl ErrorKind {
     }
 }
 
+/// The error of any operation in this crate: a message for the user, with optional details, a hint and an
+/// exit status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandError {
     kind: ErrorKind,
     message: String,
     details: Vec<String>,
     hint: Option<String>,
-    /// True if the commands in the hint need the home and the cluster of this call.
+/// Whether the commands in the hint need the `--home` and `-c` options of this invocation.
     is_local_hint: bool,
     exit_status: ExitStatus,
 }
@@ -61,17 +67,18 @@ impl CommandError {
         Self { kind, message, details: Vec::new(), hint: None, is_local_hint: false, exit_status }
     }
 
+/// Creates an error for invalid command-line arguments, with exit status 2.
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::User, message.into(), ExitStatus::USAGE)
     }
 
-    /// The user asked for something that is not possible.
+/// Creates an error for a request by the user that cannot be fulfilled.
     pub fn user(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::User, message.into(), ExitStatus::FAILED)
     }
 
-    /// There is no `what` named `name`. The hint suggests the most similar of the `known` names; if none is
-    /// similar, it is `hint`.
+/// Creates the error "there is no `what` `name`". Its hint suggests the most similar of the `known` names, or
+/// is `hint` if none is similar.
     pub fn unknown<'a>(
         what: &str,
         name: &str,
@@ -85,34 +92,39 @@ impl CommandError {
         Self::user(format!("there is no {what} {name:?}")).with_hint(hint)
     }
 
+/// Creates an error for an invalid or untrusted configuration.
     pub fn config(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Config, message.into(), ExitStatus::FAILED)
     }
 
+/// Creates an error for an agent or machine that is unreachable or has failed.
     pub fn remote(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Remote, message.into(), ExitStatus::FAILED)
     }
 
+/// Creates an error for a bug in raptor, with a hint that asks the user to report it.
     pub fn bug(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Bug, message.into(), ExitStatus::FAILED)
             .with_hint("this is a bug in raptor: please report it with this message")
     }
 
-    /// The user declined.
+/// Creates the error for a confirmation that the user has declined.
     pub fn declined() -> Self {
         Self::new(ErrorKind::Stopped, "nothing was changed".to_owned(), ExitStatus::FAILED)
     }
 
-    /// Ctrl-C.
+/// Creates the error for a command that the user has interrupted with Ctrl-C.
     pub fn interrupted() -> Self {
         Self::new(ErrorKind::Stopped, "interrupted".to_owned(), ExitStatus::INTERRUPTED)
     }
 
+/// Creates an error whose message is `error` followed by its causes.
     pub fn caused(kind: ErrorKind, error: &dyn Error) -> Self {
-        let folded = Self::new(kind, with_causes(error), ExitStatus::FAILED);
-        if kind == ErrorKind::Bug { Self::bug(folded.message) } else { folded }
+        let converted = Self::new(kind, with_causes(error), ExitStatus::FAILED);
+        if kind == ErrorKind::Bug { Self::bug(converted.message) } else { converted }
     }
 
+/// Creates the error "cannot `what` `path`" for a failed file operation, with a hint for common causes.
     pub fn file(what: &str, path: &std::path::Path, error: &io::Error) -> Self {
         let failure = Self::user(format!("cannot {what} {}: {error}", path.display()));
         match error.kind() {
@@ -128,30 +140,31 @@ impl CommandError {
         }
     }
 
-    /// Puts what has failed before the cause.
+/// Prefixes the message with `context`, which says what has failed.
     pub fn with_context(mut self, context: &str) -> Self {
         self.message = format!("{context}: {}", self.message);
         self
     }
 
-    /// Names the file `meant` wherever the message names `draft`, a temporary copy of it.
-    pub fn naming(mut self, meant: &std::path::Path, draft: &std::path::Path) -> Self {
-        self.message = self.message.replace(&*draft.to_string_lossy(), &meant.to_string_lossy());
+/// Replaces the path of the temporary copy `draft` in the message with the path of the `original` file.
+    pub fn naming(mut self, original: &std::path::Path, draft: &std::path::Path) -> Self {
+        self.message = self.message.replace(&*draft.to_string_lossy(), &original.to_string_lossy());
         self
     }
 
+/// Sets the hint, which tells the user what to do next.
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-    /// Like [`Self::with_hint`], for commands that need the options of this call, too. The commands in `hint` must
-    /// not have `--home` or `-c` themselves.
+/// Like [`Self::with_hint`], for a hint whose commands need the `--home` and `-c` options of this invocation.
+/// The commands in `hint` must not have these options themselves.
     pub fn with_local_hint(self, hint: impl Into<String>) -> Self {
         Self { is_local_hint: true, ..self.with_hint(hint) }
     }
 
-    /// Adds `options` of this call to the commands in a local hint, so that they work when copied.
+/// Inserts the `options` of this invocation into the commands of a local hint, so that they work when copied.
     pub fn with_options(mut self, options: &str) -> Self {
         if self.is_local_hint
             && let Some(hint) = &mut self.hint
@@ -161,6 +174,7 @@ impl CommandError {
         self
     }
 
+/// Overrides the status with which the process exits.
     pub fn with_exit_status(mut self, exit_status: ExitStatus) -> Self {
         self.exit_status = exit_status;
         self
@@ -172,15 +186,17 @@ impl CommandError {
         self
     }
 
+/// Returns the message, without its details and hint.
     pub fn message(&self) -> &str {
         &self.message
     }
 
+/// Returns the category of the error.
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
 
-    /// The message with its details.
+/// Returns the message followed by its details, on one line.
     pub fn on_one_line(&self) -> String {
         match self.details.as_slice() {
             [] => self.message.clone(),
@@ -188,15 +204,18 @@ impl CommandError {
         }
     }
 
+/// Returns the advice on what to do next, if there is any.
     pub fn hint(&self) -> Option<&str> {
         self.hint.as_deref()
     }
 
+/// Returns the status with which the process should exit. A closed pipe counts as success.
     pub fn exit_status(&self) -> ExitStatus {
         if self.kind == ErrorKind::ClosedPipe { ExitStatus::DONE } else { self.exit_status }
     }
 
-    /// The text for standard error; empty if there is nothing to say.
+/// Formats the error for standard error, as text or as one line of JSON. Returns an empty string for a closed
+/// pipe.
     pub fn render(&self, as_json: bool) -> String {
         if self.kind == ErrorKind::ClosedPipe {
             return String::new();
@@ -211,6 +230,7 @@ impl CommandError {
             });
             return format!("{}\n", json!({ "error": error }));
         }
+
         let mut text = format!("error: {}\n", self.message);
         for detail in &self.details {
             let _ = writeln!(text, "  - {detail}");
@@ -230,14 +250,14 @@ impl fmt::Display for CommandError {
 
 impl Error for CommandError {}
 
-/// An error and its causes in one line. Leaves out a cause that the text already contains.
+/// Formats an error and its causes on one line. A cause that the text already contains is left out.
 pub fn with_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let words = error.to_string();
-        if !text.contains(&words) {
-            let _ = write!(text, ": {words}");
+        let message = error.to_string();
+        if !text.contains(&message) {
+            let _ = write!(text, ": {message}");
         }
         cause = error.source();
     }
@@ -247,8 +267,8 @@ pub fn with_causes(error: &dyn Error) -> String {
 impl From<ClientError> for CommandError {
     fn from(error: ClientError) -> Self {
         match &error {
-            ClientError::Refused(refusal) => {
-                let kind = match refusal {
+            ClientError::Refused(agent_error) => {
+                let kind = match agent_error {
                     AgentError::NotFound(_)
                     | AgentError::Conflict(_)
                     | AgentError::Forbidden(_)
@@ -257,10 +277,10 @@ impl From<ClientError> for CommandError {
                     AgentError::Unavailable(_) | AgentError::Stopping => ErrorKind::Remote,
                     AgentError::Bug(_) => ErrorKind::Bug,
                 };
-                let folded = Self::caused(kind, &error);
-                match refusal.hint() {
-                    Some(hint) => folded.with_hint(hint),
-                    None => folded,
+                let converted = Self::caused(kind, &error);
+                match agent_error.hint() {
+                    Some(hint) => converted.with_hint(hint),
+                    None => converted,
                 }
             }
             ClientError::TooLarge { .. } => Self::caused(ErrorKind::User, &error)
@@ -280,16 +300,16 @@ impl From<ClientError> for CommandError {
     }
 }
 
-/// Errors of the work on machines.
+/// Converts an error from the executor, which creates and destroys machines, and keeps its output and hint.
 impl From<anyhow::Error> for CommandError {
     fn from(error: anyhow::Error) -> Self {
-        let folded = Self::user(executor::error_text(&error));
+        let converted = Self::user(executor::error_text(&error));
         let (_, last_lines) = executor::error_output(&error);
         let lines = last_lines.iter().map(|line| format!("| {line}"));
-        let folded = lines.fold(folded, Self::with_detail);
+        let converted = lines.fold(converted, Self::with_detail);
         match executor::error_hint(&error) {
-            Some(hint) => folded.with_hint(hint),
-            None => folded,
+            Some(hint) => converted.with_hint(hint),
+            None => converted,
         }
     }
 }
@@ -300,7 +320,7 @@ impl From<ProvisionError> for CommandError {
     }
 }
 
-/// Errors of standard output and input. For files, use [`CommandError::file`].
+/// Converts an error of standard input or output. For files, use [`CommandError::file`].
 impl From<io::Error> for CommandError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
@@ -312,25 +332,31 @@ impl From<io::Error> for CommandError {
     }
 }
 
+/// The exit status of the `raptor` process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExitStatus(u8);
 
 impl ExitStatus {
+/// The command succeeded.
     pub const DONE: Self = Self(0);
+/// The command failed.
     pub const FAILED: Self = Self(1);
+/// The command-line arguments are invalid.
     pub const USAGE: Self = Self(2);
     /// Some targets failed, the others succeeded.
     pub const PARTIAL: Self = Self(3);
-    /// A restart would not help (`EX_CONFIG` of sysexits.h); for the agent's supervisor.
+/// Tells the agent's supervisor that a restart would not help (`EX_CONFIG` of sysexits.h).
     pub const NO_RESTART: Self = Self(78);
-    /// Ctrl-C.
+/// The user pressed Ctrl-C.
     pub const INTERRUPTED: Self = Self(130);
 
-    /// The exit status of a remote program. If it does not fit into a byte, it counts as a failure.
+/// Converts the exit status of a remote process. A status that does not fit into a byte becomes
+/// [`Self::FAILED`].
     pub fn of_program(status: i32) -> Self {
         u8::try_from(status).map_or(Self::FAILED, Self)
     }
 
+/// Returns the status for a command that failed on `failed` of its `total` targets.
     pub fn of_failures(failed: usize, total: usize) -> Self {
         match failed {
             0 => Self::DONE,
@@ -339,6 +365,7 @@ impl ExitStatus {
         }
     }
 
+/// Returns the status as the number that the shell sees.
     pub fn code(self) -> u8 {
         self.0
     }
@@ -350,7 +377,8 @@ impl From<ExitStatus> for ExitCode {
     }
 }
 
-/// Refuses an unknown name before anything is started.
+/// Fails unless `name` is one of the `known` names, and suggests a similar name. `noun` says what is named,
+/// such as "compute type".
 pub(crate) fn check_known<'k>(
     noun: &str,
     name: &str,
@@ -364,6 +392,7 @@ pub(crate) fn check_known<'k>(
     Err(CommandError::unknown(noun, name, known, &hint))
 }
 
+/// Converts `error` and its causes into an error of kind [`ErrorKind::User`].
 pub fn user(error: &dyn std::error::Error) -> CommandError {
     CommandError::caused(ErrorKind::User, error)
 }

@@ -1,4 +1,4 @@
-//! Decides on which members `raptor exec` runs a program.
+//! Decides on which members `raptor exec` runs a command.
 
 use raptor_api::deploy::records;
 use raptor_machines::config::error::nearest;
@@ -9,8 +9,9 @@ use crate::connect::agent::Connection;
 use crate::connect::login::{check_user, find_member, split_user};
 use crate::error::CommandError;
 
-/// Whether the first of the words before `--` is meant as members. A word that is not certainly a program is
-/// refused, because it would run everywhere.
+/// Returns whether the first of `words` names members, as opposed to being the command.
+///
+/// An ambiguous word is rejected, because a mistyped member would run as a command on all members.
 fn starts_with_member(
     words: &[String],
     members: &[&str],
@@ -18,11 +19,12 @@ fn starts_with_member(
 ) -> Result<bool, CommandError> {
     let Some((first, rest)) = words.split_first() else { return Ok(false) };
     let start = first.split_whitespace().next().unwrap_or_default().to_ascii_lowercase();
-    let meant =
+    let similar_member =
         members.iter().find(|name| **name == start.trim_end_matches(".raptor") && *name != first);
-    if meant.is_none() && (first.starts_with(['.', '/']) || first.contains(char::is_whitespace)) {
+    if similar_member.is_none() && (first.starts_with(['.', '/']) || first.contains(char::is_whitespace)) {
         return Ok(false);
     }
+
     let next = rest.first().map(String::as_str);
     let unclear = |what: &str, remedy: String| {
         let hint = format!("{remedy}; `raptor exec -- {first} ...` runs a program of this name");
@@ -32,12 +34,13 @@ fn starts_with_member(
         let remedy = "`raptor service exec APP/SERVICE CMD` is `docker exec`, and `raptor ssh NODE` opens a terminal";
         return unclear("is not an option of this command", remedy.to_owned());
     }
-    if let Some(name) = meant {
+    if let Some(name) = similar_member {
         return unclear(
             "begins like the name of a member",
             format!("write `raptor exec {name} CMD`"),
         );
     }
+
     let is_member = members.contains(&first.as_str());
     if !is_member && (first.contains('/') || (next.is_some() && is_service(first))) {
         let remedy = format!("`raptor service exec {first} CMD` runs a program in its task");
@@ -72,22 +75,26 @@ pub async fn resolve(
     let members = client.members().await?;
     let apps = records(&client.app_sections().await?);
     let mut names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
-    // An id counts as a name.
-    names.extend(
-        words.first().map(String::as_str).filter(|word| find_member(&members, word).is_ok()),
-    );
+// A member's id counts as a name.
+if let Some(first) = words.first()
+&& find_member(&members, first).is_ok()
+{
+names.push(first);
+}
+
     let is_service = |word: &str| {
         on.is_none()
             && apps.iter().any(|(app, record)| app == word || is_deployed(Some(record), word))
     };
-    let is_named = starts_with_member(&words, &names, is_service)?;
-    let Some((first, rest)) = words.split_first().filter(|_| is_named) else {
-        return Ok((on.unwrap_or_default(), words));
-    };
+if !starts_with_member(&words, &names, is_service)? {
+return Ok((on.unwrap_or_default(), words));
+}
+let first = &words[0];
     if on.is_some() {
         return Err(CommandError::usage(format!("both --on and {first:?} name members"))
             .with_hint("name them all in --on, and put `--` before the command"));
     }
+
     let mut chosen = Vec::new();
     for (user, name) in first.split(',').map(split_user) {
         let name = find_member(&members, name)?.name.as_str();
@@ -98,7 +105,9 @@ pub async fn resolve(
         .join(",")
         .parse::<Selector>()
         .map_err(|error| CommandError::usage(error.to_string()))?;
-    Ok((on, rest[usize::from(rest.first().is_some_and(|word| word == "--"))..].to_vec()))
+
+let command_start = if words.get(1).is_some_and(|word| word == "--") { 2 } else { 1 };
+Ok((on, words[command_start..].to_vec()))
 }
 
 #[cfg(test)]
@@ -108,7 +117,7 @@ mod tests {
     #[test]
     fn first_word_runs_everywhere_only_if_it_is_certainly_a_program() {
         let check = |line: &str| {
-            let words: Vec<String> = line.split(' ').map(|it| it.replace('_', " ")).collect();
+            let words: Vec<String> = line.split(' ').map(|word| word.replace('_', " ")).collect();
             starts_with_member(&words, &["web-1", "db", "date"], |word| word == "nginx").ok()
         };
         for line in ["web-1 uptime", "db -- ls -l", "ann@db id", "db,web-1 id", "gone -- id"] {

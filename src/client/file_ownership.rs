@@ -1,5 +1,5 @@
-//! Gives files that root creates in another user's folder to that user. Otherwise, users who type `sudo`
-//! once would be locked out of their own cluster.
+//! Transfers the files that root creates in another user's directory to that user. Otherwise, running raptor
+//! with `sudo` once would lock users out of their own cluster.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -13,74 +13,81 @@ use raptor_sys::os::{O_PATH, fchown};
 use rustix::fs::{Dir, Mode, OFlags, Stat};
 use rustix::process::{Gid, Uid};
 
-const DEPTH_MAX: usize = 32;
+const MAX_DEPTH: usize = 32;
 
-const FILES_MAX: usize = 100_000;
+const MAX_FILES: usize = 100_000;
 
+/// The non-root user who owns raptor's home directory while raptor runs as root.
 #[derive(Debug)]
 pub struct HomeOwner {
-    /// The folder that contains the home, or the first existing folder above it. It stays open, so that
-    /// nobody can replace it in the meantime.
-    folder: OwnedFd,
+/// The open parent directory of `name`. It stays open, so that nobody can replace it in the meantime.
+    directory: OwnedFd,
+/// The name of the home directory, or of the topmost directory on its path that does not exist yet.
     name: OsString,
     owner: (Uid, Gid),
 }
 
 impl HomeOwner {
-    /// The owner of `home`, or of the folder where it will be created. None if this process is not root,
-    /// or if the folder is root's own.
+/// Returns the owner of `home`, or of the directory in which it will be created. Returns `None` if this
+/// process is not root, or if root owns that directory.
     pub fn of(home: &Path) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
             return None;
         }
-        let there = home.ancestors().find(|folder| folder.exists())?;
-        let real = fs::canonicalize(there).ok()?;
-        let (folder, name) = match home.strip_prefix(there).ok()?.components().next() {
+
+        let existing = home.ancestors().find(|directory| directory.exists())?;
+        let real = fs::canonicalize(existing).ok()?;
+        let (directory, name) = match home.strip_prefix(existing).ok()?.components().next() {
             Some(missing) => (real.as_path(), missing.as_os_str()),
             None => (real.parent()?, real.file_name()?),
         };
-        let found = fs::metadata(&real).ok().filter(|found| found.uid() != 0)?;
+        let metadata = fs::metadata(&real).ok().filter(|metadata| metadata.uid() != 0)?;
+
         let flags = O_PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let folder = rustix::fs::open(folder, flags, Mode::empty()).ok()?;
-        let owner = (Uid::from_raw(found.uid()), Gid::from_raw(found.gid()));
-        Some(Self { folder, name: name.to_owned(), owner })
+        let directory = rustix::fs::open(directory, flags, Mode::empty()).ok()?;
+        let owner = (Uid::from_raw(metadata.uid()), Gid::from_raw(metadata.gid()));
+        Some(Self { directory, name: name.to_owned(), owner })
     }
 
-    /// Gives the owner the files that root created there.
+/// Changes the owner of the files that root has created in the home directory to this user.
     pub fn restore(&self) {
-        self.give(&self.folder, &self.name, DEPTH_MAX, &mut 0);
+self.chown_recursively(&self.directory, &self.name, MAX_DEPTH, &mut 0);
     }
 
-    /// Gives `name` in `folder`, and everything below it, to the owner. The user may move files in the
-    /// meantime, so this follows no links, and only checks and changes open files.
-    fn give(&self, folder: &OwnedFd, name: &OsStr, depth: usize, seen: &mut usize) {
+/// Changes the owner of root's files at and below `name` in `directory`. `seen` counts the visited files.
+///
+/// The user may move files in the meantime, so this follows no symbolic links, and only checks and changes
+/// files that are open.
+fn chown_recursively(&self, directory: &OwnedFd, name: &OsStr, depth: usize, seen: &mut usize) {
         *seen += 1;
         let flags = O_PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let Ok(entry) = rustix::fs::openat(folder, name, flags, Mode::empty()) else { return };
-        let Ok(found) = rustix::fs::fstat(&entry) else { return };
-        let is_folder = rustix::fs::FileType::from_raw_mode(found.st_mode).is_dir();
-        if is_given(&found, is_folder) {
+        let Ok(entry) = rustix::fs::openat(directory, name, flags, Mode::empty()) else { return };
+        let Ok(stat) = rustix::fs::fstat(&entry) else { return };
+        let is_directory = rustix::fs::FileType::from_raw_mode(stat.st_mode).is_dir();
+        if should_change_owner(&stat, is_directory) {
             let (user, group) = self.owner;
-            // Some file systems store no owners; then the file stays as it is.
+// Some file systems store no owners, so a failure is ignored.
             let _ = fchown(&entry, Some(user), Some(group));
         }
-        if !is_folder || depth == 0 {
+
+        if !is_directory || depth == 0 {
             return;
         }
+
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let Ok(inner) = rustix::fs::openat(folder, name, flags, Mode::empty()) else { return };
+        let Ok(inner) = rustix::fs::openat(directory, name, flags, Mode::empty()) else { return };
         let Ok(entries) = Dir::read_from(&inner) else { return };
         for entry in entries.flatten() {
             let name = OsStr::from_bytes(entry.file_name().to_bytes());
-            if name != "." && name != ".." && *seen < FILES_MAX {
-                self.give(&inner, name, depth - 1, seen);
+            if name != "." && name != ".." && *seen < MAX_FILES {
+self.chown_recursively(&inner, name, depth - 1, seen);
             }
         }
     }
 }
 
-/// A command that gives a file back to this user, if it is in the user's folder but belongs to somebody
-/// else. None if it belongs to somebody else rightly.
+/// Returns a hint with a `chown` command if `path` is in one of this user's directories but belongs to
+/// another user. Returns `None` if the ownership is not the problem.
 pub(crate) fn chown_hint(path: &Path) -> Option<String> {
     let user = rustix::process::geteuid();
     let is_own =
@@ -96,9 +103,10 @@ pub(crate) fn chown_hint(path: &Path) -> Option<String> {
     Some(format!("`sudo chown -R {user}:{group} {target}` gives it back to you"))
 }
 
-/// True if root created the file there. A file with several names may be any file of the system.
-fn is_given(found: &Stat, is_folder: bool) -> bool {
-    found.st_uid == 0 && (is_folder || found.st_nlink == 1)
+/// Returns whether a file belongs to root and is safe to hand over. A file with several hard links may be any
+/// file of the system, so it is left alone.
+fn should_change_owner(stat: &Stat, is_directory: bool) -> bool {
+    stat.st_uid == 0 && (is_directory || stat.st_nlink == 1)
 }
 
 #[cfg(test)]
@@ -113,18 +121,18 @@ mod tests {
 
     #[test]
     fn chown_hint_names_the_first_folder_not_owned_by_the_user() {
-        let folder = tempfile::tempdir().unwrap();
-        let (file, inner) =
-            (folder.path().join("contexts.json"), folder.path().join("state/raptor"));
+        let directory = tempfile::tempdir().unwrap();
+let file = directory.path().join("contexts.json");
+let inner = directory.path().join("state/raptor");
         fs::write(&file, "").unwrap();
         fs::create_dir_all(&inner).unwrap();
         assert_eq!(chown_hint(&file), None);
         if rustix::process::geteuid().is_root() {
             chown(&file, Some(77), None).unwrap();
-            chown(folder.path().join("state"), Some(77), None).unwrap();
+            chown(directory.path().join("state"), Some(77), None).unwrap();
             let hint = chown_hint(&file).unwrap();
-            assert!(hint.contains(&format!(" {}` gives", folder.path().display())), "{hint}");
-            // The nearest folder that belongs to a user decides.
+            assert!(hint.contains(&format!(" {}` gives", directory.path().display())), "{hint}");
+// The nearest directory that belongs to this user decides.
             chown(&inner, Some(77), None).unwrap();
             let hint = chown_hint(&inner.join("contexts.json")).unwrap();
             assert!(hint.contains("/state` gives"), "{hint}");
@@ -139,8 +147,9 @@ mod tests {
     #[test]
     #[ignore = "needs root: run by ./runtests.sh"]
     fn only_files_that_root_creates_in_a_users_home_are_given_to_the_user() {
-        let folder = tempfile::tempdir().unwrap();
-        let (ann, system) = (folder.path().join("ann"), folder.path().join("system"));
+        let directory = tempfile::tempdir().unwrap();
+let ann = directory.path().join("ann");
+let system = directory.path().join("system");
         fs::create_dir(&ann).unwrap();
         fs::write(&system, "").unwrap();
         assert!(HomeOwner::of(&ann).is_none(), "root's own folder");
@@ -159,7 +168,7 @@ mod tests {
             assert_eq!(owner(&ann.join(path)), 1234, "{path}");
         }
         assert_eq!((owner(&home.join("bob")), owner(&system)), (77, 0));
-        assert_eq!(owner(folder.path()), 0);
+        assert_eq!(owner(directory.path()), 0);
 
         fs::write(home.join("contexts.json"), "").unwrap();
         HomeOwner::of(&home).unwrap().restore();

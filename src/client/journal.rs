@@ -1,8 +1,8 @@
 //! Records in the journal what a user says and does, and reads those events.
 //!
-//! What was done is recorded by the command line, because only it knows the person, and can tell their
-//! programs from raptor's own. A command never fails because its event cannot be written: a full disk must
-//! not lock out those who could repair it.
+//! The client records actions, because only it knows the user, and can tell the user's commands from raptor's
+//! own. A command never fails because its event cannot be written: a full disk must not lock out the
+//! operators who could repair it.
 
 pub mod chat;
 pub mod feed;
@@ -22,39 +22,46 @@ use crate::display::printable;
 use crate::error::{CommandError, ErrorKind, ExitStatus};
 use crate::session::Session;
 
-/// Longest note, and longest name and payload together, in bytes. The rest of an event is for the operator.
-pub const TEXT_SIZE_MAX: usize = EVENT_SIZE_MAX - 96 - OPERATOR_SIZE_MAX;
+/// The maximum size in bytes of a note, or of an event's name and payload together. The rest of an event is
+/// reserved for its id and the operator's name.
+pub const TEXT_SIZE_MAX: usize = EVENT_SIZE_MAX - 96 - MAX_OPERATOR_BYTES;
 
-const OPERATOR_SIZE_MAX: usize = 100;
+const MAX_OPERATOR_BYTES: usize = 100;
 
-/// Longer parts of an [`AuditEvent`] are cut, in bytes.
-const PART_SIZE_MAX: usize = 1_000;
+/// The size in bytes at which the text and the error of an [`AuditEvent`] are truncated.
+const MAX_AUDIT_TEXT_BYTES: usize = 1_000;
 
-const SUBJECT_SIZE_MAX: usize = 128;
+const MAX_SUBJECT_BYTES: usize = 128;
 
-const PROGRAM_SIZE_MAX: usize = 64;
+const MAX_PROGRAM_NAME_BYTES: usize = 64;
 
-/// How long a command waits for one of its events.
+/// How long a command waits for one of its events to be written.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
-const RECORD_CONCURRENT: usize = 4;
+/// The maximum number of events that are written at the same time.
+const MAX_CONCURRENT_WRITES: usize = 4;
 
-/// A session that ends sooner does not count as presence.
+/// How long a remote command must run before its user is shown as present to other users.
 const PRESENCE_DELAY: Duration = Duration::from_secs(1);
 
-/// `USER@COMPUTER`.
+/// Returns the name of the current user for the journal, as `USER@HOST`.
 pub fn operator() -> String {
     let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME"));
     let user = user.unwrap_or_else(|_| "somebody".to_owned());
-    let computer = rustix::system::uname();
-    cut(&format!("{user}@{}", computer.nodename().to_string_lossy()), OPERATOR_SIZE_MAX)
+    let host = rustix::system::uname();
+    truncate(&format!("{user}@{}", host.nodename().to_string_lossy()), MAX_OPERATOR_BYTES)
 }
 
-fn cut(text: &str, size_max: usize) -> String {
-    text[..text.floor_char_boundary(size_max)].to_owned()
+/// Returns at most the first `max_bytes` of `text`, without splitting a character.
+fn truncate(text: &str, max_bytes: usize) -> String {
+    text[..text.floor_char_boundary(max_bytes)].to_owned()
 }
 
-/// An event of this person, with a new id.
+/// Creates an event with a new id and the current user as its operator.
+///
+/// # Errors
+///
+/// Fails if `subject` and `text` together exceed [`TEXT_SIZE_MAX`], or if no id can be generated.
 pub fn new_event(kind: EventKind, subject: &str, text: &str) -> Result<NewEvent, CommandError> {
     if subject.len() + text.len() > TEXT_SIZE_MAX {
         let what = if kind == EventKind::Note { "note" } else { "event" };
@@ -62,10 +69,15 @@ pub fn new_event(kind: EventKind, subject: &str, text: &str) -> Result<NewEvent,
         return Err(CommandError::user(message).with_hint("`raptor artefact add` shares files"));
     }
     let id = clock::value_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-    let (subject, text) = (subject.to_owned(), text.to_owned());
-    Ok(NewEvent { operator: Some(operator()), ..NewEvent::new(id, kind, subject, text) })
+let event = NewEvent::new(id, kind, subject.to_owned(), text.to_owned());
+Ok(NewEvent { operator: Some(operator()), ..event })
 }
 
+/// Creates a note from the current user to the cluster's other users.
+///
+/// # Errors
+///
+/// Fails if `text` is blank or exceeds [`TEXT_SIZE_MAX`].
 pub fn new_note(text: &str) -> Result<NewEvent, CommandError> {
     if text.trim().is_empty() {
         return Err(CommandError::usage("the note is empty"));
@@ -73,7 +85,12 @@ pub fn new_note(text: &str) -> Result<NewEvent, CommandError> {
     new_event(EventKind::Note, "", text)
 }
 
-/// Writes `event`, through another member if this one dies meanwhile. It counts once, because of its id.
+/// Writes `event` to the journal, and retries through another member if the connection is lost. The event's
+/// id prevents duplicates.
+///
+/// # Errors
+///
+/// Fails if the member rejects the event, or if no member is reachable.
 pub async fn send(
     session: &Session,
     connection: &Connection,
@@ -88,7 +105,7 @@ pub async fn send(
     }
 }
 
-/// Something that this person has done.
+/// A journal entry that records an action of the current user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuditEvent {
     kind: EventKind,
@@ -98,19 +115,21 @@ pub struct AuditEvent {
 }
 
 impl AuditEvent {
-    /// `text` follows the person's name: "evicted web-3".
+/// Creates an entry whose `text` continues a sentence that starts with the user's name, such as "evicted
+/// web-3". Long values are truncated.
     pub fn new(kind: EventKind, subject: &str, text: &str) -> Self {
-        let (subject, text) = (cut(subject, SUBJECT_SIZE_MAX), cut(text, PART_SIZE_MAX));
-        Self { kind, subject, text, error: None }
+Self { kind, subject: truncate(subject, MAX_SUBJECT_BYTES), text: truncate(text, MAX_AUDIT_TEXT_BYTES), error: None }
     }
 
-    /// `note` is the note of the change in `raptor config log`.
+/// Creates the entry for a change of the configuration. `note` describes the change, as in `raptor config
+/// log`.
     pub fn config_change(note: &str) -> Self {
         Self::new(EventKind::Config, "", &format!("changed the configuration: {note}"))
     }
 
+/// Sets the error with which the action failed. `None` means that it succeeded.
     pub fn with_error(self, error: Option<&str>) -> Self {
-        Self { error: error.map(|error| cut(error, PART_SIZE_MAX)), ..self }
+        Self { error: error.map(|error| truncate(error, MAX_AUDIT_TEXT_BYTES)), ..self }
     }
 
     async fn write(&self, client: &ApiClient) -> Result<(), RecordError> {
@@ -131,10 +150,10 @@ enum RecordError {
     TimedOut,
 }
 
-/// Writes the events. After a failure it warns and gives up.
+/// Writes `events` to the journal. At the first failure, warns the user and stops.
 pub async fn record(session: &Session, client: &ApiClient, events: Vec<AuditEvent>) {
     let writes: Vec<_> = events.iter().map(|event| event.write(client)).collect();
-    let mut results = stream::iter(writes).buffered(RECORD_CONCURRENT);
+    let mut results = stream::iter(writes).buffered(MAX_CONCURRENT_WRITES);
     for event in &events {
         if let Some(Err(error)) = results.next().await {
             let warning = format!("warning: the journal may lack \"{}\": {error}", event.text);
@@ -144,7 +163,8 @@ pub async fn record(session: &Session, client: &ApiClient, events: Vec<AuditEven
     }
 }
 
-/// Changes the document, and records that as `event`. Each secret that it sets or removes gets an event, too.
+/// Writes `request` to the document, and records `event` in the journal. Each secret that the request sets or
+/// removes gets an event too.
 pub async fn write_document(
     session: &Session,
     client: &ApiClient,
@@ -152,15 +172,12 @@ pub async fn write_document(
     event: Option<AuditEvent>,
 ) -> Result<(), ClientError> {
     client.write(request).await?;
-    record(
-        session,
-        client,
-        request.changes.iter().filter_map(secret_change).chain(event).collect(),
-    )
-    .await;
+let events = request.changes.iter().filter_map(secret_change).chain(event).collect();
+record(session, client, events).await;
     Ok(())
 }
 
+/// Returns the journal entry for a change that sets or removes a whole secret, or `None` for other changes.
 fn secret_change(change: &FieldChange) -> Option<AuditEvent> {
     let (path, verb) = match change {
         FieldChange::Set { path, .. } => (path, "set"),
@@ -174,19 +191,24 @@ fn secret_change(change: &FieldChange) -> Option<AuditEvent> {
     Some(AuditEvent::new(EventKind::Secret, name.as_str(), &format!("{verb} secret {name}")))
 }
 
-/// A program or a shell that this person runs on members.
+/// A command or shell that the user runs on members, and whose start and outcome are recorded in the journal.
 pub struct AuditedCommand {
-    /// `Exec` or `Ssh`.
+/// The kind of the events: [`EventKind::Exec`] or [`EventKind::Ssh`].
     pub kind: EventKind,
-    /// A member, a selector or a service.
+/// The member, selector or service on which the command runs.
     pub place: String,
-    /// From [`program_name`].
+/// The name of the command without its arguments, as [`program_name`] returns it.
     pub program: String,
 }
 
 impl AuditedCommand {
-    /// Records the start, so that a command that is killed leaves a trace, and then the outcome. The person
-    /// is present in between.
+/// Runs `work`, and records its start and its outcome. The user is shown as present in between.
+///
+/// The start is recorded separately, so that a command that is killed still leaves a trace.
+///
+/// # Errors
+///
+/// Returns the error of `work`. A failure to write the journal is only a warning.
     pub async fn run(
         &self,
         session: &Session,
@@ -195,15 +217,17 @@ impl AuditedCommand {
     ) -> Result<ExitStatus, CommandError> {
         let work = async {
             let status = work.await?;
-            Ok((
-                status,
-                (status != ExitStatus::DONE).then(|| format!("exit status {}", status.code())),
-            ))
+let failure = if status == ExitStatus::DONE { None } else { Some(format!("exit status {}", status.code())) };
+Ok((status, failure))
         };
         self.run_with_outcome(session, client, work).await
     }
 
-    /// The same for work that says itself how it has failed.
+/// Like [`Self::run`], for `work` that also returns the description of its failure for the journal.
+///
+/// # Errors
+///
+/// Returns the error of `work`.
     pub async fn run_with_outcome(
         &self,
         session: &Session,
@@ -214,7 +238,8 @@ impl AuditedCommand {
         let event = |verb| AuditEvent::new(*kind, place, &format!("{verb} {program} on {place}"));
         record(session, client, vec![event("started")]).await;
         let result = self.while_present(client, Box::pin(work)).await;
-        // The text of an error may repeat the arguments.
+
+// Do not record the error's own text, because it may repeat arguments that are secret.
         let error = match &result {
             Ok((_, failure)) => failure.as_deref(),
             Err(error) if error.kind() == ErrorKind::Stopped => Some("interrupted"),
@@ -224,6 +249,7 @@ impl AuditedCommand {
         result.map(|(status, _)| status)
     }
 
+/// Runs `work` while a watch request tells other users that this user is present.
     async fn while_present<T>(&self, client: &ApiClient, work: impl Future<Output = T>) -> T {
         let command = if self.kind == EventKind::Ssh { "ssh" } else { "exec" };
         let request = WatchRequest {
@@ -245,17 +271,19 @@ impl AuditedCommand {
     }
 }
 
-/// What the journal says about a program or a shell line: the name at its start, and nothing else. A start
-/// that is no plain name, such as `TOKEN=...`, may be a secret.
+/// Returns the name of the executable at the start of a command line, for the journal.
+///
+/// The arguments are left out, because they may be secret. So is a first word that is not a plain name, such
+/// as `TOKEN=...`.
 pub fn program_name(line: &str) -> String {
     let is_operator = |character: char| ";|&<>()`\n".contains(character);
     let line = line.trim();
-    let first = line.split(|it: char| it.is_whitespace() || is_operator(it)).next();
-    let is_plain = |it: char| it.is_ascii_alphanumeric() || "._+-/".contains(it);
+    let first = line.split(|character: char| character.is_whitespace() || is_operator(character)).next();
+    let is_plain = |character: char| character.is_ascii_alphanumeric() || "._+-/".contains(character);
     let path = first.filter(|word| word.chars().all(is_plain) && !word.starts_with('-'));
     match path.and_then(|path| path.rsplit('/').next()) {
         _ if line.is_empty() => "a shell".to_owned(),
-        Some(name) if (1..=PROGRAM_SIZE_MAX).contains(&name.len()) => {
+        Some(name) if (1..=MAX_PROGRAM_NAME_BYTES).contains(&name.len()) => {
             let more = if line.contains(is_operator) { " and more" } else { "" };
             format!("{name}{more}")
         }
@@ -311,7 +339,7 @@ mod tests {
     #[test]
     fn the_longest_note_fits_an_event_and_a_longer_one_is_refused() {
         let note = new_note(&"a".repeat(TEXT_SIZE_MAX)).unwrap();
-        assert!(note.id.len() + OPERATOR_SIZE_MAX + note.text.len() <= EVENT_SIZE_MAX);
+        assert!(note.id.len() + MAX_OPERATOR_BYTES + note.text.len() <= EVENT_SIZE_MAX);
         let error = new_note(&"a".repeat(TEXT_SIZE_MAX + 1)).unwrap_err();
         assert_eq!(error.message(), "the note is longer than 3900 bytes, and was not sent");
         assert!(new_note(" \n").is_err());

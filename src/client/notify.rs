@@ -29,7 +29,7 @@ use crate::secrets;
 use crate::session::Session;
 
 /// The longest mute. A forgotten mute must not silence the cluster for ever.
-const MUTE_MAX: Duration = Duration::from_hours(30 * 24);
+const MAX_MUTE: Duration = Duration::from_hours(30 * 24);
 
 /// The cluster's notification targets, and a connection with which to change them.
 pub struct Targets {
@@ -41,33 +41,43 @@ pub struct Targets {
 /// One row of `raptor notify ls`.
 #[derive(Debug, Serialize)]
 pub struct TargetRow {
+/// The name that the user gave the target.
     pub name: String,
+/// The format of the messages that the target receives.
     pub format: NotifyFormat,
-    /// The secret that holds the URL.
+/// The name of the secret that contains the target's URL.
     pub secret: String,
     /// When the target last accepted a message. Tests and heartbeats do not count.
     pub last_message_at: Option<Timestamp>,
-    /// The warning of `raptor status`, if the last request has failed.
+/// The warning that `raptor status` shows if the last delivery failed.
     pub failure: Option<String>,
+/// When notifications resume, or `None` if the target is not muted.
     pub muted_until: Option<Timestamp>,
 }
 
-/// What a command does or has done. It never contains the URL.
+/// The plan or result of a change to the notification targets. It never contains a URL.
 #[derive(Debug, Clone, Serialize)]
 pub struct NotifyChange {
+/// A description of the change, such as "remove the notification target ops".
     pub note: String,
 }
 
+/// The result of sending a test message to one notification target.
 #[derive(Debug, Serialize)]
 pub struct TestResult {
+/// The name of the target.
     pub target: String,
+/// Whether the target accepted the message, and if not, why.
     #[serde(flatten)]
     pub result: DeliveryResult,
 }
 
+/// A planned change to the notification targets, with the work that writes it.
 pub type PlannedNotifyChange<'a> = PlannedChange<'a, NotifyChange, NotifyChange>;
 
 impl Targets {
+/// Reads the notification targets from the cluster's document.
+///
     /// # Errors
     ///
     /// Fails if the member does not respond.
@@ -77,6 +87,8 @@ impl Targets {
         Ok(Self { connection, document, config })
     }
 
+/// Returns each target with the state of its deliveries.
+///
     /// # Errors
     ///
     /// Fails if the member does not respond.
@@ -190,7 +202,7 @@ impl Targets {
         session: &Session,
         duration: Duration,
     ) -> Result<PlannedNotifyChange<'_>, CommandError> {
-        if duration > MUTE_MAX {
+        if duration > MAX_MUTE {
             return Err(CommandError::usage("notifications can be muted for at most 30 days")
                 .with_hint("`raptor notify rm NAME` removes a target"));
         }
@@ -251,6 +263,7 @@ impl Targets {
         )
     }
 
+/// Returns the planned change that writes `changes` and records `note` in the journal.
     fn plan(
         self,
         session: &Session,
@@ -273,11 +286,13 @@ async fn test_target(client: &ApiClient, target: String) -> Result<TestResult, C
     Ok(TestResult { target, result })
 }
 
+/// Returns the name of the secret that stores the URL of `target`.
 fn url_secret(target: &Name) -> Result<Name, CommandError> {
     let name = format!("notify-{target}").parse();
     name.map_err(|_| CommandError::usage(format!("the name {target} is too long for a target")))
 }
 
+/// Returns the message format that a well-known `host` expects, or `None` for other hosts.
 fn guess_format(host: &str) -> Option<NotifyFormat> {
     let is_in = |domain: &str| host == domain || host.ends_with(&format!(".{domain}"));
     if is_in("slack.com") {

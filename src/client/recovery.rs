@@ -1,4 +1,4 @@
-//! Backups, restores, and the response to a stolen member.
+//! Backs up and restores a cluster, and locks out stolen members.
 
 pub mod backup;
 pub mod lockout;

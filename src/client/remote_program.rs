@@ -1,4 +1,4 @@
-//! Runs a program on a member, and connects it with local streams.
+//! Runs a command on a member, and connects it to local streams.
 
 use std::pin::pin;
 
@@ -11,15 +11,22 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::error::{CommandError, OTHER_VERSION};
 
-const READ_LENGTH: usize = 16 * 1024;
+const BUFFER_SIZE: usize = 16 * 1024;
 
+/// The size of a terminal window, in characters.
 #[derive(Debug, Clone, Copy)]
 pub struct WindowSize {
+/// The number of lines.
     pub rows: u16,
+/// The number of characters in a line.
     pub columns: u16,
 }
 
-/// Runs a program on `node` with this input, and collects what it writes. Returns its exit status.
+/// Runs `argv` on the member `node` without a terminal, and returns its exit status.
+///
+/// # Errors
+///
+/// Fails if the member is unreachable, or if the session is interrupted before the process exits.
 pub async fn run_with(
     client: &ApiClient,
     node: &str,
@@ -33,7 +40,12 @@ pub async fn run_with(
     converse(node, stream, input, output, errors, stream::empty()).await
 }
 
-/// Carries both directions until the remote program ends. Returns its exit status.
+/// Relays input, output and window sizes over the `stream` of a terminal session on `node`, until the remote
+/// process exits. Returns its exit status.
+///
+/// # Errors
+///
+/// Fails if the stream closes early or has invalid data, or if the local output cannot be written.
 pub async fn converse(
     node: &str,
     stream: impl AsyncRead + AsyncWrite,
@@ -50,19 +62,20 @@ pub async fn converse(
     }
 }
 
+/// Writes the remote process's output to `output` and `errors`, and returns its exit status.
 async fn receive(
     node: &str,
     mut reader: impl AsyncRead + Unpin,
     mut output: impl AsyncWrite + Unpin,
     mut errors: impl AsyncWrite + Unpin,
 ) -> Result<i32, CommandError> {
-    let broken = |why: &str| {
-        CommandError::remote(format!("{node}: the session was interrupted{why}")).with_hint(
+    let broken = |cause: &str| {
+        CommandError::remote(format!("{node}: the session was interrupted{cause}")).with_hint(
             format!("check the member with `raptor members` or `raptor net ping {node}`"),
         )
     };
     let mut decoder = FrameDecoder::default();
-    let mut buffer = vec![0; READ_LENGTH];
+    let mut buffer = vec![0; BUFFER_SIZE];
     loop {
         while let Some(frame) = decoder.next_frame::<ServerFrame>().map_err(|error| {
             CommandError::remote(format!("{node}: the agent sent invalid data: {error}"))
@@ -90,7 +103,7 @@ async fn receive(
     }
 }
 
-/// Sends the input. Returns only if the stream breaks, which `receive` usually notices first.
+/// Sends the input and the window sizes. This never returns: if the stream breaks, [`receive`] reports that.
 async fn send(
     mut writer: impl AsyncWrite + Unpin,
     mut input: impl AsyncRead + Unpin,
@@ -98,7 +111,7 @@ async fn send(
 ) -> CommandError {
     let mut resizes = pin!(resizes.fuse());
     let mut input_open = true;
-    let mut buffer = vec![0; READ_LENGTH];
+    let mut buffer = vec![0; BUFFER_SIZE];
     loop {
         let frame = tokio::select! {
             read = input.read(&mut buffer), if input_open => match read {
@@ -143,14 +156,15 @@ mod tests {
                     }
                 }
             }
-            let mut answer = Vec::new();
-            ServerFrame::Data(typed).encode(&mut answer);
-            ServerFrame::Error(b"wrong".to_vec()).encode(&mut answer);
-            ServerFrame::Exit(7).encode(&mut answer);
-            far.write_all(&answer).await.unwrap();
+            let mut response = Vec::new();
+            ServerFrame::Data(typed).encode(&mut response);
+            ServerFrame::Error(b"wrong".to_vec()).encode(&mut response);
+            ServerFrame::Exit(7).encode(&mut response);
+            far.write_all(&response).await.unwrap();
             far
         });
-        let (mut output, mut errors) = (Vec::new(), Vec::new());
+let mut output = Vec::new();
+let mut errors = Vec::new();
         let session =
             converse("a", near, b"hello".as_slice(), &mut output, &mut errors, stream::empty());
         assert_eq!(session.await.unwrap(), 7);

@@ -1,5 +1,5 @@
-//! Encrypts a secret for the members that may read it, decrypts it with a key in this home, and finds the
-//! apps and settings that need one.
+//! Encrypts secrets for the members that may read them, decrypts them with the keys in the home directory,
+//! and finds the apps and settings that need them.
 
 pub mod recovery;
 pub mod values;
@@ -29,7 +29,8 @@ use crate::error::{CommandError, ErrorKind};
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 
-/// The change that stores `text` as the only value of the secret `record`.
+/// Encrypts the value that `text` returns, and returns the change that stores it as the only value of the
+/// secret `name`.
 pub async fn sealed(
     session: &Session,
     connection: &Connection,
@@ -41,11 +42,13 @@ pub async fn sealed(
     Ok(change(name, &with_value(session, connection, document, name, record, text).await?))
 }
 
+/// Returns the change that stores `record` as the secret `name`.
 pub fn change(name: &Name, record: &SecretRecord) -> FieldChange {
     fields::secret(name.as_str()).set(record)
 }
 
-/// `record` with `text` as its only value.
+/// Returns `record` with the encrypted result of `text` as its only value. `text` is only called if some
+/// member or recovery key could decrypt the value.
 pub async fn with_value(
     session: &Session,
     connection: &Connection,
@@ -55,38 +58,43 @@ pub async fn with_value(
     text: impl FnOnce() -> Result<zeroize::Zeroizing<String>, CommandError>,
 ) -> Result<SecretRecord, CommandError> {
     let members = connection.client.members().await?;
-    let holders = holders(&members, name, &record.select);
+let recipient_members = member_recipients(&members, name, &record.select);
     let recovery = recipients(document)?;
-    if holders.is_empty() && recovery.is_empty() {
+    if recipient_members.is_empty() && recovery.is_empty() {
         return Err(CommandError::user("no member can read it, and there is no recovery key")
             .with_hint(
                 "choose labels that `raptor members -o wide` shows, or create a recovery key: \
                  `raptor secret recovery --new`",
             ));
     }
-    if holders.is_empty() {
+    if recipient_members.is_empty() {
         session.note("no member can read it yet, only the recovery key");
     }
+
     let text = text()?;
-    let random = |error| CommandError::caused(ErrorKind::User, &error);
-    let seed = zeroize::Zeroizing::new(clock::random::<32>().map_err(random)?);
-    let value = seal(&text, holders, &recovery, wall_clock(), &seed)
+    let random_error = |error| CommandError::caused(ErrorKind::User, &error);
+    let seed = zeroize::Zeroizing::new(clock::random::<32>().map_err(random_error)?);
+    let value = seal(&text, recipient_members, &recovery, wall_clock(), &seed)
         .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-    let id = clock::value_id().map_err(random)?;
+    let id = clock::value_id().map_err(random_error)?;
     record.values = [(id, value)].into();
     Ok(record)
 }
 
-/// The full members that may read a secret with this selector, as far as is known. They add the workers.
-fn holders(members: &[Member], name: &Name, select: &Selector) -> Vec<NodeId> {
+/// Returns the full members that are known to match a secret's selector. These members add the workers later.
+fn member_recipients(members: &[Member], name: &Name, select: &Selector) -> Vec<NodeId> {
     let may_hold = |member: &&Member| {
-        let (role, seen) = (member.role, Some(*member));
-        let candidate = RecipientCandidate { name: &member.name, role, granted: None, seen };
+let candidate = RecipientCandidate { name: &member.name, role: member.role, granted: None, seen: Some(*member) };
         candidate.may_hold(name, select) == Some(true)
     };
     members.iter().filter(may_hold).map(|member| member.id).collect()
 }
 
+/// Returns the public recovery keys in `document`, for which every secret is also encrypted.
+///
+/// # Errors
+///
+/// Fails if one of these keys is malformed.
 pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, CommandError> {
     recovery_key::recipients(document).map_err(|error| {
         CommandError::caused(ErrorKind::User, &error)
@@ -94,9 +102,9 @@ pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, CommandError> {
     })
 }
 
-/// Returns a warning for each recovery key of the cluster that differs from the key in this home.
+/// Returns a warning for each recovery key of the cluster that differs from the key in the home directory.
 ///
-/// A home without any key for the cluster, such as that of a member, has nothing to compare with.
+/// Returns no warnings if there is no key to compare with, as in the home directory of a member.
 pub fn foreign_recovery_keys(session: &Session, status: &AgentStatus) -> Vec<Problem> {
     let path = Home::new(&session.home).recovery_file(status.cluster_id);
     let Ok(Some(own)) = recovery_key::load(&path) else { return Vec::new() };
@@ -106,6 +114,8 @@ pub fn foreign_recovery_keys(session: &Session, status: &AgentStatus) -> Vec<Pro
     foreign.map(|key| foreign_key_warning(key)).collect()
 }
 
+/// Returns the warning that the cluster has the public recovery key `key`, whose private key is not on this
+/// host.
 pub fn foreign_key_warning(key: &str) -> Problem {
     let message =
         format!("this computer lacks the recovery key {key}, which opens all secrets and backups");
@@ -114,19 +124,20 @@ pub fn foreign_key_warning(key: &str) -> Problem {
     Problem::new(Reason::ForeignRecoveryKey, subjects, message, remedy).warning()
 }
 
-/// What the keys of settings that name a secret end with.
-const KEYS: [&str; 2] = ["secret", "sealed_with"];
+/// The suffixes of the keys of settings whose value is the name of a secret.
+const SECRET_KEY_SUFFIXES: [&str; 2] = ["secret", "sealed_with"];
 
+/// Returns descriptions of the apps, and the paths of the settings, that need the secret `name`.
 pub fn users_of(document: &Value, name: &Name) -> Vec<String> {
-    let apps = deploy::records(document).into_iter().filter(|(_, record)| needs(record, name));
+    let apps = deploy::records(document).into_iter().filter(|(_, record)| app_needs_secret(record, name));
     let mut users: Vec<String> = apps.map(|(app, _)| format!("the app {app}")).collect();
     if let Some(config) = document.get(CONFIG) {
-        search(config, &FieldPath::root(), name, &mut users);
+        find_references(config, &FieldPath::root(), name, &mut users);
     }
     users
 }
 
-/// The secrets that deploys of `app` have stored, and that nothing else needs.
+/// Returns the secrets that deploys of `app` have stored, and that nothing else needs.
 pub(crate) fn only_of_app(document: &Value, app: &str) -> Vec<Name> {
     let owner = SecretOwner::App(app.to_owned());
     let user = format!("the app {app}");
@@ -139,24 +150,26 @@ pub(crate) fn only_of_app(document: &Value, app: &str) -> Vec<Name> {
     names
 }
 
-/// True if the revision that runs, or the one that must run, needs it.
-fn needs(record: &AppRecord, name: &Name) -> bool {
+/// Returns whether the app's running revision or its desired revision needs the secret `name`.
+fn app_needs_secret(record: &AppRecord, name: &Name) -> bool {
     record.current_specs().any(|spec| spec.secrets().contains(name.as_str()))
 }
 
-fn search(value: &Value, path: &FieldPath, name: &Name, found: &mut Vec<String>) {
+/// Adds the paths of the settings in `value` that refer to the secret `name` to `found`. `path` is the path
+/// of `value`.
+fn find_references(value: &Value, path: &FieldPath, name: &Name, found: &mut Vec<String>) {
     let Value::Object(fields) = value else {
-        let items = value.as_array().into_iter().flatten().enumerate();
-        return items.for_each(|(index, item)| {
-            search(item, &path.join(index.to_string()), name, found);
-        });
+for (index, item) in value.as_array().into_iter().flatten().enumerate() {
+find_references(item, &path.join(index.to_string()), name, found);
+}
+return;
     };
     for (key, value) in fields {
         let path = path.join(key);
-        if KEYS.iter().any(|end| key.ends_with(end)) && value.as_str() == Some(name.as_str()) {
+        if SECRET_KEY_SUFFIXES.iter().any(|end| key.ends_with(end)) && value.as_str() == Some(name.as_str()) {
             found.push(path.to_string());
         }
-        search(value, &path, name, found);
+        find_references(value, &path, name, found);
     }
 }
 
@@ -164,7 +177,8 @@ fn search(value: &Value, path: &FieldPath, name: &Name, found: &mut Vec<String>)
 ///
 /// # Errors
 ///
-/// Returns the result of `unreadable`, which gets the reason, if no key in this home can decrypt the secret.
+/// If no key in the home directory can decrypt the secret, returns the error that `unreadable` builds from
+/// the reason.
 pub(crate) async fn read(
     session: &Session,
     connection: &Connection,
@@ -180,6 +194,7 @@ pub(crate) async fn read(
     value.map_err(|error| unreadable(&error.to_string()))
 }
 
+/// Records in the journal that the user has read the secret `name`, or has failed to with `error`.
 pub(crate) async fn record_read(
     session: &Session,
     connection: &Connection,
@@ -190,7 +205,12 @@ pub(crate) async fn record_read(
     journal::record(session, &connection.client, vec![event.with_error(error)]).await;
 }
 
-/// Opens the secrets of `document` with the keys of this home.
+/// Returns a function that decrypts the secrets of `document` with the member key and the recovery key in the
+/// home directory.
+///
+/// # Errors
+///
+/// Fails if one of these key files exists but cannot be read.
 pub fn open(
     session: &Session,
     document: &Value,
@@ -202,13 +222,14 @@ pub fn open(
     let recovery =
         recovery_key::load(&home.recovery_file(cluster)).map_err(|error| failed(&error))?;
     let member = member.as_ref().map(Decryptor::member);
-    let openers = member.into_iter().chain(recovery.map(Decryptor::Recovery));
-    let vault = Arc::new(Vault::new(openers.collect()));
+    let decryptors = member.into_iter().chain(recovery.map(Decryptor::Recovery));
+    let vault = Arc::new(Vault::new(decryptors.collect()));
     vault.replace(Arc::new(records(document)));
     Ok(vault.source())
 }
 
-/// Whether a deploy has made the secret, for the values of a service or the files of an app.
+/// Returns whether a deploy has created the secret, to store the values of a service or the key of an app's
+/// files.
 pub fn is_of_revision(document: &Value, name: &Name) -> bool {
     deploy::records(document).values().flat_map(|app| app.all_specs()).any(|spec| {
         let sealed = spec.services.values().filter_map(|service| service.sealed.as_ref());
@@ -216,41 +237,45 @@ pub fn is_of_revision(document: &Value, name: &Name) -> bool {
     })
 }
 
-/// Makes a new recovery key in this home, where the old one stays too. Returns its public half.
+/// Creates a new recovery key in the home directory, encrypts the secrets for it, and returns its public key.
+/// The old key file is kept.
+///
+/// # Errors
+///
+/// Fails if the key cannot be stored, if a secret cannot be encrypted for it, or if the agent rejects the
+/// write.
 pub async fn replace_recovery_key(
     session: &Session,
     connection: &Connection,
     document: &Value,
 ) -> Result<String, CommandError> {
     let home = Home::new(&session.home);
-    let (path, openers) = (home.recovery_file(connection.status.cluster_id), openers(&home)?);
+let path = home.recovery_file(connection.status.cluster_id);
+let decryptors = openers(&home)?;
     let failed = |error| CommandError::caused(ErrorKind::User, &error);
     let status = &connection.status;
     let recipient =
         recovery_key::create(&home, status.cluster_id, &status.cluster).map_err(failed)?;
     let public = recipient.to_string();
+
     let keys = BTreeMap::from([(public.clone(), RecoveryKeyRecord { added_at: wall_clock() })]);
     let mut changes = vec![fields::recovery_keys().set(&keys)];
     // The new recovery key needs a new key to prove backups.
     if let Some(key) = recovery_key::load(&path).map_err(failed)? {
         changes.push(proof_of(&key, document)?);
     }
-    let rewrapped = for_recovery_key(&records(document), &openers, recipient);
+    let rewrapped = for_recovery_key(&records(document), &decryptors, recipient);
     changes
         .extend(rewrapped.map_err(|error| CommandError::caused(ErrorKind::User, error.as_ref()))?);
+
     let note = "replace the recovery key".to_owned();
     let event = AuditEvent::new(EventKind::Secret, PROOF_SECRET, "replaced the recovery key");
-    journal::write_document(
-        session,
-        &connection.client,
-        &WriteRequest { note, changes },
-        Some(event),
-    )
-    .await?;
+let request = WriteRequest { note, changes };
+journal::write_document(session, &connection.client, &request, Some(event)).await?;
     Ok(public)
 }
 
-/// The keys in this home that may open secrets: replaced recovery keys, too.
+/// Returns all keys in `home` that may decrypt secrets, including recovery keys that have been replaced.
 pub fn openers(home: &Home) -> Result<Vec<Decryptor>, CommandError> {
     let member = identity_file::load(&home.identity_file());
     let member = member.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
@@ -258,7 +283,7 @@ pub fn openers(home: &Home) -> Result<Vec<Decryptor>, CommandError> {
     Ok(member.as_ref().map(Decryptor::member).into_iter().chain(kept).collect())
 }
 
-/// The secrets in `document`. Leaves out secrets that cannot be read.
+/// Returns the records of the secrets in `document`, by name. Malformed records are left out.
 pub fn records(document: &Value) -> SecretRecords {
     let records = fields::secrets().entries(document);
     records.into_iter().map(|(name, record)| (name, Arc::new(record))).collect()

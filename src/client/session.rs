@@ -1,4 +1,4 @@
-//! The settings that all operations share.
+//! Defines [`Session`], the context that all operations share.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -15,14 +15,15 @@ use serde_json::Value;
 use crate::connect::endpoint::Endpoint;
 use crate::ui::{MessageKind, SilentUi, Ui};
 
-/// Which cluster an operation acts on, with whose files, and how it talks to the user. Clones are cheap.
+/// The context of an operation: which cluster it acts on, with whose files, and how it talks to the user.
+/// Clones are cheap.
 #[derive(Clone)]
 pub struct Session {
     /// The directory with the user's keys and known clusters.
     pub home: PathBuf,
-    /// The cluster that the user named. Otherwise `contexts.json` decides.
+/// The cluster that the user named, or `None` for the current cluster in `contexts.json`.
     pub cluster: Option<Name>,
-    /// The agent that the user named.
+/// The endpoint that the user gave with `--connect`, or `None` to search for an agent.
     pub connect: Option<Endpoint>,
     /// A configuration file to read instead of the one in `home`.
     pub config_file: Option<PathBuf>,
@@ -30,13 +31,15 @@ pub struct Session {
     pub yes: bool,
     /// Whether the caller only wants plans. Planning then has no side effects, but the caller must not perform a plan.
     pub dry_run: bool,
+/// How to get the password if `sudo` on a remote machine asks for one.
     pub sudo: SudoAuth,
-    /// The document of a cluster that is being restored.
+/// The document from a backup, which stands in for that of the cluster while a restore creates the cluster.
     pub assumed_document: Option<Arc<Value>>,
+/// The user interface that shows messages and progress, and asks for confirmation.
     pub ui: Arc<dyn Ui>,
-    /// Creates and destroys machines.
+/// The drivers and SSH connections with which machines are created and destroyed.
     pub infrastructure: Arc<dyn Infrastructure>,
-    /// Receives every request for a unix socket instead of that socket. The simulation sets it.
+/// A transport that receives the requests for Unix sockets in their place. Only the simulation sets it.
     pub local_transport: Option<Arc<dyn Transport>>,
 }
 
@@ -68,45 +71,51 @@ impl Session {
         }
     }
 
-    /// This session for a login that the command can do without.
+/// Returns a copy of this session that never prompts for a sudo password, for logins that are optional.
     #[must_use]
     pub fn without_sudo_prompt(&self) -> Self {
         Self { sudo: self.sudo.without_prompt(), ..self.clone() }
     }
 
-    /// Returns this session for background work, which shows only alerts and questions.
+/// Returns a copy of this session for background work, which shows only alerts and prompts.
     pub fn quiet(&self) -> Self {
         Self { ui: self.ui.quiet(), ..self.clone() }
     }
 
-    /// How a command line for the same cluster begins, in the environment of this one.
+/// Returns `raptor` followed by the options that select this session's cluster, as the start of a suggested
+/// command.
     pub fn command(&self) -> String {
-        let usual = variable("RAPTOR_HOME").or_else(own_default_home);
-        let home = (usual.as_ref() != Some(&self.home)).then(|| self.home.display().to_string());
-        let options = [
-            ("--home", home),
-            ("--connect", self.connect.as_ref().map(ToString::to_string)),
-            ("-c", self.cluster.as_ref().map(ToString::to_string)),
-        ];
-        let words = options
-            .into_iter()
-            .filter_map(|(name, value)| Some(format!(" {name} {}", quote(&value?))));
-        format!("raptor{}", words.collect::<String>())
+let usual_home = variable("RAPTOR_HOME").or_else(own_default_home);
+
+let mut words = vec!["raptor".to_owned()];
+if usual_home.as_ref() != Some(&self.home) {
+words.push(format!("--home {}", quote(&self.home.display().to_string())));
+}
+if let Some(endpoint) = &self.connect {
+words.push(format!("--connect {}", quote(&endpoint.to_string())));
+}
+if let Some(cluster) = &self.cluster {
+words.push(format!("-c {}", quote(cluster.as_str())));
+}
+words.join(" ")
     }
 
+/// Returns the path of the socket of the agent in the home directory. The socket may not exist.
     pub fn agent_socket(&self) -> PathBuf {
         Home::new(&self.home).socket_file()
     }
 
+/// Returns the path of the file in which raptor stores SSH host keys.
     pub fn known_hosts(&self) -> PathBuf {
         Home::new(&self.home).known_hosts_file()
     }
 
+/// Returns the path of the user's configuration file: that of `--config`, or else `mutable_config.json`.
     pub fn mutable_config(&self) -> PathBuf {
         self.config_file.clone().unwrap_or_else(|| Home::new(&self.home).config_file())
     }
 
-    /// Shows a [`MessageKind::Detail`].
+/// Shows a diagnostic message, as a [`MessageKind::Detail`].
     pub fn detail(&self, text: &str) {
         self.ui.message(MessageKind::Detail, text);
     }
@@ -134,22 +143,25 @@ impl Session {
     }
 }
 
+/// Reads the environment variable `key` as a path. Returns `None` if it is unset or empty.
 pub fn variable(key: &str) -> Option<PathBuf> {
     std::env::var_os(key).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
+/// Returns raptor's default home directory for the current user, or `None` if the environment does not
+/// determine one.
 pub fn own_default_home() -> Option<PathBuf> {
     default_home(rustix::process::geteuid().is_root(), variable)
 }
 
-/// Default folder for raptor's state: the state folder of the XDG base directory specification. For
-/// root, it is the folder of a machine's own agent.
-fn default_home(root: bool, variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
+/// Returns the default home directory, which follows the state directory of the XDG Base Directory
+/// Specification. For root, the fallback is the home directory of the machine's own agent.
+fn default_home(is_root: bool, variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
     let absolute = |path: &PathBuf| path.is_absolute();
     if let Some(state) = variable("XDG_STATE_HOME").filter(absolute) {
         return Some(state.join("raptor"));
     }
-    if root {
+    if is_root {
         return Some(Path::new("/var/lib/raptor").to_owned());
     }
     variable("HOME").filter(absolute).map(|home| home.join(".local/state/raptor"))

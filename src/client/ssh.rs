@@ -28,25 +28,27 @@ use crate::journal::{AuditedCommand, notes, program_name};
 use crate::secrets;
 use crate::session::Session;
 
-/// Time limit for an address to answer, before raptor connects through the members.
+/// How long to wait for an SSH server at a member's address, before raptor connects through the other
+/// members.
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// The same through the members.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for an SSH server when connecting through the other members.
+const RELAYED_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A member chooses its name and address, and with them the `Host` section of the user's `ssh_config`.
+/// The `ssh` options that turn off all forwarding. A member chooses its own name and address, so it could
+/// select any `Host` section of the user's `ssh_config`.
 const NO_FORWARDING: [&str; 4] =
     ["ForwardAgent=no", "ForwardX11=no", "ClearAllForwardings=yes", "PermitLocalCommand=no"];
 
-/// What every SSH server says first (RFC 4253, section 4.2).
+/// The bytes that every SSH server sends first (RFC 4253, section 4.2).
 const BANNER: &[u8; 4] = b"SSH-";
 
 /// Where to log in, and what to run there.
 #[derive(Debug, Clone)]
 pub struct LoginRequest {
-    /// `[USER@]MEMBER`. `None` selects the first member that is alive.
+/// The member to log in to, as `[USER@]MEMBER`. `None` selects the first member that is alive.
     pub target: Option<String>,
-    /// The words for the remote shell. Empty for a login shell.
+/// The command and its arguments for the remote shell. Empty for a login shell.
     pub argv: Vec<String>,
     /// Whether `argv` gets a terminal.
     pub has_terminal: bool,
@@ -56,20 +58,25 @@ pub struct LoginRequest {
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum SshPlan {
+/// The login uses the user's `ssh`.
     Ssh {
+/// The `ssh` command line.
         command: Vec<String>,
     },
-    /// In JSON, `command` is `null`.
+/// No SSH server is reachable, so the member's agent opens the session.
     ThroughAgent {
+/// The command that the agent runs. Empty for a login shell.
         argv: Vec<String>,
+/// A placeholder, so that `command` is `null` in the JSON output.
         command: (),
+/// The name of the member.
         node: Name,
     },
 }
 
 /// An `ssh` command that is ready to run.
 pub struct SshCommand {
-    /// The program and its arguments.
+/// The executable and its arguments.
     pub words: Vec<String>,
     /// More options, which only apply when raptor itself runs the command.
     pub options: Vec<String>,
@@ -114,15 +121,15 @@ impl MemberLogin {
             Some(port) => first_reachable(&info.hosts, port).await,
             None => None,
         };
-        // Its sshd may outlive its agent, but the way through the members would only end in a timeout.
+// The member's sshd may outlive its agent, but connecting through the members would only time out.
         if direct.is_none()
             && connection.member(&node).await.is_ok_and(|member| member.status == Status::Failed)
         {
-            let why = format!(
+            let message = format!(
                 "{} is down: the members do not reach it, nor does this computer",
                 info.name
             );
-            return Err(CommandError::remote(why).with_hint(
+            return Err(CommandError::remote(message).with_hint(
                 "switch it on; if it runs, `raptor slave USER@HOST` starts its agent again",
             ));
         }
@@ -130,6 +137,7 @@ impl MemberLogin {
         Ok(Self { connection, info, direct, node, user, request })
     }
 
+/// Returns the client of the connected agent, which need not be the agent of the member to log in to.
     pub fn client(&self) -> &ApiClient {
         &self.connection.client
     }
@@ -139,6 +147,7 @@ impl MemberLogin {
         &self.node
     }
 
+/// Returns the member's actual name, even if the user gave its id.
     pub fn member_name(&self) -> &Name {
         &self.info.name
     }
@@ -210,7 +219,7 @@ impl MemberLogin {
     /// Fails if the agent cannot open a session for the requested user.
     pub async fn agent_command(&self) -> Result<Vec<String>, CommandError> {
         check_user(self.client(), &self.node, self.user.as_deref()).await?;
-        Ok(shell(&self.request.argv))
+        Ok(shell_command(&self.request.argv))
     }
 
     /// Returns the `ssh` command if an sshd responds. A member also reports the port of a stopped or blocked sshd.
@@ -220,7 +229,7 @@ impl MemberLogin {
     ) -> Result<Option<Vec<String>>, CommandError> {
         let Some(port) = self.info.port else { return Ok(None) };
         if self.direct.is_none()
-            && !greets_through_members(&self.connection, &self.info, port).await
+            && !is_reachable_through_members(&self.connection, &self.info, port).await
         {
             return Ok(None);
         }
@@ -232,14 +241,15 @@ impl MemberLogin {
         let Self { info, direct, request, .. } = self;
         if !info.host_keys.is_empty() {
             let path = session.known_hosts();
-            let known = KnownHosts::new(&path).set(&alias(info), &info.host_keys);
+            let known = KnownHosts::new(&path).set(&host_key_alias(info), &info.host_keys);
             known.map_err(|error| CommandError::file("write", &path, &error))?;
         }
-        command(session, info, port, *direct, request.has_terminal, &request.argv)
+        ssh_command_line(session, info, port, *direct, request.has_terminal, &request.argv)
     }
 }
 
-/// The cluster's own SSH key, for a machine that raptor created, if this home may read it.
+/// Writes the cluster's own SSH key to a temporary file. Returns `None` if raptor did not create the machine,
+/// or if this host cannot decrypt the key.
 async fn cluster_key(
     session: &Session,
     connection: &Connection,
@@ -251,6 +261,7 @@ async fn cluster_key(
     SecretFile::new(&secrets(CLUSTER_KEY).ok()?).ok()
 }
 
+/// Returns the alphabetically first member that is alive, and tells the user its name.
 async fn first_alive(session: &Session, connection: &Connection) -> Result<String, CommandError> {
     let mut members = connection.client.members().await?;
     members.retain(|member| member.status == Status::Alive);
@@ -260,17 +271,19 @@ async fn first_alive(session: &Session, connection: &Connection) -> Result<Strin
     Ok(first.to_string())
 }
 
-/// The command for the remote agent: empty for a login shell, otherwise the words as `ssh` would run them.
-fn shell(argv: &[String]) -> Vec<String> {
+/// Returns the command with which the remote agent runs `argv` as `ssh` would. It is empty for a login shell.
+fn shell_command(argv: &[String]) -> Vec<String> {
     if argv.is_empty() {
         return Vec::new();
     }
     vec!["sh".to_owned(), "-c".to_owned(), argv.join(" ")]
 }
 
-/// The `ssh` command to run. The host key is stored under the member's id, so that it is found for every
-/// endpoint, even if other machines use the same address.
-fn command(
+/// Builds the `ssh` command line. Without a `direct` address, the connection goes through the other members.
+///
+/// The host key is stored under the member's id, so that it is found for every endpoint, even if other
+/// machines use the same address.
+fn ssh_command_line(
     session: &Session,
     info: &SshInfo,
     port: u16,
@@ -285,7 +298,7 @@ fn command(
         "-p".to_owned(),
         port.to_string(),
         "-o".to_owned(),
-        format!("HostKeyAlias={}", alias(info)),
+        format!("HostKeyAlias={}", host_key_alias(info)),
         "-o".to_owned(),
         format!("UserKnownHostsFile={}", quote_option_path(&known_hosts)),
         "-o".to_owned(),
@@ -299,7 +312,8 @@ fn command(
         let terminal = if tty { "RequestTTY=yes" } else { "RequestTTY=no" };
         words.extend(["-o", "RemoteCommand=none", "-o", terminal].map(str::to_owned));
     }
-    // Offered besides the user's own keys: it opens the machines that this home created.
+
+// This key opens the machines that were created from this host. It is offered besides the user's own keys.
     let key_file = spawned_key_file(&Home::new(&session.home));
     if info.request_id.is_some() && key_file.exists() {
         let path = quote_option_path(&key_file.display().to_string());
@@ -309,6 +323,7 @@ fn command(
         let path = quote_option_path(&path.display().to_string());
         words.extend(["-o".to_owned(), format!("IdentityFile={path}")]);
     }
+
     if let Some(user) = &info.user {
         words.extend(["-l".to_owned(), user.clone()]);
     }
@@ -323,17 +338,19 @@ fn command(
     Ok(words)
 }
 
-/// The name under which the machine's host key is stored: its first one.
-fn alias(info: &SshInfo) -> String {
+/// Returns the name under which the machine's host key is stored: the id of its machine request, or else of
+/// the member.
+fn host_key_alias(info: &SshInfo) -> String {
     info.request_id.map_or_else(|| info.node.to_string(), |request_id| request_id.to_string())
 }
 
+/// Returns the `ProxyCommand` option that connects `ssh` to the member through the cluster.
 fn proxy_option(session: &Session, info: &SshInfo, port: u16) -> Result<String, CommandError> {
-    let program = std::env::current_exe().map_err(|error| {
+    let binary = std::env::current_exe().map_err(|error| {
         CommandError::bug(format!("cannot find the program file of raptor: {error}"))
     })?;
     let mut words = vec![
-        program.display().to_string(),
+        binary.display().to_string(),
         "--home".to_owned(),
         session.home.display().to_string(),
     ];
@@ -354,40 +371,40 @@ fn quote_option_path(path: &str) -> String {
     if quote(&escaped) == escaped { escaped } else { format!("\"{escaped}\"") }
 }
 
-/// The first address where an SSH server answers. Skips addresses that every machine has, because
-/// another machine would answer there.
+/// Returns the first of `hosts` at which an SSH server responds. Skips loopback and link-local addresses,
+/// because another machine would respond there.
 async fn first_reachable(hosts: &[IpAddr], port: u16) -> Option<IpAddr> {
-    let own = |host: &IpAddr| match host {
+    let is_local = |host: &IpAddr| match host {
         IpAddr::V4(host) => host.is_loopback() || host.is_unspecified() || host.is_link_local(),
         IpAddr::V6(host) => {
             host.is_loopback() || host.is_unspecified() || host.is_unicast_link_local()
         }
     };
-    for host in hosts.iter().filter(|host| !own(host)) {
-        let greets = tokio::time::timeout(DIRECT_TIMEOUT, greets(SocketAddr::new(*host, port)));
-        if greets.await.unwrap_or(false) {
+    for host in hosts.iter().filter(|host| !is_local(host)) {
+let probe = tokio::time::timeout(DIRECT_TIMEOUT, has_ssh_server(SocketAddr::new(*host, port)));
+        if probe.await.unwrap_or(false) {
             return Some(*host);
         }
     }
     None
 }
 
-async fn greets(address: SocketAddr) -> bool {
+async fn has_ssh_server(address: SocketAddr) -> bool {
     match TcpStream::connect(address).await {
         Ok(stream) => is_ssh_server(stream).await,
         Err(_) => false,
     }
 }
 
-/// True if the member's SSH server answers through the cluster, as `ssh` would reach it.
-async fn greets_through_members(connection: &Connection, info: &SshInfo, port: u16) -> bool {
-    let greets = async {
+/// Returns whether the member's SSH server responds through the cluster, as `ssh` would reach it.
+async fn is_reachable_through_members(connection: &Connection, info: &SshInfo, port: u16) -> bool {
+    let probe = async {
         match connection.client.upgrade(&OpenPort { node: info.node.to_string(), port }).await {
             Ok(stream) => is_ssh_server(stream).await,
             Err(_) => false,
         }
     };
-    tokio::time::timeout(MEMBERS_TIMEOUT, greets).await.unwrap_or(false)
+    tokio::time::timeout(RELAYED_TIMEOUT, probe).await.unwrap_or(false)
 }
 
 async fn is_ssh_server(mut stream: impl AsyncRead + Unpin) -> bool {
@@ -426,7 +443,7 @@ mod tests {
 
     #[test]
     fn ssh_through_other_members_uses_a_proxy_command() {
-        let words = command(&session(), &info(), 2222, None, false, &["ls".to_owned()]).unwrap();
+        let words = ssh_command_line(&session(), &info(), 2222, None, false, &["ls".to_owned()]).unwrap();
         let proxy = words.iter().find(|word| word.starts_with("ProxyCommand=")).unwrap();
         let tail = format!("--cluster two connect-stream {} 2222", info().node);
         assert!(proxy.contains("--home '/a b/100%%'") && proxy.ends_with(&tail), "{proxy}");
@@ -438,7 +455,7 @@ mod tests {
     #[test]
     fn ssh_connects_directly_to_a_reachable_member_and_checks_its_host_key() {
         let direct = "10.0.0.7".parse().ok();
-        let words = command(&session(), &info(), 2222, direct, false, &[]).unwrap();
+        let words = ssh_command_line(&session(), &info(), 2222, direct, false, &[]).unwrap();
         assert!(!words.iter().any(|word| word.starts_with("ProxyCommand=")));
         assert!(words.contains(&format!("HostKeyAlias={}", info().node)));
         assert_eq!(words.last().unwrap(), "10.0.0.7");

@@ -9,17 +9,20 @@ use raptor_planner::machines::FleetPlan;
 use serde::Serialize;
 use tokio::time::timeout;
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The status of the agent that answers, with the problems of the whole cluster.
+/// The status of the connected agent, extended with the problems of the whole cluster.
 #[derive(Debug, Serialize)]
 pub struct ClusterStatus {
+/// The agent's status, whose problems cover the whole cluster.
     #[serde(flatten)]
     pub agent: AgentStatus,
+/// What the cluster plans to do about its machines, or `None` if that is unknown.
     pub fleet: Option<FleetPlan>,
 }
 
 impl ClusterStatus {
+/// Combines the agent's own problems with those of `fleet` and `apps`, which are `None` if they are unknown.
     pub fn new(
         mut agent: AgentStatus,
         fleet: Option<FleetPlan>,
@@ -30,19 +33,20 @@ impl ClusterStatus {
         Self { agent, fleet }
     }
 
-    /// Completes the status of the agent behind `client`. What the agent does not answer is unknown and no
-    /// error, because the status is needed most when something is broken.
+/// Requests the fleet plan and the apps, and adds their problems to the status of `agent`.
+///
+/// A failed request is not an error, because the status is needed most when something is broken.
     pub async fn read(client: &ApiClient, agent: AgentStatus) -> Self {
         let (fleet, apps) = tokio::join!(
-            timeout(ANSWER_TIMEOUT, client.call(&GetFleetPlan)),
-            timeout(ANSWER_TIMEOUT, client.apps())
+            timeout(RESPONSE_TIMEOUT, client.call(&GetFleetPlan)),
+            timeout(RESPONSE_TIMEOUT, client.apps())
         );
         let apps = apps.ok().and_then(Result::ok);
         Self::new(agent, fleet.ok().and_then(Result::ok), apps.as_deref())
     }
 }
 
-/// What `raptor plan` says about the machines.
+/// Returns the lines that `raptor plan` prints about the machines.
 pub fn plan_lines(fleet: &FleetPlan) -> Vec<String> {
     let mut lines: Vec<String> = fleet.to_string().lines().map(str::to_owned).collect();
     if fleet.actions.is_empty() && fleet.rules.is_empty() {

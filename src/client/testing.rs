@@ -5,6 +5,7 @@ use raptor_model::identity::testing::key;
 use raptor_model::{Event, EventKind, Genesis, NewEvent, Timestamp};
 use serde_json::json;
 
+/// Returns one empty note for each of the space-separated `ids`.
 pub fn notes(ids: &str) -> Vec<Event> {
     let note = |id: &str| Event {
         time: Timestamp::default(),
@@ -22,6 +23,7 @@ pub fn notes(ids: &str) -> Vec<Event> {
     ids.split_whitespace().map(note).collect()
 }
 
+/// Returns the status of `web-1`, the only member of the cluster `lab`.
 pub fn status() -> AgentStatus {
     let genesis = Genesis { founder: key(0).node_id(), nonce: 1, name: "lab".parse().unwrap() };
     let status = json!({
@@ -33,7 +35,7 @@ pub fn status() -> AgentStatus {
     serde_json::from_value(status).unwrap()
 }
 
-/// Its text is its id.
+/// Returns a note that `operator` wrote at the Unix time `seconds`. Its text is the same as its id.
 pub fn note(id: &str, seconds: u64, operator: &str) -> Event {
     let content = NewEvent {
         id: id.to_owned(),

@@ -7,7 +7,7 @@ use crate::error::CommandError;
 use crate::machines::first_remote;
 use crate::session::Session;
 
-/// Creates a ticket.
+/// Makes the connected member issue a ticket, with which another machine can join the cluster.
 ///
 /// # Errors
 ///

@@ -10,14 +10,18 @@ use tokio::time::timeout;
 
 use crate::session::Session;
 
-/// A transfer that ends sooner needs no display of its own.
-const QUICK: Duration = Duration::from_secs(1);
+/// How long a transfer runs before it gets a progress display of its own.
+const DISPLAY_DELAY: Duration = Duration::from_secs(1);
 
+/// How often the progress of a transfer is reported.
+pub const TICK: Duration = Duration::from_millis(120);
+
+/// A shared counter of the bytes that an upload or download has transferred.
 #[derive(Debug, Default)]
 pub struct Transfer(Arc<AtomicU64>);
 
 impl Transfer {
-    /// Counts the bytes that it is shown, as by `InspectReader`.
+/// Returns a callback that adds the length of each chunk to the count, for use with `InspectReader`.
     pub fn counter(&self) -> impl Fn(&[u8]) + Send + Sync + use<> {
         let count = Arc::clone(&self.0);
         move |bytes: &[u8]| {
@@ -25,7 +29,8 @@ impl Transfer {
         }
     }
 
-    /// Reports the count in the current stage of `name` until `work` ends.
+/// Runs `work`, and meanwhile reports the count as the progress of `name`. `total` is the expected number of
+/// bytes, if known.
     pub async fn report<F: Future>(
         &self,
         progress: &dyn Progress,
@@ -42,7 +47,8 @@ impl Transfer {
         }
     }
 
-    /// The same for a command that shows no other progress.
+/// Like [`Self::report`], for a command that shows no other progress. Opens a progress display unless `work`
+/// finishes quickly.
     pub async fn show<F: Future>(
         &self,
         session: &Session,
@@ -51,7 +57,7 @@ impl Transfer {
         work: F,
     ) -> F::Output {
         let mut work = pin!(work);
-        if let Ok(done) = timeout(QUICK, &mut work).await {
+        if let Ok(done) = timeout(DISPLAY_DELAY, &mut work).await {
             return done;
         }
         let progress = session.ui.progress();
@@ -59,5 +65,3 @@ impl Transfer {
         self.report(progress.as_ref(), name, total, work).await
     }
 }
-
-pub const TICK: Duration = Duration::from_millis(120);

@@ -1,4 +1,4 @@
-//! How operations talk to the user.
+//! Defines [`Ui`], the interface through which operations talk to the user.
 
 use std::io::{self, Read};
 use std::process::Stdio;
@@ -19,7 +19,7 @@ pub trait Ui: Send + Sync {
     /// Shows one line, unless [`Self::shows`] is false for its kind.
     fn message(&self, kind: MessageKind, text: &str);
 
-    /// Returns whether the user gets a list of the members after machines have joined. The list can cost a login.
+/// Returns whether to show the list of members after machines have joined. Fetching it may need an SSH login.
     fn wants_overview(&self) -> bool {
         false
     }
@@ -30,12 +30,12 @@ pub trait Ui: Send + Sync {
     /// Opens a display for the stages of long work. Dropping the display closes it.
     fn progress(&self) -> Arc<dyn Progress>;
 
-    /// Returns the destination for what another program, such as `docker build`, writes to its standard error.
+/// Returns where a child process, such as `docker build`, should write its standard error.
     fn program_output(&self) -> Stdio {
         Stdio::null()
     }
 
-    /// Returns the content of the file that the user names `-`.
+/// Returns the content of the input file `-`, which is usually standard input.
     fn piped_input(&self) -> Box<dyn Read> {
         Box::new(io::empty())
     }
@@ -54,26 +54,29 @@ pub trait Ui: Send + Sync {
     async fn confirm(&self, question: &str, default: DefaultChoice) -> Result<(), CommandError>;
 }
 
+/// The importance of a message, from which a [`Ui`] decides whether to show it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MessageKind {
-    /// For a user who has asked for details.
+/// Diagnostic information, for a user who has asked for verbose output.
     Detail,
-    /// A note that programs do not need, because the result contains the same information.
+/// A note that scripts do not need, because the result contains the same information.
     Remark,
-    /// Says what is happening.
+/// An ordinary message about what is happening.
     Note,
     /// A warning, or the explanation of a question. Even a quiet interface should show it.
     Alert,
 }
 
-/// What an empty response to a question means.
+/// The choice that applies if the user just presses Enter at a confirmation prompt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DefaultChoice {
+/// Pressing Enter confirms.
     Yes,
+/// Pressing Enter declines.
     No,
 }
 
-/// Shows nothing, and declines every question.
+/// A [`Ui`] that shows nothing, and declines every confirmation.
 #[derive(Debug, Clone, Copy)]
 pub struct SilentUi;
 

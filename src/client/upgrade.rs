@@ -32,58 +32,66 @@ use crate::interrupt::Interrupt;
 use crate::journal::{AuditEvent, operator, write_document};
 use crate::session::Session;
 use crate::ui::MessageKind;
-use crate::upgrade::target::{Search, Source, Target};
+use crate::upgrade::target::{BinarySearch, BinarySource, TargetBinaries};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long the command waits for news while a member downloads, and else beyond the members' time limit.
-const DOWNLOAD_PATIENCE: Duration = Duration::from_secs(30 * 60);
+/// How long the command waits for progress while a member downloads, in addition to the upgrade's own
+/// timeout.
+const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-const PATIENCE: Duration = Duration::from_secs(45);
+/// How long the command waits for progress at other times, in addition to the upgrade's own timeout.
+const STALL_TIMEOUT: Duration = Duration::from_secs(45);
 
-const GOES_ON: &str = "the members go on by themselves: `raptor status` shows who lags, `raptor upgrade --cancel` stops them";
+/// The hint for a command that exits before the upgrade has finished.
+const CONTINUES_HINT: &str = "the members go on by themselves: `raptor status` shows who lags, `raptor upgrade --cancel` stops them";
 
+/// The options of `raptor upgrade`.
 #[derive(Debug, Clone)]
 pub struct UpgradeOptions {
-    /// A signed release, or a program or archive; repeat it with a file for each architecture.
+/// The version of a signed release, or one binary or archive for each architecture. If empty, an interrupted
+/// upgrade is resumed, or the members get this binary's version.
     pub to: Vec<String>,
-    /// Members that upgrade at the same time. Default: a quarter of them, at most 10.
+/// How many members upgrade at the same time. The default is a quarter of them, and at most 10.
     pub batch: Option<NonZeroUsize>,
-    /// Time for a new agent to become healthy, before its member goes back; 10s to 1h.
+/// How long a new agent gets to become healthy before its member rolls back, from 10 seconds to an hour.
     pub timeout: Duration,
 }
 
+/// The plan of an upgrade: which binaries are installed, and on which members in which order.
 #[derive(Debug, Clone, Serialize)]
 pub struct UpgradePlan {
     version: String,
     is_downgrade: bool,
+/// The binaries to install, by architecture.
     programs: BTreeMap<String, ProgramFile>,
+/// The groups of members that upgrade together, in order.
     batches: Vec<Vec<Name>>,
-    /// The members that are in no batch, and why.
+/// The reason why a member is in no batch, by the member's name.
     others: BTreeMap<Name, String>,
 }
 
 impl UpgradePlan {
     fn of(upgrade: &Upgrade, view: &UpgradeView) -> Self {
         let name = |node| view.member(node).map(|member| member.name.clone());
-        let others = upgrade.later.iter().filter_map(|node| view.member(*node)).map(|member| {
-            let away = if member.is_lost_in_switch() {
-                "it has not answered since its last upgrade began, which may be the program's fault"
-            } else {
-                "it is away, and catches up later"
-            };
-            (member.name.clone(), member.obstacle().unwrap_or(away).to_owned())
-        });
-        Self {
-            version: upgrade.version.clone(),
-            is_downgrade: upgrade.is_downgrade,
-            programs: upgrade.programs.clone(),
-            batches: upgrade
-                .batches
-                .iter()
-                .map(|it| it.iter().copied().filter_map(name).collect())
-                .collect(),
-            others: others.collect(),
+let batches = upgrade.batches.iter().map(|batch| batch.iter().copied().filter_map(name).collect()).collect();
+
+let mut others = BTreeMap::new();
+for member in upgrade.later.iter().filter_map(|node| view.member(*node)) {
+let away = if member.is_lost_in_switch() {
+"it has not answered since its last upgrade began, which may be the program's fault"
+} else {
+"it is away, and catches up later"
+};
+others.insert(member.name.clone(), member.obstacle().unwrap_or(away).to_owned());
+}
+
+Self {
+version: upgrade.version.clone(),
+is_downgrade: upgrade.is_downgrade,
+programs: upgrade.programs.clone(),
+batches,
+others,
         }
     }
 
@@ -95,47 +103,57 @@ impl UpgradePlan {
         )
     }
 
+/// Describes the plan for the user: a title, followed by the binaries, the batches and the members left out.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = vec![self.title()];
-        lines.extend(
-            self.programs.iter().map(|(it, file)| format!("  {it}: SHA-256 {}", file.sha256)),
-        );
+for (architecture, file) in &self.programs {
+lines.push(format!("  {architecture}: SHA-256 {}", file.sha256));
+}
         for (index, batch) in self.batches.iter().enumerate() {
             let names: Vec<&str> = batch.iter().map(Name::as_str).collect();
             lines.push(format!("  batch {}: {}", index + 1, names.join(", ")));
         }
-        lines.extend(self.others.iter().map(|(name, why)| format!("  not {name}: {why}")));
+for (name, reason) in &self.others {
+lines.push(format!("  not {name}: {reason}"));
+}
         lines
     }
 }
 
+/// The outcome of an upgrade on all members.
 #[derive(Debug, Serialize)]
 pub struct UpgradeResult {
+/// The version that the members were to install.
     pub version: String,
+/// The outcome on each member.
     pub members: Vec<MemberResult>,
-    /// Why it has stopped.
+/// The reason why the upgrade was stopped, or `None` if it was not.
     pub error: Option<String>,
 }
 
+/// The outcome of an upgrade on one member.
 #[derive(Debug, Serialize)]
 pub struct MemberResult {
+/// The name of the member.
     pub name: Name,
+/// The build of raptor that the member now runs. Empty if it is unknown.
     pub build: String,
-    /// `upgraded`, `unchanged`, `failed`, `skipped`, `away` or `pending`.
+/// One of `upgraded`, `unchanged`, `failed`, `skipped`, `away` and `pending`.
     pub result: &'static str,
+/// The reason why the member is `unchanged`, `failed` or `skipped`, and `None` for the other results.
     pub reason: Option<String>,
 }
 
 impl UpgradeResult {
     fn of(upgrade: &Upgrade, view: &UpgradeView) -> Self {
         let result = |member: &UpgradeMember| {
-            let why = || Some(upgrade::lag(upgrade, member).0);
+            let lag_reason = || Some(upgrade::lag(upgrade, member).0);
             let (result, reason) = match upgrade.phase_of(member) {
                 UpgradePhase::Done if member.reason().is_empty() => ("upgraded", None),
                 UpgradePhase::Done => ("unchanged", Some(member.reason().to_owned())),
-                UpgradePhase::Failed => ("failed", why()),
-                UpgradePhase::Skipped => ("skipped", why()),
-                _ if member.obstacle().is_some() => ("skipped", why()),
+                UpgradePhase::Failed => ("failed", lag_reason()),
+                UpgradePhase::Skipped => ("skipped", lag_reason()),
+                _ if member.obstacle().is_some() => ("skipped", lag_reason()),
                 _ if member.answers() => ("pending", None),
                 _ => ("away", None),
             };
@@ -145,6 +163,7 @@ impl UpgradeResult {
         Self { version: upgrade.version.clone(), members, error: view.failure() }
     }
 
+/// Returns whether the [`MemberResult::result`] of any member is `result`.
     pub fn has(&self, result: &str) -> bool {
         self.members.iter().any(|member| member.result == result)
     }
@@ -161,15 +180,14 @@ pub async fn plan_upgrade(
     mut interrupt: Interrupt,
 ) -> Result<PlannedChange<'_, UpgradePlan, UpgradeResult>, CommandError> {
     let connection = agent::open(session).await?;
-    let (view, document) = (
-        read_view(&connection).await?,
-        connection.client.sections(&[CLUSTER, CONFIG, UPGRADES]).await?,
-    );
+let view = read_view(&connection).await?;
+let document = connection.client.sections(&[CLUSTER, CONFIG, UPGRADES]).await?;
     let mut changes = remove_earlier(&document);
-    let source = Source::of(&options.to, &view)?;
-    let (config, progress) =
-        (configuration::loaded(session, Some(&document))?.config, session.ui.progress());
-    let search = Search {
+    let source = BinarySource::of(&options.to, &view)?;
+
+let config = configuration::loaded(session, Some(&document))?.config;
+let progress = session.ui.progress();
+    let search = BinarySearch {
         session,
         client: &connection.client,
         config: &config,
@@ -180,43 +198,41 @@ pub async fn plan_upgrade(
         target = search.find(&source) => target?,
         () = interrupt.raised() => return Err(CommandError::interrupted()),
     };
+
     let upgrade = new_upgrade(&options, &target, &view)?;
     let plan = UpgradePlan::of(&upgrade, &view);
     changes.push(fields::upgrades().entry(&upgrade.id).set(&upgrade));
+
     Ok(PlannedChange::new(plan.clone(), async move {
         progress.hide(true);
-        ask(session, &plan, &source, &view).await?;
+        confirm_plan(session, &plan, &source, &view).await?;
         progress.hide(false);
-        if source != Source::LastUpgrade {
+        if source != BinarySource::LastUpgrade {
             let programs: Vec<_> =
-                upgrade.programs.values().map(|it| Setting::program(&it.sha256)).collect();
+                upgrade.programs.values().map(|file| Setting::program(&file.sha256)).collect();
             trust::remember(session, &programs);
         }
+
         tokio::select! {
             uploaded = upload(&connection.client, target) => uploaded?,
             () = interrupt.raised() => return Err(CommandError::interrupted()),
         }
-        let event = AuditEvent::new(
-            EventKind::Upgrade,
-            &upgrade.version,
-            &format!("began the {}", plan.title()),
-        );
-        write_document(
-            session,
-            &connection.client,
-            &WriteRequest { note: plan.title(), changes },
-            Some(event),
-        )
-        .await?;
+
+let text = format!("began the {}", plan.title());
+let event = AuditEvent::new(EventKind::Upgrade, &upgrade.version, &text);
+let request = WriteRequest { note: plan.title(), changes };
+write_document(session, &connection.client, &request, Some(event)).await?;
+
         tokio::select! {
             view = follow(session, connection, &upgrade, progress.as_ref()) => {
                 Ok(UpgradeResult::of(&upgrade, &view?))
             }
-            () = interrupt.raised() => Err(CommandError::interrupted().with_hint(GOES_ON)),
+            () = interrupt.raised() => Err(CommandError::interrupted().with_hint(CONTINUES_HINT)),
         }
     }))
 }
 
+/// Requests the current upgrade and each member's progress.
 async fn read_view(connection: &Connection) -> Result<UpgradeView, CommandError> {
     connection.client.call(&GetUpgrade).await.map_err(|error| match error {
         ClientError::Refused(AgentError::NotFound(_)) => CommandError::user(format!(
@@ -228,7 +244,8 @@ async fn read_view(connection: &Connection) -> Result<UpgradeView, CommandError>
     })
 }
 
-/// Removes the upgrades that this command has seen. Of two that start at the same time, the later upgrade counts.
+/// Returns the changes that remove the upgrades in `document`. If two upgrades start at the same time, the
+/// later one counts.
 fn remove_earlier(document: &Value) -> Vec<FieldChange> {
     let upgrades = fields::upgrades();
     upgrades.keys(document).iter().map(|id| upgrades.entry(id).unset()).collect()
@@ -258,21 +275,23 @@ pub async fn plan_cancellation(
     })))
 }
 
+/// Builds the record of an upgrade to `target`, with the members divided into batches.
 fn new_upgrade(
     options: &UpgradeOptions,
-    target: &Target,
+    target: &TargetBinaries,
     view: &UpgradeView,
 ) -> Result<Upgrade, CommandError> {
     let (batches, later) = upgrade::batches(&view.members, options.batch.map(NonZeroUsize::get));
     if batches.is_empty() {
-        let why =
-            view.members.iter().find_map(|it| Some(format!(" ({}: {})", it.name, it.obstacle()?)));
+        let example =
+            view.members.iter().find_map(|member| Some(format!(" ({}: {})", member.name, member.obstacle()?)));
         return Err(CommandError::user(format!(
             "no member can be upgraded{}",
-            why.unwrap_or_default()
+            example.unwrap_or_default()
         ))
         .with_hint("`raptor slave USER@HOST` upgrades a machine over SSH"));
     }
+
     let id = clock::random::<8>().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     Ok(Upgrade {
         id: HEXLOWER.encode(&id),
@@ -283,7 +302,7 @@ fn new_upgrade(
         is_downgrade: view
             .members
             .iter()
-            .any(|it| it.obstacle().is_none() && is_newer(&it.build, &target.version)),
+            .any(|member| member.obstacle().is_none() && is_newer(&member.build, &target.version)),
         timeout_ms: u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX),
         by: operator(),
         at: wall_clock(),
@@ -291,19 +310,21 @@ fn new_upgrade(
     })
 }
 
-/// A script needs `--yes` for a program that nobody has signed, and for what may do harm.
-async fn ask(
+/// Shows the plan and asks for confirmation. A script only needs `--yes` for an unsigned binary, a downgrade,
+/// or if a member went missing during its last upgrade.
+async fn confirm_plan(
     session: &Session,
     plan: &UpgradePlan,
-    source: &Source,
+    source: &BinarySource,
     view: &UpgradeView,
 ) -> Result<(), CommandError> {
-    let is_unsigned = matches!(source, Source::Files(_));
+    let is_unsigned = matches!(source, BinarySource::Files(_));
     let is_risky = is_unsigned
         || plan.is_downgrade
         || view.members.iter().any(UpgradeMember::is_lost_in_switch);
-    let is_asked = !session.yes && (is_risky || session.ui.can_confirm());
-    if is_asked || session.ui.shows(MessageKind::Note) {
+    let must_ask = !session.yes && (is_risky || session.ui.can_confirm());
+
+    if must_ask || session.ui.shows(MessageKind::Note) {
         session.alert(&plan.lines().join("\n"));
     }
     if is_unsigned {
@@ -314,14 +335,15 @@ async fn ask(
         .await
     } else if is_risky {
         confirm(session, &plan.title()).await
-    } else if is_asked {
+    } else if must_ask {
         confirm_unless_no(session, &plan.title()).await
     } else {
         Ok(())
     }
 }
 
-async fn upload(client: &ApiClient, target: Target) -> Result<(), CommandError> {
+/// Uploads the binaries that the members do not have yet.
+async fn upload(client: &ApiClient, target: TargetBinaries) -> Result<(), CommandError> {
     for (digest, program) in target.uploads {
         announced(
             "the upload of the program",
@@ -332,20 +354,23 @@ async fn upload(client: &ApiClient, target: Target) -> Result<(), CommandError> 
     Ok(())
 }
 
-/// Shows what the members do, until all are done or one has failed. The member that answers restarts, too.
+/// Shows the members' progress until all are done or one has failed. Reconnects when the connected member
+/// restarts.
 async fn follow(
     session: &Session,
     mut connection: Connection,
     upgrade: &Upgrade,
     progress: &dyn Progress,
 ) -> Result<UpgradeView, CommandError> {
-    let silent = session.quiet();
-    let (mut shown, mut news_at) = (BTreeMap::new(), Instant::now());
-    let (mut patience, mut awaited) = (PATIENCE, String::new());
-    while news_at.elapsed() < patience + Duration::from_millis(upgrade.timeout_ms) {
+let quiet_session = session.quiet();
+let mut shown = BTreeMap::new();
+let mut last_progress = Instant::now();
+let mut stall_timeout = STALL_TIMEOUT;
+let mut awaited = String::new();
+    while last_progress.elapsed() < stall_timeout + Duration::from_millis(upgrade.timeout_ms) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(view) = connection.client.call(&GetUpgrade).await else {
-            match Box::pin(agent::reopen(&silent, &connection)).await {
+            match Box::pin(agent::reopen(&quiet_session, &connection)).await {
                 Ok(found) => connection = found,
                 Err(_) => awaited = format!("{}: no answer", connection.status.name),
             }
@@ -356,43 +381,46 @@ async fn follow(
             // Another member may not have the change yet.
             Some(Upgrade { at, by, .. }) if *at >= upgrade.at => {
                 return Err(CommandError::user(format!("{by} has started another upgrade"))
-                    .with_hint(GOES_ON));
+                    .with_hint(CONTINUES_HINT));
             }
-            _ if news_at.elapsed() < Duration::from_secs(10) => continue,
+            _ if last_progress.elapsed() < Duration::from_secs(10) => continue,
             _ => return Err(CommandError::user("somebody has cancelled or replaced the upgrade")),
         }
+
         for member in view.members.iter().filter(|member| !upgrade.later.contains(&member.id)) {
-            let stage = (upgrade.phase_of(member), member.reason().to_owned());
-            // An agent that has just started knows nothing of the others yet.
-            if stage.0 != UpgradePhase::Idle
-                && shown.insert(member.id, stage.clone()) != Some(stage)
-            {
-                show(progress, upgrade, member);
-                news_at = Instant::now();
+let phase = upgrade.phase_of(member);
+let stage = (phase, member.reason().to_owned());
+// An agent that has just started knows nothing of the others yet.
+if phase != UpgradePhase::Idle && shown.insert(member.id, stage.clone()) != Some(stage) {
+                show_phase(progress, upgrade, member);
+                last_progress = Instant::now();
             }
         }
+
         let pending = view.pending();
         let is_known =
             |member: &UpgradeMember| !member.build.is_empty() || !shown.contains_key(&member.id);
-        let has_all_news =
-            view.members.iter().all(is_known) || news_at.elapsed() > Duration::from_secs(10);
-        if has_all_news && pending.is_empty() {
+        let is_up_to_date =
+            view.members.iter().all(is_known) || last_progress.elapsed() > Duration::from_secs(10);
+        if is_up_to_date && pending.is_empty() {
             return Ok(view);
         }
-        let downloads =
-            |it: &&UpgradeMember| upgrade.phase_of(it) == UpgradePhase::Downloading && it.answers();
-        let is_loading =
-            pending.iter().any(|member| downloads(member) && member.reason().is_empty());
-        patience = if is_loading { DOWNLOAD_PATIENCE } else { PATIENCE };
-        awaited = pending
-            .first()
-            .map_or(awaited, |it| format!("{}: {}", it.name, upgrade::lag(upgrade, it).0));
+
+let is_downloading = pending.iter().any(|member| {
+upgrade.phase_of(member) == UpgradePhase::Downloading && member.answers() && member.reason().is_empty()
+});
+stall_timeout = if is_downloading { DOWNLOAD_STALL_TIMEOUT } else { STALL_TIMEOUT };
+if let Some(member) = pending.first() {
+awaited = format!("{}: {}", member.name, upgrade::lag(upgrade, member).0);
+}
     }
-    Err(CommandError::remote(format!("the upgrade waits for {awaited}")).with_hint(GOES_ON))
+    Err(CommandError::remote(format!("the upgrade waits for {awaited}")).with_hint(CONTINUES_HINT))
 }
 
-fn show(progress: &dyn Progress, upgrade: &Upgrade, member: &UpgradeMember) {
-    let (name, reason) = (member.name.as_str(), member.reason());
+/// Shows the current phase of `member` in the progress display.
+fn show_phase(progress: &dyn Progress, upgrade: &Upgrade, member: &UpgradeMember) {
+let name = member.name.as_str();
+let reason = member.reason();
     match upgrade.phase_of(member) {
         UpgradePhase::Idle => {}
         UpgradePhase::Downloading if reason.is_empty() => {

@@ -1,5 +1,5 @@
-//! Copies the settings in this computer's `mutable_config.json` into a new cluster, except those about this
-//! computer.
+//! Copies the settings in this host's `mutable_config.json` into a new cluster, except for the settings that
+//! only apply to this host.
 
 use raptor_agent::backups::first_configuration;
 use raptor_api::error::chain;
@@ -18,8 +18,8 @@ use crate::session::Session;
 /// Keys that the document stores elsewhere or does not need.
 const NOT_COPIED: [&str; 3] = ["version", "cluster", "artefacts"];
 
-/// Settings about this computer: its logins, commands and paths. `*` matches any name.
-const OWN: [&str; 12] = [
+/// Settings that only apply to this host: its logins, commands and paths. `*` matches any name.
+const HOST_SPECIFIC: [&str; 12] = [
     "accept",
     "hooks",
     "ssh",
@@ -34,27 +34,33 @@ const OWN: [&str; 12] = [
     "compute_types.*.program",
 ];
 
-/// A home without own modules, as members have it. It is never created.
+/// The name of a home directory that is never created. It stands for a member's home, which lacks the user's
+/// modules, when settings are validated.
 const MEMBERS_HOME: &str = "a-member";
 
-/// The settings for the cluster, and the paths of those that stay on this computer.
+/// The user's settings, split into those that a new cluster gets and those that stay on this host.
 struct InitialSettings {
+/// The settings to copy into the cluster.
     layer: Value,
+/// The dotted paths of the settings that stay on this host.
     own: Vec<String>,
 }
 
+/// Tells the user which settings will be copied, if `plan` creates a new cluster.
 pub fn announce(session: &Session, plan: &Plan) -> Result<(), CommandError> {
-    let founds = plan.steps.iter().any(|step| matches!(step.action, PlanAction::Found { .. }));
+    let creates_cluster = plan.steps.iter().any(|step| matches!(step.action, PlanAction::Found { .. }));
     // A backup contains its own configuration.
-    if !founds || session.assumed_document.is_some() {
+    if !creates_cluster || session.assumed_document.is_some() {
         return Ok(());
     }
+
     let InitialSettings { layer, own } = read(session)?;
     let path = session.mutable_config();
-    let taken: Vec<&str> =
+    let copied: Vec<&str> =
         layer.as_object().into_iter().flat_map(Map::keys).map(String::as_str).collect();
-    if !taken.is_empty() {
-        let (path, taken) = (path.display(), taken.join(", "));
+    if !copied.is_empty() {
+let path = path.display();
+let taken = taken.join(", ");
         session.note(&format!("the new cluster copies your settings from {path}: {taken}"));
     }
     if !own.is_empty() {
@@ -63,12 +69,14 @@ pub fn announce(session: &Session, plan: &Plan) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Writes the settings into the document of the new cluster. Call it after the first machines are running,
-/// since the settings may contain rules that create more.
+/// Writes the user's settings into the document of the new cluster. A failed write is reported as a note.
+///
+/// Call this after the first machines are running, because the settings may contain rules that create more.
 pub async fn write(session: &Session, client: Option<&ApiClient>) {
     let (Some(client), Ok(InitialSettings { layer, .. })) = (client, read(session)) else {
         return;
     };
+
     trust::remember(session, &settings(&layer));
     for changes in first_configuration(&layer) {
         let note = "copy the settings of the first user".to_owned();
@@ -83,57 +91,65 @@ pub async fn write(session: &Session, client: Option<&ApiClient>) {
     record_first_settings(session, client, &layer).await;
 }
 
-/// The settings in this computer's file that belong into a cluster.
+/// Returns the settings in this host's configuration file that can be shared with a cluster.
 pub(crate) fn shared_settings(session: &Session) -> Result<Value, CommandError> {
     Ok(read(session)?.layer)
 }
 
+/// Reads the user's configuration file, and separates the settings that members can use from the rest.
 fn read(session: &Session) -> Result<InitialSettings, CommandError> {
     let file = strip(&configuration::layer(session, LayerName::File, None)?);
-    let InitialSettings { mut layer, mut own } = shared(file);
-    // Members cannot use settings that name a module of this home.
+    let InitialSettings { mut layer, mut own } = split_settings(file);
+
+// Members cannot use settings that name a module which only exists in this home directory.
     let home = session.home.join(MEMBERS_HOME);
     let member = Session { home, config_file: None, ..session.clone() };
     for problem in configuration::problems(&member, &json!({ DOCUMENT_KEY: layer }))? {
-        // As a whole: with some of its modules it would be another server type.
+// Remove the whole server type. With only some of its modules, it would be a different server type.
         if let ["server_types", name, ..] =
             problem.path.keys().iter().map(String::as_str).collect::<Vec<_>>()[..]
         {
-            take(&mut layer, &["server_types", name], "", &mut own);
+            remove_matching(&mut layer, &["server_types", name], "", &mut own);
         }
     }
+
     let (layer, problems) = configuration::sound_layer(&member, &json!({ DOCUMENT_KEY: layer }))?;
     own.extend(problems.iter().map(|problem| problem.path.to_string()));
-    Ok(InitialSettings { layer: without_remains(layer), own })
+    Ok(InitialSettings { layer: without_empty_sections(layer), own })
 }
 
-fn shared(mut file: Value) -> InitialSettings {
+/// Splits `file` according to [`NOT_COPIED`] and [`HOST_SPECIFIC`].
+fn split_settings(mut file: Value) -> InitialSettings {
     let mut own = Vec::new();
     for path in NOT_COPIED {
-        take(&mut file, &[path], "", &mut Vec::new());
+        remove_matching(&mut file, &[path], "", &mut Vec::new());
     }
-    for path in OWN {
+    for path in HOST_SPECIFIC {
         let keys: Vec<&str> = path.split('.').collect();
-        take(&mut file, &keys, "", &mut own);
+        remove_matching(&mut file, &keys, "", &mut own);
     }
     InitialSettings { layer: file, own }
 }
 
-/// Removes the values at `keys` from `tree`, and adds their paths to `taken`.
-fn take(tree: &mut Value, keys: &[&str], above: &str, taken: &mut Vec<String>) {
+/// Removes the values at the path `keys` from `tree`, and adds their dotted paths to `taken`. `prefix` is the
+/// path of `tree` itself.
+fn remove_matching(tree: &mut Value, keys: &[&str], prefix: &str, taken: &mut Vec<String>) {
     let (Some(map), Some((key, below))) = (tree.as_object_mut(), keys.split_first()) else {
         return;
     };
     let names: Vec<String> = if *key == "*" {
         map.keys().cloned().collect()
-    } else {
-        map.contains_key(*key).then(|| (*key).to_owned()).into_iter().collect()
-    };
+} else if map.contains_key(*key) {
+vec![(*key).to_owned()]
+} else {
+Vec::new()
+};
+
     for name in names {
-        let path = format!("{above}{name}");
+        let path = format!("{prefix}{name}");
         if !below.is_empty() {
             let Some(inner) = map.get_mut(&name) else { continue };
-            take(inner, below, &format!("{path}."), taken);
+            remove_matching(inner, below, &format!("{path}."), taken);
         } else if name != "program" || is_path(map.get(&name)) {
             map.remove(&name);
             taken.push(path);
@@ -141,13 +157,13 @@ fn take(tree: &mut Value, keys: &[&str], above: &str, taken: &mut Vec<String>) {
     }
 }
 
-/// Whether a program is given as a path, which other computers may not have.
+/// Returns whether a `program` setting is a path, which may not exist on other hosts.
 fn is_path(program: Option<&Value>) -> bool {
     program.and_then(Value::as_str).is_some_and(|program| program.contains('/'))
 }
 
-/// Removes empty sections.
-fn without_remains(mut layer: Value) -> Value {
+/// Removes the top-level sections of `layer` that are empty.
+fn without_empty_sections(mut layer: Value) -> Value {
     if let Some(map) = layer.as_object_mut() {
         map.retain(|_, value| value.as_object().is_none_or(|section| !section.is_empty()));
     }

@@ -1,4 +1,4 @@
-//! Compares this computer's `mutable_config.json` with a cluster, and keeps the baseline of that comparison.
+//! Finds the edits in this host's `mutable_config.json` that have not been applied to a cluster yet.
 
 use raptor_machines::config::Home;
 use raptor_machines::config::load::strip;
@@ -14,10 +14,12 @@ use crate::connect::contexts::read_contexts;
 use crate::error::CommandError;
 use crate::session::Session;
 
-/// In the home of a member, these sections configure that member's own agent.
+/// In a member's home directory, these sections configure that member's own agent and are not shared.
 const AGENT_SECTIONS: [&str; 2] = ["mesh", "dns"];
 
-/// The file's shared keys. Returns `None` if there is no file, which must not count as deleting all of them.
+/// Returns the settings in the user's file that can be shared with a cluster.
+///
+/// Returns `None` if there is no file. A missing file must not count as deleting all settings.
 fn shared_keys(session: &Session) -> Result<Option<Value>, CommandError> {
     if !session.mutable_config().exists() {
         return Ok(None);
@@ -28,6 +30,7 @@ fn shared_keys(session: &Session) -> Result<Option<Value>, CommandError> {
     Ok(Some(shared))
 }
 
+/// Removes [`AGENT_SECTIONS`] from `layer` if this home directory belongs to a member.
 fn remove_agent_sections(session: &Session, layer: &mut Value) {
     if Home::new(&session.home).machine_file().exists()
         && let Some(sections) = layer.as_object_mut()
@@ -36,7 +39,8 @@ fn remove_agent_sections(session: &Session, layer: &mut Value) {
     }
 }
 
-/// Returns `false` if nothing can be pending for the current cluster. This asks no member.
+/// Returns whether the file differs from its baseline for the current cluster, without contacting a member.
+/// If it does not, no edit can be pending.
 pub fn may_have_edits(session: &Session) -> Result<bool, CommandError> {
     let Some(shared) = shared_keys(session)? else { return Ok(false) };
 
@@ -53,7 +57,7 @@ pub fn may_have_edits(session: &Session) -> Result<bool, CommandError> {
     Ok(!pending_edits(&mut baseline.clone(), &shared, &baseline).is_empty())
 }
 
-/// The edits that `document` lacks. Edits that it already has are recorded in the baseline.
+/// Returns the edits in the user's file that `document` lacks, and adds the other edits to the baseline.
 pub fn find(
     session: &Session,
     cluster: ClusterId,
@@ -70,7 +74,7 @@ pub fn find(
     Ok(edits)
 }
 
-/// The merged configuration, in which each shared key has the cluster's value.
+/// Returns the merged configuration, in which each shared setting has the cluster's value and not the file's.
 pub fn in_force(session: &Session, document: &Value) -> Result<Value, CommandError> {
     let mut merged = configuration::load(session, Some(document))?;
     let Some(shared) = shared_keys(session)? else { return Ok(merged) };
@@ -83,7 +87,7 @@ pub fn in_force(session: &Session, document: &Value) -> Result<Value, CommandErr
             }
             FieldChange::Set { value: value.clone(), path }
         } else {
-            // An entry that only the file has goes as a whole, together with its defaults.
+// An entry that only the file has is removed as a whole, together with its defaults.
             while path.parent().find(&of_cluster).is_none() {
                 path = path.parent();
             }
@@ -95,8 +99,9 @@ pub fn in_force(session: &Session, document: &Value) -> Result<Value, CommandErr
     Ok(merged)
 }
 
-/// An empty baseline is safe, because it deletes nothing, and makes each differing key a conflict. A file that
-/// `--config` names always has an empty baseline.
+/// Reads the baseline for `cluster`. Returns an empty baseline if there is none, or if `--config` is given.
+///
+/// An empty baseline is safe, because it deletes nothing and makes each differing key a conflict.
 fn read_baseline(session: &Session, cluster: ClusterId) -> Value {
     if session.config_file.is_none()
         && let Ok(content) = std::fs::read(Home::new(&session.home).config_baseline_file(cluster))

@@ -1,6 +1,6 @@
-//! Shows what others have written into the document and asks for trust, before a command acts on it.
+//! Asks the user to trust settings that others have written into the document, before a command acts on them.
 //!
-//! [`configuration::loaded`] leaves out what is not trusted. So a command that forgets to ask is safe.
+//! [`configuration::loaded`] leaves out untrusted settings, so a command that forgets to ask is still safe.
 
 use std::path::{Path, PathBuf};
 
@@ -23,17 +23,21 @@ use crate::connect::endpoint::Endpoint;
 use crate::error::{CommandError, ErrorKind, with_causes};
 use crate::session::Session;
 
-/// A longer value would push the others off the screen.
-const SHOWN_BYTES_MAX: usize = 4000;
+/// The size of the longest value that is shown. A longer value would push the others off the screen.
+const MAX_SHOWN_BYTES: usize = 4000;
 
-/// The hooks that run where a machine is added from.
+/// The hook events that run on the host from which a machine is added.
 pub(crate) const LOCAL_EVENTS: [HookEvent; 3] =
     [HookEvent::AfterStartInstance, HookEvent::AfterSlave, HookEvent::AfterAssimilate];
 
-/// The settings in the document's `layer` that this computer has not written or confirmed, and that differ
-/// from its own.
+/// Returns the settings in the document's `layer` that were neither written nor confirmed on this host, and
+/// that differ from the local configuration.
+///
+/// # Errors
+///
+/// Fails if a local configuration file is unreadable or invalid.
 pub fn untrusted(session: &Session, layer: &Value) -> Result<Vec<Setting>, CommandError> {
-    let mut settings = unknown(session, trust::settings(layer));
+    let mut settings = without_trusted(session, trust::settings(layer));
     if !settings.is_empty() {
         let own = configuration::load(session, None)?;
         settings.retain(|Setting { path, value }| {
@@ -46,18 +50,22 @@ pub fn untrusted(session: &Session, layer: &Value) -> Result<Vec<Setting>, Comma
     Ok(settings)
 }
 
-fn unknown(session: &Session, mut settings: Vec<Setting>) -> Vec<Setting> {
+/// Removes the settings that the user has already trusted from `settings`.
+fn without_trusted(session: &Session, mut settings: Vec<Setting>) -> Vec<Setting> {
     let trusted = trust::trusted(&Home::new(&session.home));
     settings.retain(|setting| !trusted.contains(&setting.digest()));
     settings
 }
 
-/// True if this home's own agent acts on `document` without asking, so that a question would protect nothing.
-/// A document can claim any id, so the command must also have no way to another cluster.
+/// Returns whether the agent of this home directory already acts on `document`, so that asking the user for
+/// trust would protect nothing.
+///
+/// A document can claim any cluster id, so the command must also be unable to reach another cluster.
 pub(crate) fn is_obeyed(session: &Session, document: &Value) -> bool {
     let home = Home::new(&session.home);
     let own = initialise::load(&home).ok().filter(|(_, machine)| !machine.evicted);
     let Some(genesis) = own.and_then(|(_, machine)| machine.genesis) else { return false };
+
     let knows_no_other = |known: Contexts| known.contexts.keys().all(|name| *name == genesis.name);
     fields::cluster_id().get(document) == Some(genesis.cluster_id())
         && session.connect.is_none()
@@ -65,7 +73,12 @@ pub(crate) fn is_obeyed(session: &Session, document: &Value) -> bool {
         && accept(&home).and(accept(&sibling_home(&home))) == AcceptConfig::default()
 }
 
-/// The configuration, after the user has trusted those settings of `document` that the command uses.
+/// Asks the user to trust the settings of `document` that `is_used` selects, and returns the configuration.
+///
+/// # Errors
+///
+/// Fails if the user does not trust the settings or cannot be asked, or if a local configuration file is
+/// invalid.
 pub async fn confirmed(
     session: &Session,
     document: Option<&Value>,
@@ -87,43 +100,51 @@ pub async fn confirmed(
     configuration::loaded(session, document)
 }
 
-/// Fails unless the user trusts all `settings`.
+/// Asks the user to trust those `settings` that are not trusted yet, and stores the decision.
+///
+/// # Errors
+///
+/// Fails if the user declines, if there is no terminal, or if the decision cannot be stored. `--yes` does not
+/// count as consent.
 pub async fn ask(session: &Session, settings: Vec<Setting>) -> Result<(), CommandError> {
-    let settings = unknown(session, settings);
+    let settings = without_trusted(session, settings);
     if settings.is_empty() {
         return Ok(());
     }
-    let why = "this command would act on settings that were not written on this computer";
+
+    let reason = "this command would act on settings that were not written on this computer";
     let risk = "they can run programs here, or use your files and credentials";
     let digests: Vec<String> = settings.iter().map(Setting::digest).collect();
-    let refusal =
+    let removal_hint =
         "`raptor config log` says who wrote a setting, and `raptor config unset PATH` removes it";
     if !session.ui.is_interactive() {
-        let error = CommandError::config(format!("{why}; {risk}"));
+        let error = CommandError::config(format!("{reason}; {risk}"));
         let hint = format!(
-            "if you trust them, run `raptor config trust {}`; --yes does not do that. {refusal}",
+            "if you trust them, run `raptor config trust {}`; --yes does not do that. {removal_hint}",
             digests.join(" ")
         );
         return Err(settings
             .iter()
-            .map(shown)
+.map(format_setting)
             .fold(error, CommandError::with_detail)
             .with_local_hint(hint));
     }
-    session.alert(&format!("warning: {why}; {risk}:"));
+
+    session.alert(&format!("warning: {reason}; {risk}:"));
     for setting in &settings {
-        session.alert(&format!("  {}", shown(setting)));
+        session.alert(&format!("  {}", format_setting(setting)));
     }
-    let asked = Session { yes: false, ..session.clone() };
-    confirm(&asked, "trust them on this computer")
-        .await
-        .map_err(|it| it.with_local_hint(refusal))?;
+let always_asking = Session { yes: false, ..session.clone() };
+confirm(&always_asking, "trust them on this computer")
+.await
+.map_err(|error| error.with_local_hint(removal_hint))?;
     add(session, digests)
 }
 
-fn shown(Setting { path, value }: &Setting) -> String {
+/// Formats a setting for the trust prompt. A very long value is replaced with its size.
+fn format_setting(Setting { path, value }: &Setting) -> String {
     match value.to_string() {
-        text if text.len() <= SHOWN_BYTES_MAX => format!("{path} = {text}"),
+        text if text.len() <= MAX_SHOWN_BYTES => format!("{path} = {text}"),
         text => format!(
             "{path} has {} bytes; `raptor config get {}` prints them",
             text.len(),
@@ -132,42 +153,50 @@ fn shown(Setting { path, value }: &Setting) -> String {
     }
 }
 
+/// Marks the settings with these `digests` as trusted on this host.
+///
+/// # Errors
+///
+/// Fails if the list of trusted settings cannot be written.
 pub fn add(session: &Session, digests: Vec<String>) -> Result<(), CommandError> {
     trust::remember(&Home::new(&session.home), digests)
         .map_err(|error| CommandError::caused(ErrorKind::User, &error))
 }
 
-/// Trusts what the user has written. The command goes on if that cannot be stored.
+/// Marks settings that the user has written as trusted. A failure to store that is only a warning.
 pub fn remember(session: &Session, settings: &[Setting]) {
-    let digests = settings.iter().filter(|_| !session.dry_run).map(Setting::digest);
+let to_store = if session.dry_run { &[] } else { settings };
+let digests = to_store.iter().map(Setting::digest);
     if let Err(error) = trust::remember(&Home::new(&session.home), digests) {
         session
             .note(&format!("warning: later commands will ask for trust: {}", with_causes(&error)));
     }
 }
 
-/// Trusts the settings that the user's `changes` make of the document's `layer`. A change of one key does not
-/// vouch for the rest of an entry that somebody else wrote.
+/// Trusts the settings that result from applying the user's `changes` to the document's `layer`.
+///
+/// Changing one key does not vouch for the rest of an entry that somebody else wrote.
 pub fn remember_changes(
     session: &Session,
     layer: &Value,
     changes: &[FieldChange],
 ) -> Result<(), CommandError> {
-    let after = |mut layer: Value| {
+    let settings_after_changes = |mut layer: Value| {
         for change in changes {
-            // The caller has validated them.
+// The caller has already validated the changes.
             let _ = change.apply(&mut layer);
         }
         trust::settings(&layer)
     };
-    let written = after(layer.clone());
-    let mut own = after(trust::without(layer, &untrusted(session, layer)?));
+
+    let written = settings_after_changes(layer.clone());
+    let mut own = settings_after_changes(trust::without(layer, &untrusted(session, layer)?));
     own.retain(|setting| written.contains(setting));
     remember(session, &own);
     Ok(())
 }
 
-/// Whether a driver may get the setting.
+/// Returns whether `setting` may be passed to a compute driver.
 pub(crate) fn is_for_drivers(setting: &Setting) -> bool {
     match setting.section() {
         "compute_types" => true,
@@ -176,35 +205,36 @@ pub(crate) fn is_for_drivers(setting: &Setting) -> bool {
     }
 }
 
-/// Whether the setting is needed to list or reach the machines in `document`.
+/// Returns whether `setting` is needed to list or reach the machines in `document`.
 pub(crate) fn is_for_machines(document: &Value, setting: &Setting) -> bool {
     let has_machines = |name: &str| {
         // Vagrant also gets the settings of Docker.
-        name == "docker" || machines(document).values().any(|it| it.compute_type == name)
+        name == "docker" || machines(document).values().any(|record| record.compute_type == name)
     };
     setting.section() == "ssh"
         || (is_for_drivers(setting) && setting.name().is_none_or(has_machines))
 }
 
-/// Whether adding a machine may use the setting. That includes all that are added to raptor later.
+/// Returns whether adding a machine may use `setting`. Sections that are not listed here count as used, so
+/// that future settings need trust by default.
 pub(crate) fn is_for_adding(setting: &Setting) -> bool {
     match setting.section() {
         "backup" => false,
         "hooks" => setting.value["event"]
             .as_str()
             .is_none_or(|event| LOCAL_EVENTS.iter().any(|local| local.name() == event)),
-        // Only raptor's own program has a target.
+// Only the artefacts that are raptor binaries have a target.
         "artefacts" => setting.value.get("target").is_some(),
         _ => true,
     }
 }
 
-/// That the user has logged in to machines with this SSH key.
+/// Returns a pseudo-setting which, when trusted, records that the user has logged in with the SSH key `file`.
 pub fn ssh_key(file: &Path) -> Setting {
     Setting::new(&["identity_file"], json!(file.to_string_lossy()))
 }
 
-/// The SSH keys with which this computer has reached members.
+/// Returns the paths of the SSH keys with which this host has reached members.
 pub fn known_keys(session: &Session) -> impl Iterator<Item = PathBuf> {
     // If the list cannot be read, the search for the agent has reported it.
     let contexts = read_contexts(session).unwrap_or_default();
@@ -215,12 +245,14 @@ pub fn known_keys(session: &Session) -> impl Iterator<Item = PathBuf> {
     })
 }
 
-/// The machines in `document`. They name no key file that the user has not given to raptor here.
+/// Returns the machine records in `document`, without any SSH key path that the user has not given to raptor
+/// on this host.
 pub fn machine_records(session: &Session, document: &Value) -> MachineRecords {
     let home = Home::new(&session.home);
     let mut trusted = trust::trusted(&home);
     let used = known_keys(session).chain([spawned_key_file(&home)]);
     trusted.extend(used.map(|file| ssh_key(&file).digest()));
+
     let mut records = machines(document);
     for record in records.values_mut() {
         if let Some(MachineAccess::Ssh { identity_file, .. }) = &mut record.access {
@@ -236,7 +268,7 @@ mod tests {
 
     use super::*;
 
-    fn computer() -> (TempDir, Session) {
+    fn new_session() -> (TempDir, Session) {
         let home = tempfile::tempdir().unwrap();
         let session = Session::new(home.path());
         (home, session)
@@ -248,7 +280,7 @@ mod tests {
 
     #[test]
     fn command_that_does_not_ask_gets_no_untrusted_setting() {
-        let (_home, session) = computer();
+        let (_home, session) = new_session();
         let document = json!({"config": {
             "hooks": {"x": {"event": "after_slave", "command": "id"}},
             "compute_types": {"docker": {"program": "/tmp/x"}, "hetzner": {"api": "https://example.org"}},
@@ -265,7 +297,7 @@ mod tests {
 
     #[test]
     fn own_write_vouches_for_nothing_that_others_wrote() {
-        let (_home, session) = computer();
+        let (_home, session) = new_session();
         let is_trusted =
             |hook: &Value| untrusted(&session, &json!({"hooks": {"x": hook}})).unwrap().is_empty();
         let mut hook = json!({"event": "after_slave", "command": "id"});
@@ -287,7 +319,7 @@ mod tests {
 
     #[test]
     fn machine_record_cannot_choose_a_key_file() {
-        let (_home, session) = computer();
+        let (_home, session) = new_session();
         let document = json!({"machines": {"a".repeat(16): {
             "name": "a", "compute_type": "adopted", "server_type": "", "created_at": "2026-01-01T00:00:00Z",
             "access": {"kind": "ssh", "destination": "root@a", "identity_file": "/keys/work"},

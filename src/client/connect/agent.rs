@@ -29,41 +29,46 @@ use crate::connect::{ci_job, ssh_login};
 use crate::error::{CommandError, with_causes};
 use crate::session::Session;
 
-const TRIED_AT_ONCE: usize = 8;
+/// The maximum number of connection attempts that run at the same time.
+const MAX_PARALLEL_ATTEMPTS: usize = 8;
 
-/// How long the SSH endpoint that answered last is tried alone: enough for most logins, so that a command
-/// does not log in to several members.
+/// How long the most recently used SSH endpoint is tried before any other. This is enough for most logins, so
+/// a command rarely logs in to several members.
 const HEAD_START: Duration = Duration::from_secs(1);
 
-/// Time between the starts of two further attempts: the "Connection Attempt Delay" of RFC 8305.
+/// The delay before each further connection attempt starts: the "Connection Attempt Delay" of RFC 8305.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Endpoints tried to find a member that stays while others are removed.
-const SPARED_TRIES_MAX: usize = 16;
+/// The maximum number of endpoints that are tried to find a member that is not being removed.
+const MAX_REMAINING_MEMBER_ATTEMPTS: usize = 16;
 
-/// Time limit for a unix socket to answer before the next endpoint is tried.
+/// How long an agent on a Unix socket may take to respond before the next endpoint is tried.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often a command that waits asks whether the agent still answers.
+/// How often a waiting command checks that the agent is still reachable.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Hint for a copied machine: how it becomes a member of its own.
+/// The hint that explains how to turn a copy of a member's machine into a separate member.
 pub const SEPARATE_COPY: &str = "`raptor clean` here removes the copied key; then `raptor join` or \
                                  `raptor slave` adds this machine as a new member";
 
+/// An open connection to the agent of one member.
 #[derive(Debug)]
 pub struct Connection {
+/// The client that sends requests to the agent.
     pub client: ApiClient,
-    /// The agent's first answer.
+/// The status that the agent reported when the connection was opened.
     pub status: AgentStatus,
+/// The endpoint at which the agent was reached.
     pub endpoint: Endpoint,
-    /// Members that answer this computer too, if members have lost each other.
+/// Connections to the other members that this host reached while checking for a network partition. Empty
+/// unless the first member seemed to be cut off.
     pub parted: Vec<Self>,
 }
 
 impl Connection {
-    /// Puts an address of the machine whose agent answered in the place of [`ANY_ADDRESS`], so that a person
-    /// reaches the published ports there.
+/// Replaces [`ANY_ADDRESS`] in the published addresses of `app` with the address of the connected machine, so
+/// that the user can open them.
     pub fn name_places(&self, app: &mut AppStatus) {
         let host = match &self.endpoint {
             Endpoint::Unix(_) => "127.0.0.1",
@@ -71,28 +76,34 @@ impl Connection {
             Endpoint::Spawned { destination, .. } => &destination.host,
         };
         let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+
         for ServiceReport { published, .. } in &mut app.services {
             let mut known = BTreeSet::new();
-            published.retain_mut(|place| {
-                // `10.0.0.0` ends in the same way.
-                if place.rsplit("://").next().is_some_and(|it| it.starts_with(ANY_ADDRESS)) {
-                    *place = place.replacen(ANY_ADDRESS, &host, 1);
-                }
-                known.insert(place.clone())
-            });
+published.retain_mut(|address| {
+// Compare the start of the host, because `10.0.0.0` also contains `0.0.0.0`.
+let authority = address.rsplit("://").next();
+if authority.is_some_and(|authority| authority.starts_with(ANY_ADDRESS)) {
+*address = address.replacen(ANY_ADDRESS, &host, 1);
+}
+known.insert(address.clone())
+});
         }
     }
 
-    /// The member that `word` refers to: a name, an id, or a unique prefix of an id.
-    pub async fn member(&self, word: &str) -> Result<Member, CommandError> {
+/// Looks up a member by its name, its id, or a unique prefix of its id.
+///
+/// # Errors
+///
+/// Fails if the members cannot be listed, or unless exactly one member matches.
+    pub async fn member(&self, name_or_id: &str) -> Result<Member, CommandError> {
         let members = self.client.members().await?;
-        let found = member_overview::find(&members, word).cloned();
+        let found = member_overview::find(&members, name_or_id).cloned();
         found.map_err(|error| {
             CommandError::user(error.to_string()).with_hint("`raptor members` lists all members")
         })
     }
 
-    /// Ends when the agent is gone or hangs. For requests that have no time limit of their own.
+/// Waits until the agent exits or hangs. Race this against a request that has no timeout of its own.
     pub async fn gone(&self) -> ClientError {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -105,39 +116,47 @@ impl Connection {
     }
 }
 
-/// Finds an agent. Tries only `--connect` if it is given, otherwise this home's agent and then the known
-/// members.
+/// Connects to an agent of the selected cluster.
+///
+/// With `--connect`, only that endpoint is tried. Otherwise the agent of this home directory is tried first,
+/// and then the known members.
+///
+/// # Errors
+///
+/// Fails if no cluster is known, or if none of its members is reachable.
 pub async fn open(session: &Session) -> Result<Connection, CommandError> {
     open_if_any(session).await?.ok_or_else(|| none(session).into())
 }
 
-/// Why there is no connection if this home knows no cluster. It may be the home of a member whose agent
-/// is not running.
+/// Returns the error that explains why there is no endpoint to try. For example, no cluster is known, or this
+/// machine is a member whose agent is not running.
 pub fn none(session: &Session) -> ConnectError {
     let own = initialise::load(&Home::new(&session.home)).ok();
     if let Some((_, machine)) = own.as_ref().filter(|(_, machine)| machine.copied) {
         return ConnectError::Copied(machine.description.name.clone());
     }
+
     let is_evicted = own.as_ref().is_some_and(|(_, machine)| machine.evicted);
     let genesis = own.and_then(|(_, machine)| machine.genesis);
-    let is_meant = |name: &Name| session.cluster.as_ref().is_none_or(|wanted| wanted == name);
-    match genesis.map(|genesis| genesis.name).filter(is_meant) {
+    let is_selected = |name: &Name| session.cluster.as_ref().is_none_or(|wanted| wanted == name);
+    match genesis.map(|genesis| genesis.name).filter(is_selected) {
         Some(name) if is_evicted => ConnectError::Evicted(name),
         Some(name) => ConnectError::AgentNotRunning(name),
-        None => ConnectError::NoCluster(session.cluster.clone().or_else(|| ended_current(session))),
+        None => ConnectError::NoCluster(session.cluster.clone().or_else(|| removed_current_cluster(session))),
     }
 }
 
-/// The current cluster, if it has ended while others remain.
-fn ended_current(session: &Session) -> Option<Name> {
+/// Returns the name of the current cluster if that cluster no longer exists but others do.
+fn removed_current_cluster(session: &Session) -> Option<Name> {
     let Contexts { current, contexts, .. } = Contexts::load(&session.home).ok()?;
     current.filter(|name| !contexts.contains_key(name))
 }
 
-/// Like [`open`]; none if this home knows no cluster and the user named none.
+/// Like [`open`], but returns `None` if this home directory knows no cluster and the user named none.
 pub async fn open_if_any(session: &Session) -> Result<Option<Connection>, CommandError> {
     // Whoever uses raptor on a member through SSH is an operator, and is never banned.
     logins::record_session(&Home::new(&session.home));
+
     let mut contexts = read_contexts(session)?;
     let wanted = session.cluster.clone().or_else(|| contexts.current.clone());
     let context = wanted.as_ref().and_then(|name| contexts.contexts.get(name)).cloned();
@@ -150,35 +169,44 @@ pub async fn open_if_any(session: &Session) -> Result<Option<Connection>, Comman
             _ => Ok(None),
         };
     }
+
     let members = context.clone();
     let members = members.as_ref();
-    // If the user names an agent, use that agent, whatever this home knows about the cluster.
+// If the user names an agent, use that agent, whatever is stored about the cluster.
     let (checked, context) = match &session.connect {
         Some(_) => (&session.cluster, None),
         None => (&wanted, context),
     };
-    let is_meant =
-        |connection: &Connection| matches(&connection.status, checked.as_ref(), context.as_ref());
+    let check_agent =
+        |connection: &Connection| check_cluster(&connection.status, checked.as_ref(), context.as_ref());
+
     let mut attempts = Vec::new();
-    let began = Instant::now();
-    // An agent on this computer is preferred even when it is busy.
-    let is_here = matches!(candidates.first(), Some(Endpoint::Unix(_)));
-    let head_start = if is_here { LOCAL_TIMEOUT } else { HEAD_START };
-    let wanted = WantedAgent { members, is_meant: &is_meant };
-    let mut found = first_of(session, &candidates, head_start, wanted, &mut attempts).await;
+    let started = Instant::now();
+// An agent on this host is preferred, even if it is busy.
+    let is_local = matches!(candidates.first(), Some(Endpoint::Unix(_)));
+    let head_start = if is_local { LOCAL_TIMEOUT } else { HEAD_START };
+    let wanted = WantedAgent { members, check_agent: &check_agent };
+    let mut found = connect_to_first(session, &candidates, head_start, wanted, &mut attempts).await;
     if found.is_none() {
         let listed = endpoints_from_drivers(session, context.as_ref(), &candidates).await;
-        found = first_of(session, &listed, HEAD_START, wanted, &mut attempts).await;
+        found = connect_to_first(session, &listed, HEAD_START, wanted, &mut attempts).await;
     }
+
     let connection = found.ok_or(ConnectError::AllUnreachable(attempts))?;
     let connection =
-        best_connected(session, connection, began.elapsed(), &candidates, members).await;
+        best_connected(session, connection, started.elapsed(), &candidates, members).await;
     remember(session, &mut contexts, &connection).await;
     Ok(Some(connection))
 }
 
-/// A connection in place of `lost`: to the same agent, or to any member of its cluster that this home knows,
-/// also if the user named one with `--connect`. Tells the user which one, unless `session` is quiet.
+/// Replaces the `lost` connection with a connection to the same agent, or to any known member of its cluster,
+/// even if the user named one member with `--connect`.
+///
+/// Tells the user which member is used now, unless `session` is quiet.
+///
+/// # Errors
+///
+/// Fails if no member of the cluster is reachable, or if `contexts.json` cannot be read.
 pub async fn reopen(session: &Session, lost: &Connection) -> Result<Connection, CommandError> {
     // The running command may be reading the terminal.
     let session = &session.without_sudo_prompt();
@@ -188,29 +216,33 @@ pub async fn reopen(session: &Session, lost: &Connection) -> Result<Connection, 
     let context = contexts.contexts.get(cluster);
     let context =
         context.filter(|known| known.genesis.as_ref().is_none_or(|known| known == genesis));
+
     let mut known: Vec<Endpoint> = session.connect.iter().cloned().collect();
     for endpoint in candidates(&everywhere, context).into_iter().chain([lost.endpoint.clone()]) {
         if !known.contains(&endpoint) {
             known.push(endpoint);
         }
     }
-    let is_meant = |found: &Connection| match &found.status {
+
+    let check_agent = |found: &Connection| match &found.status {
         status if status.cluster_id == *cluster_id => Ok(()),
         status => Err(WrongAgent::OtherCluster(status.cluster.clone())),
     };
-    let wanted = WantedAgent { members: context, is_meant: &is_meant };
+    let wanted = WantedAgent { members: context, check_agent: &check_agent };
     let mut attempts = Vec::new();
-    // The one that answered last gets no head start: it may hang.
-    let began = Instant::now();
-    let mut found = first_of(session, &known, ATTEMPT_DELAY, wanted, &mut attempts).await;
+// The most recently used endpoint gets no head start, because it may hang.
+    let started = Instant::now();
+    let mut found = connect_to_first(session, &known, ATTEMPT_DELAY, wanted, &mut attempts).await;
     if found.is_none() {
         let listed = endpoints_from_drivers(session, context, &known).await;
-        found = first_of(session, &listed, HEAD_START, wanted, &mut attempts).await;
+        found = connect_to_first(session, &listed, HEAD_START, wanted, &mut attempts).await;
     }
-    // The same failures make the same error, whichever came first.
+
+// Sort the failures, so that the error is the same whichever attempt failed first.
     attempts.sort_by_cached_key(|attempt| attempt.endpoint.to_string());
     let connection = found.ok_or(ConnectError::AllUnreachable(attempts))?;
-    let connection = best_connected(session, connection, began.elapsed(), &known, context).await;
+    let connection = best_connected(session, connection, started.elapsed(), &known, context).await;
+
     // Other commands may have changed the file during the search.
     contexts = read_contexts(session)?;
     if session.connect.is_none() && contexts.contexts.contains_key(cluster) {
@@ -223,10 +255,10 @@ pub async fn reopen(session: &Session, lost: &Connection) -> Result<Connection, 
 /// Describes the agent that a search accepts.
 #[derive(Clone, Copy)]
 struct WantedAgent<'a> {
-    /// What this home knows about the members of the cluster.
+/// What is stored about the cluster's members, including their host keys and which of them are stolen.
     members: Option<&'a Context>,
-    /// Rejects an agent that has responded.
-    is_meant: &'a (dyn Fn(&Connection) -> Result<(), WrongAgent> + Sync),
+/// Checks an agent that has responded, and returns an error to reject it.
+    check_agent: &'a (dyn Fn(&Connection) -> Result<(), WrongAgent> + Sync),
 }
 
 /// Why a search rejects an agent that has responded.
@@ -251,7 +283,7 @@ impl From<WrongAgent> for FailureCause {
 }
 
 /// Like [`race`], but asks for a sudo password only if no member is reachable without one.
-async fn first_of(
+async fn connect_to_first(
     session: &Session,
     endpoints: &[Endpoint],
     head_start: Duration,
@@ -275,9 +307,11 @@ async fn first_of(
     found
 }
 
-/// The first endpoint that answers for the right cluster. The attempts start one after the other and then
-/// race, as in RFC 8305. A worker, or a member without the cluster's document, can answer few commands, so it
-/// is only used if no other one answers.
+/// Returns a connection to the first endpoint that responds for the right cluster, and adds the failures to
+/// `attempts`.
+///
+/// The attempts start one after the other and then race, as in RFC 8305. A worker, or a member without the
+/// cluster's document, can serve few commands, so it is only used if no other member is reachable.
 async fn race(
     session: &Session,
     endpoints: &[Endpoint],
@@ -285,28 +319,30 @@ async fn race(
     wanted: WantedAgent<'_>,
     attempts: &mut Vec<FailedAttempt>,
 ) -> Option<Connection> {
-    let WantedAgent { members, is_meant } = wanted;
+    let WantedAgent { members, check_agent } = wanted;
     let mut waiting = endpoints.iter();
-    let mut tries = FuturesUnordered::new();
+    let mut running = FuturesUnordered::new();
     let mut last_resort = None;
     let mut delay = head_start;
     loop {
-        if tries.len() < TRIED_AT_ONCE
+        if running.len() < MAX_PARALLEL_ATTEMPTS
             && let Some(endpoint) = waiting.next()
         {
-            tries.push(async move { (endpoint.clone(), reach(session, endpoint, members).await) });
+            running.push(async move { (endpoint.clone(), reach(session, endpoint, members).await) });
         }
-        let next = tokio::time::timeout(std::mem::replace(&mut delay, ATTEMPT_DELAY), tries.next());
-        let Ok(ended) = next.await else { continue };
-        let Some((endpoint, reached)) = ended else { return last_resort };
-        let reached = reached.and_then(|connection: Connection| match is_meant(&connection) {
-            // It does not know that it is evicted, and would take new secrets.
-            Ok(()) if members.is_some_and(|it| it.stolen.contains(&connection.status.node)) => {
+
+        let next = tokio::time::timeout(std::mem::replace(&mut delay, ATTEMPT_DELAY), running.next());
+        let Ok(finished) = next.await else { continue };
+        let Some((endpoint, reached)) = finished else { return last_resort };
+        let reached = reached.and_then(|connection: Connection| match check_agent(&connection) {
+// A stolen member does not know that it is evicted, and would accept new secrets.
+            Ok(()) if members.is_some_and(|context| context.stolen.contains(&connection.status.node)) => {
                 Err(WrongAgent::Stolen.into())
             }
             Ok(()) => Ok(connection),
-            Err(why) => Err(FailureCause::from(why)),
+            Err(error) => Err(FailureCause::from(error)),
         });
+
         match reached {
             Ok(connection)
                 if connection.status.document_updates == 0
@@ -323,8 +359,8 @@ async fn race(
     }
 }
 
-/// Like [`open_if_any`], for commands that create a cluster: none if this home does not know the name
-/// yet, even if its own agent belongs to another cluster.
+/// Like [`open_if_any`], for commands that create a cluster. Returns `None` if the selected cluster is not
+/// known yet, even if the local agent belongs to another cluster.
 pub(crate) async fn open_if_known(session: &Session) -> Result<Option<Connection>, CommandError> {
     if session.connect.is_none()
         && let Some(name) = &session.cluster
@@ -333,6 +369,7 @@ pub(crate) async fn open_if_known(session: &Session) -> Result<Option<Connection
         let own = reach(session, &Endpoint::Unix(session.agent_socket()), None).await;
         return Ok(own.ok().filter(|connection| connection.status.cluster == *name));
     }
+
     let opened = open_if_any(session).await?;
     match none(session) {
         stopped @ ConnectError::AgentNotRunning(_) if opened.is_none() => Err(stopped.into()),
@@ -340,7 +377,8 @@ pub(crate) async fn open_if_known(session: &Session) -> Result<Option<Connection
     }
 }
 
-/// An agent of the same cluster that is not one of `removed`, to use while those are removed.
+/// Connects to a member of `cluster` that is not in `removed`, for use while those members are removed.
+/// Returns `None` if no such member is reachable.
 pub async fn open_excluding(
     session: &Session,
     cluster: &Name,
@@ -349,16 +387,18 @@ pub async fn open_excluding(
     let contexts = read_contexts(session).ok()?;
     let context = contexts.contexts.get(cluster);
     let mut known = candidates(session, context);
-    known.truncate(SPARED_TRIES_MAX);
+    known.truncate(MAX_REMAINING_MEMBER_ATTEMPTS);
+
     let stays = |found: &Connection| -> Result<(), WrongAgent> {
-        matches(&found.status, Some(cluster), context)?;
+        check_cluster(&found.status, Some(cluster), context)?;
         if removed.contains(&found.status.node) { Err(WrongAgent::BeingRemoved) } else { Ok(()) }
     };
-    let wanted = WantedAgent { members: None, is_meant: &stays };
-    first_of(session, &known, HEAD_START, wanted, &mut Vec::new()).await
+    let wanted = WantedAgent { members: None, check_agent: &stays };
+    connect_to_first(session, &known, HEAD_START, wanted, &mut Vec::new()).await
 }
 
-/// Another member than the one of `connection`, if another answers. The next commands try it first.
+/// Connects to a member other than that of `connection`, and makes later commands try it first. Returns
+/// `None` if no other member is reachable.
 pub(crate) async fn prefer_another(
     session: &Session,
     connection: &Connection,
@@ -374,18 +414,22 @@ pub(crate) async fn prefer_another(
     Some(other)
 }
 
-/// The endpoints to try, in order, without duplicates.
+/// Returns the endpoints to try, in order and without duplicates.
 pub fn candidates(session: &Session, context: Option<&Context>) -> Vec<Endpoint> {
     if let Some(endpoint) = &session.connect {
         return vec![endpoint.clone()];
     }
-    let own = session.agent_socket();
-    let mut found: Vec<Endpoint> =
-        own.exists().then_some(Endpoint::Unix(own)).into_iter().collect();
+
+let own_socket = session.agent_socket();
+let mut found = Vec::new();
+if own_socket.exists() {
+found.push(Endpoint::Unix(own_socket));
+}
+
     let stored = context
         .into_iter()
         .flat_map(|context| context.connections.iter().chain(&context.endpoints));
-    for endpoint in stored.cloned().chain(neighbours(session, context)) {
+    for endpoint in stored.cloned().chain(local_machine_sockets(session, context)) {
         if !found.contains(&endpoint) {
             found.push(endpoint);
         }
@@ -393,22 +437,24 @@ pub fn candidates(session: &Session, context: Option<&Context>) -> Vec<Endpoint>
     found
 }
 
-/// The agents of the cluster's `local` machines on this computer. Members create some of them by
-/// themselves, so this home may not know them.
-fn neighbours(session: &Session, context: Option<&Context>) -> Vec<Endpoint> {
+/// Returns the sockets of the cluster's `local` machines on this host. Members create some of these machines
+/// by themselves, so `contexts.json` may not list them.
+fn local_machine_sockets(session: &Session, context: Option<&Context>) -> Vec<Endpoint> {
     let Some(genesis) = context.and_then(|context| context.genesis.as_ref()) else {
         return Vec::new();
     };
     let machines = Home::new(&session.home).machines_folder();
-    let folder = machines.join(genesis.cluster_id().to_string());
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let directory = machines.join(genesis.cluster_id().to_string());
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let sockets = entries.map(|entry| Home::new(entry.path()).socket_file());
     let mut found: Vec<_> = sockets.filter(|socket| socket.exists()).collect();
     found.sort();
     found.into_iter().map(Endpoint::Unix).collect()
 }
 
-fn matches(
+/// Checks that the agent with this `status` belongs to the cluster that `wanted` names and `context`
+/// describes.
+fn check_cluster(
     status: &AgentStatus,
     wanted: Option<&Name>,
     context: Option<&Context>,
@@ -430,7 +476,7 @@ fn matches(
     }
 }
 
-/// Connects to an agent at an endpoint that this home does not know, if the agent belongs to `cluster`.
+/// Connects to the agent at an endpoint that is not stored, and checks that it belongs to `cluster`.
 pub(crate) async fn open_at(
     session: &Session,
     endpoint: &Endpoint,
@@ -439,10 +485,16 @@ pub(crate) async fn open_at(
     let contexts = read_contexts(session).map_err(|error| error.render(false))?;
     let context = contexts.contexts.get(cluster);
     let connection = reach(session, endpoint, context).await?;
-    matches(&connection.status, Some(cluster), context)?;
+    check_cluster(&connection.status, Some(cluster), context)?;
     Ok(connection)
 }
 
+/// Connects to the agent at `endpoint`, without checking which cluster it belongs to. `members` provides the
+/// SSH host keys to accept.
+///
+/// # Errors
+///
+/// Fails if the SSH login fails, or if the agent does not respond in time.
 pub async fn reach(
     session: &Session,
     endpoint: &Endpoint,
@@ -460,6 +512,7 @@ pub async fn reach(
         .unwrap_or_else(|_| Err(format!("no answer within {} s", LOCAL_TIMEOUT.as_secs()).into()))
 }
 
+/// Opens the socket or SSH tunnel to `endpoint`, and requests the agent's status.
 async fn dial(
     session: &Session,
     endpoint: &Endpoint,
@@ -481,11 +534,12 @@ async fn dial(
         }
     };
     let client = client.map_err(|error| error.to_string())?;
+
     match client.status().await {
         Ok(status) => {
             Ok(Connection { client, status, endpoint: endpoint.clone(), parted: Vec::new() })
         }
-        // The endpoint is named already.
+// Use only the reason, because the caller already names the endpoint.
         Err(ClientError::Unreachable { why, .. }) if tunnel.is_none() => Err(why.into()),
         Err(error) => Err(match tunnel.and_then(|tunnel| tunnel.failure()) {
             Some(failure) if failure.is_program_missing => FailureCause::not_installed(endpoint),
@@ -498,8 +552,8 @@ async fn dial(
     }
 }
 
-/// Moves the endpoint that answered to the front, and stores the endpoints of the other members. The
-/// command goes on if the list cannot be written.
+/// Moves the endpoint of `connection` to the front of the stored list, and stores the endpoints of the other
+/// members. A failure to write the list is only logged.
 async fn remember(session: &Session, contexts: &mut Contexts, connection: &Connection) {
     let cluster = &connection.status.cluster;
     if connection.status.role.is_worker() {
@@ -509,10 +563,11 @@ async fn remember(session: &Session, contexts: &mut Contexts, connection: &Conne
         }
         return;
     }
+
     if let Some(named) = &session.connect {
         let mut is_new = learn(session, contexts, &connection.status, named);
-        // A person who names a member may do so because the usual one is stolen.
-        let is_same = |it: &&mut Context| it.genesis.as_ref() == Some(&connection.status.genesis);
+// The user may have named this member because the usual one is stolen.
+        let is_same = |context: &&mut Context| context.genesis.as_ref() == Some(&connection.status.genesis);
         if matches!(named, Endpoint::Ssh(_))
             && let Some(context) = contexts.contexts.get_mut(cluster).filter(is_same)
         {
@@ -523,12 +578,13 @@ async fn remember(session: &Session, contexts: &mut Contexts, connection: &Conne
         }
         return;
     }
-    let own = connection.endpoint == Endpoint::Unix(session.agent_socket());
-    // This home's own agent is found without the list. A machine that only belongs to a cluster keeps no
-    // list.
-    if own && !contexts.contexts.contains_key(cluster) {
+
+    let is_own_agent = connection.endpoint == Endpoint::Unix(session.agent_socket());
+// The agent of this home directory is found without the list, so a plain member keeps no list.
+    if is_own_agent && !contexts.contexts.contains_key(cluster) {
         return;
     }
+
     let mut is_new =
         contexts.remember(cluster, Some(&connection.status.genesis), &connection.endpoint);
     if let Some(context) = contexts.contexts.get_mut(cluster) {
@@ -539,7 +595,7 @@ async fn remember(session: &Session, contexts: &mut Contexts, connection: &Conne
     }
 }
 
-/// Makes later commands refuse the answers of a member.
+/// Records that `node` is stolen, so that later commands do not use its agent.
 pub(crate) fn forget_stolen(session: &Session, cluster: &Name, node: NodeId) {
     let Ok(mut contexts) = read_contexts(session) else { return };
     if contexts.contexts.get_mut(cluster).is_some_and(|context| context.stolen.insert(node)) {
@@ -553,9 +609,11 @@ fn save(session: &Session, contexts: &Contexts, cluster: &Name) {
     }
 }
 
-/// Stores the SSH endpoint from `--connect` if it leads to a known cluster, since the member may have a new
-/// address, or if this home knows no cluster: the user may have a new computer. Otherwise `context use
-/// --connect` stores one. Returns whether it is new.
+/// Stores the SSH endpoint that the user gave with `--connect`. Returns whether `contexts` changed.
+///
+/// The endpoint is stored if it leads to a known cluster, because the member may have a new address. It is
+/// also stored if no cluster is known, because the user may be on a new host. In other cases, `context use
+/// --connect` stores it.
 fn learn(
     session: &Session,
     contexts: &mut Contexts,
@@ -571,7 +629,7 @@ fn learn(
             contexts.learn(&status.cluster, named)
         }
         None if Contexts::damaged_path(&session.home).exists()
-            || contexts.contexts.is_empty() && !is_of_member(session) =>
+            || contexts.contexts.is_empty() && !is_member_home(session) =>
         {
             contexts.remember(&status.cluster, Some(&status.genesis), named)
         }
@@ -579,21 +637,23 @@ fn learn(
     }
 }
 
-/// True if the user can only mean a cluster in this home's list.
+/// Returns whether the command can only refer to a cluster that `contexts.json` lists.
 pub(crate) fn means_listed_cluster(session: &Session) -> bool {
     session.connect.is_none()
-        && !is_of_member(session)
-        && (session.cluster.is_some() || !is_roots())
+        && !is_member_home(session)
+        && (session.cluster.is_some() || !only_root_has_cluster())
 }
 
-/// Whether this home belongs to a member. It finds its own agent without a list.
-fn is_of_member(session: &Session) -> bool {
+/// Returns whether this home directory belongs to a member, which finds its own agent without
+/// `contexts.json`.
+fn is_member_home(session: &Session) -> bool {
     !matches!(none(session), ConnectError::NoCluster(_))
 }
 
+/// The reason why a command has no agent to talk to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConnectError {
-    /// This home knows no cluster with that name, or no cluster at all.
+/// No cluster with this name is known, or no cluster at all if there is no name.
     NoCluster(Option<Name>),
     /// This machine is a member of the cluster, but its agent is not running.
     AgentNotRunning(Name),
@@ -601,28 +661,38 @@ pub enum ConnectError {
     Evicted(Name),
     /// This machine has the key of a member that runs elsewhere.
     Copied(Name),
-    /// All known endpoints were tried.
+/// The connection attempt failed for every known endpoint.
     AllUnreachable(Vec<FailedAttempt>),
 }
 
+/// A failed attempt to connect to an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedAttempt {
+/// The endpoint that was tried.
     pub endpoint: Endpoint,
+/// The reason why the attempt failed.
     pub cause: FailureCause,
 }
 
+/// The reason why an agent could not be reached at an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailureCause {
+/// The error message for the user, which does not name the endpoint.
     pub why: String,
+/// Advice on how to fix the failure, if there is any.
     pub hint: Option<String>,
+/// Whether the SSH login worked, but `sudo` needs a password.
     pub needs_sudo_password: bool,
+/// The problem with the machine's SSH server, if that caused the failure.
     pub sshd_fault: Option<SshdFault>,
 }
 
 /// A reason for a failed login that the machine's agent can help to correct.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SshdFault {
+/// The machine refused the TCP connection to its SSH port.
     NotListening,
+/// The SSH server's host key differs from the recorded keys.
     HostKeyChanged,
 }
 
@@ -663,6 +733,7 @@ impl From<TunnelError> for FailureCause {
 }
 
 impl FailureCause {
+/// Returns the error message, followed by the hint if there is one.
     pub fn on_one_line(&self) -> String {
         match &self.hint {
             Some(hint) => format!("{}; {hint}", self.why),
@@ -670,7 +741,7 @@ impl FailureCause {
         }
     }
 
-    /// The login works, but the machine has no raptor.
+/// Returns the cause for a machine on which the login works but raptor is not installed.
     fn not_installed(endpoint: &Endpoint) -> Self {
         let hint = match endpoint {
             Endpoint::Ssh(ssh) => format!("`raptor slave {ssh}` installs it"),
@@ -681,9 +752,9 @@ impl FailureCause {
 }
 
 impl From<ConnectError> for CommandError {
-    fn from(none: ConnectError) -> Self {
-        match none {
-            ConnectError::NoCluster(None) if is_roots() => {
+    fn from(error: ConnectError) -> Self {
+        match error {
+            ConnectError::NoCluster(None) if only_root_has_cluster() => {
                 Self::user("you have no cluster, but root has one on this machine").with_hint(
                     "`sudo raptor members` shows root's cluster; `raptor spawn` creates one for you",
                 )
@@ -716,15 +787,17 @@ impl From<ConnectError> for CommandError {
     }
 }
 
-/// True if this user is not root, and root has a cluster on this machine.
-fn is_roots() -> bool {
+/// Returns whether root has a cluster on this machine, and the current user is not root.
+fn only_root_has_cluster() -> bool {
     let home = InstallPaths::default().home();
     !rustix::process::geteuid().is_root() && std::path::Path::new(&home).is_dir()
 }
 
+/// Builds the error that lists each endpoint with the reason why it was unreachable.
 fn all_unreachable(attempts: &[FailedAttempt]) -> CommandError {
     const ELSEWHERE: &str = "`raptor agent start` starts agents that are not running; if a member has a new \
                              address, use `raptor --connect USER@ADDRESS members`";
+
     let text =
         if attempts.len() > 1 { "no member of the cluster answers" } else { "no agent answers" };
     let error = CommandError::remote(text);
@@ -733,6 +806,7 @@ fn all_unreachable(attempts: &[FailedAttempt]) -> CommandError {
     {
         return error.with_detail(format!("{endpoint}: {why}")).with_hint(hint);
     }
+
     let detail = |FailedAttempt { endpoint, cause }: &FailedAttempt| {
         format!("{endpoint}: {}", cause.on_one_line())
     };

@@ -1,9 +1,10 @@
-//! In a job of a known CI system the default cluster is named after the job, so that jobs never meet.
+//! Names the default cluster after the current CI job, so that two jobs never share a cluster.
 
 use raptor_model::Name;
 use raptor_sys::files::sha256;
 
-/// The variables that together identify a job. The jobs of a matrix on GitHub differ only in their runner.
+/// For each known CI system, the environment variables that together identify a job. The jobs of a matrix on
+/// GitHub differ only in their runner.
 const JOB_VARIABLES: [&[&str]; 5] = [
     &["GITHUB_RUN_ID", "GITHUB_RUN_ATTEMPT", "GITHUB_JOB", "RUNNER_NAME"],
     &["CI_JOB_ID", "CI_SERVER_URL"],
@@ -12,15 +13,20 @@ const JOB_VARIABLES: [&[&str]; 5] = [
     &["CIRCLE_WORKFLOW_JOB_ID", "CIRCLE_NODE_INDEX"],
 ];
 
+/// Returns the name of the current CI job's cluster, or `None` outside CI. `variable` reads an environment
+/// variable.
 pub fn cluster(variable: impl Fn(&str) -> Option<String>) -> Option<Name> {
     let is_set = |name: &&str| variable(name).is_some_and(|value| !value.is_empty());
     let names = JOB_VARIABLES.iter().find(|names| names.first().is_some_and(is_set))?;
     let values: Vec<String> = names.iter().map(|name| variable(name).unwrap_or_default()).collect();
-    format!("ci-{}", sha256(values.join("\n").as_bytes()).ok()?.get(..10)?).parse().ok()
+let digest = sha256(values.join("\n").as_bytes()).ok()?;
+format!("ci-{}", digest.get(..10)?).parse().ok()
 }
 
-/// True if `name` is this job's, and none of the `known` is a lasting cluster that the user may have meant.
-/// Then `config` and `compute` work before the first `spawn`, as they do outside of CI.
+/// Returns whether `name` is the cluster of this CI job, and all `known` clusters belong to CI jobs too.
+///
+/// The user then cannot have meant another cluster, so `config` and `compute` work before the first `spawn`,
+/// as they do outside CI.
 pub(crate) fn is_only_meaning<'a>(name: &Name, mut known: impl Iterator<Item = &'a Name>) -> bool {
     cluster(|name| std::env::var(name).ok()).as_ref() == Some(name)
         && known.all(|other| other.as_str().starts_with("ci-"))
@@ -32,7 +38,7 @@ mod tests {
 
     #[test]
     fn steps_of_a_job_share_a_cluster_and_other_jobs_do_not() {
-        let of = |attempt: &str, runner: &str| {
+        let cluster_of = |attempt: &str, runner: &str| {
             cluster(|name| match name {
                 "GITHUB_RUN_ID" => Some("7".to_owned()),
                 "GITHUB_RUN_ATTEMPT" => Some(attempt.to_owned()),
@@ -41,9 +47,9 @@ mod tests {
             })
             .unwrap()
         };
-        assert_eq!(of("1", "a"), of("1", "a"));
-        assert_ne!(of("1", "a"), of("2", "a"));
-        assert_ne!(of("1", "a"), of("1", "b"));
+        assert_eq!(cluster_of("1", "a"), cluster_of("1", "a"));
+        assert_ne!(cluster_of("1", "a"), cluster_of("2", "a"));
+        assert_ne!(cluster_of("1", "a"), cluster_of("1", "b"));
         assert_eq!(cluster(|_| None), None);
         assert_eq!(cluster(|_| Some(String::new())), None);
     }

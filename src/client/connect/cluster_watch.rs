@@ -1,5 +1,5 @@
-//! Follows the cluster for as long as a command runs. If the member that answers dies or hangs, it goes on
-//! through another one.
+//! Streams updates from the cluster for as long as a command runs. If the connected member dies or hangs, the
+//! stream continues through another member.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,43 +19,48 @@ use crate::error::CommandError;
 use crate::session::Session;
 
 /// A member that sends nothing for this long counts as lost.
-const SILENCE_MAX: Duration = HEARTBEAT_INTERVAL.saturating_mul(4);
+const IDLE_TIMEOUT: Duration = HEARTBEAT_INTERVAL.saturating_mul(4);
 
-/// One line may have all members, or the whole journal.
-const LINE_LENGTH_MAX: usize = 64 * 1024 * 1024;
+/// The size limit for one update, in bytes. An update may contain all members, or the whole journal.
+const MAX_LINE_BYTES: usize = 64 * 1024 * 1024;
 
-/// Pause before a search for a member. It doubles while none answers: an SSH server may ban those who fail
-/// to log in too often.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The initial delay before searching for another member. The delay doubles while no member is reachable,
+/// because an SSH server may ban clients that fail to log in too often.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Each member is asked for at least so many of the latest events, so that those of an outage are among them.
-const EVENTS_ASKED_MIN: usize = 500;
+/// The minimum number of recent events to request from each member, so that a reconnection also delivers the
+/// events that happened during the outage.
+const MIN_REQUESTED_EVENTS: usize = 500;
 
-/// Ids that are kept besides those of the events that are asked for.
-const IDS_KEPT: usize = 10_000;
+/// How many event ids are remembered for deduplication, in addition to those of the requested history.
+const EXTRA_REMEMBERED_IDS: usize = 10_000;
 
+/// An update from the cluster, or a change in the connection of a [`ClusterWatch`].
 #[derive(Debug)]
 pub enum WatchItem {
-    /// Never a heartbeat, and never an event that was delivered before.
+/// An update from the cluster. Heartbeats and events that were already delivered are filtered out.
     Update(Update),
-    /// This member answers now, and sends every topic anew. The first one is announced, too.
+/// The watch has connected to this member, which now sends every topic again. This item is also delivered for
+/// the first connection.
     Connected(Arc<Connection>),
-    /// What was delivered may be out of date until the next `Connected`. The search goes on; this is repeated
-    /// only if the reason changes.
+/// The connection is lost, so earlier updates may be stale until the next `Connected`. The search for a
+/// member continues, and this item is only repeated if the error changes.
     Lost(CommandError),
 }
 
+/// An endless stream of cluster updates that reconnects to another member when its connection is lost.
 pub struct ClusterWatch(BoxStream<'static, WatchItem>);
 
 impl ClusterWatch {
+/// Creates a watch for the topics in `request`, which starts with the member behind `connection`.
     pub fn new(
         session: &Session,
         connection: impl Into<Arc<Connection>>,
         mut request: WatchRequest,
     ) -> Self {
         let events = EventFilter::new(request.events.unwrap_or_default());
-        request.events = request.events.map(|latest| latest.max(EVENTS_ASKED_MIN));
+        request.events = request.events.map(|latest| latest.max(MIN_REQUESTED_EVENTS));
         let watcher = Watcher {
             session: session.quiet(),
             request,
@@ -71,7 +76,7 @@ impl ClusterWatch {
         Self(items.boxed())
     }
 
-    /// Cancel-safe: the stream keeps what is under way.
+/// Waits for the next item. This method is cancel-safe, because the stream keeps any work in progress.
     pub async fn next(&mut self) -> WatchItem {
         match self.0.next().await {
             Some(item) => item,
@@ -80,16 +85,18 @@ impl ClusterWatch {
     }
 }
 
+/// The state behind a [`ClusterWatch`].
 struct Watcher {
     session: Session,
     request: WatchRequest,
-    /// The member that answers, or that answered last.
+/// The current connection, or the last one if it was lost.
     connection: Arc<Connection>,
+/// The open stream of updates, or `None` while disconnected.
     lines: Option<JsonLines<Update>>,
     events: EventFilter,
-    /// Why no member answers.
+/// The reason why the connection is lost, or `None` if it is not.
     lost: Option<CommandError>,
-    /// Since the last heartbeat.
+/// The number of searches for a member since the last heartbeat, which determines the backoff.
     searches: u32,
 }
 
@@ -99,7 +106,8 @@ impl Watcher {
             let error = match &mut self.lines {
                 None => match self.open().await {
                     Ok(lines) => {
-                        (self.lines, self.lost) = (Some(lines), None);
+self.lines = Some(lines);
+self.lost = None;
                         return WatchItem::Connected(Arc::clone(&self.connection));
                     }
                     Err(error) => error,
@@ -114,10 +122,11 @@ impl Watcher {
                         None => continue,
                     },
                     Ok(Some(update)) => return WatchItem::Update(update),
-                    Ok(None) => explain(&self.connection.status, AgentError::Stopping.into()),
-                    Err(error) => explain(&self.connection.status, error),
+                    Ok(None) => watch_error(&self.connection.status, AgentError::Stopping.into()),
+                    Err(error) => watch_error(&self.connection.status, error),
                 },
             };
+
             self.lines = None;
             if self.lost.replace(error.clone()).as_ref() != Some(&error) {
                 return WatchItem::Lost(error);
@@ -125,22 +134,25 @@ impl Watcher {
         }
     }
 
+/// Opens the stream of updates. If the connection was lost, first waits and finds a reachable member.
     async fn open(&mut self) -> Result<JsonLines<Update>, CommandError> {
         if self.lost.is_some() {
-            sleep(backoff(PAUSE_MIN, PAUSE_MAX, self.searches)).await;
+            sleep(backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY, self.searches)).await;
             self.searches = self.searches.saturating_add(1);
             self.connection = Arc::new(agent::reopen(&self.session, &self.connection).await?);
         }
+
         let Connection { client, status, .. } = self.connection.as_ref();
-        match timeout(SILENCE_MAX, client.lines(&self.request)).await {
-            Ok(Ok(lines)) => Ok(lines.with_limits(LINE_LENGTH_MAX, SILENCE_MAX)),
-            Ok(Err(error)) => Err(explain(status, error)),
+        match timeout(IDLE_TIMEOUT, client.lines(&self.request)).await {
+            Ok(Ok(lines)) => Ok(lines.with_limits(MAX_LINE_BYTES, IDLE_TIMEOUT)),
+            Ok(Err(error)) => Err(watch_error(status, error)),
             Err(_) => Err(CommandError::remote(format!("{} does not answer", status.name))),
         }
     }
 }
 
-fn explain(AgentStatus { name, build, .. }: &AgentStatus, error: ClientError) -> CommandError {
+/// Converts the error of a watch request into an error that names the member.
+fn watch_error(AgentStatus { name, build, .. }: &AgentStatus, error: ClientError) -> CommandError {
     let lost = |why: &str| CommandError::remote(format!("lost the connection to {name}: {why}"));
     match error {
         ClientError::Refused(AgentError::NotFound(_)) => CommandError::user(format!(
@@ -155,32 +167,37 @@ fn explain(AgentStatus { name, build, .. }: &AgentStatus, error: ClientError) ->
     }
 }
 
-/// Lets each event pass once, although every member begins with the latest ones.
+/// Removes duplicate events, which occur because each newly connected member first sends its latest events.
 struct EventFilter {
-    /// How many of the first member's latest events are wanted; none once they have arrived.
+/// How many past events to deliver from the first batch, or `None` after that batch.
     history: Option<usize>,
+/// The ids of the events that have already arrived.
     seen: BTreeSet<String>,
-    /// The same ids, oldest first.
+/// The ids in `seen`, oldest first.
     order: VecDeque<String>,
+/// The maximum number of ids to remember.
     capacity: usize,
 }
 
 impl EventFilter {
     fn new(history: usize) -> Self {
-        let capacity = history.saturating_add(IDS_KEPT);
+        let capacity = history.saturating_add(EXTRA_REMEMBERED_IDS);
         Self { history: Some(history), seen: BTreeSet::new(), order: VecDeque::new(), capacity }
     }
 
-    /// None if there is nothing to deliver. The history is delivered also if it is empty.
+/// Returns the events that have not been delivered yet, or `None` if there are none. The first batch is
+/// returned even if it is empty.
     fn unseen(&mut self, mut events: Vec<Event>) -> Option<Vec<Event>> {
         events.retain(|event| self.seen.insert(event.content.id.clone()));
         self.order.extend(events.iter().map(|event| event.content.id.clone()));
         for id in self.order.drain(..self.order.len().saturating_sub(self.capacity)) {
             self.seen.remove(&id);
         }
+
         match self.history.take() {
             Some(wanted) => Some(events.split_off(events.len().saturating_sub(wanted))),
-            None => (!events.is_empty()).then_some(events),
+None if events.is_empty() => None,
+None => Some(events),
         }
     }
 }
@@ -203,7 +220,7 @@ mod tests {
 
     #[test]
     fn agent_without_the_route_is_named_with_its_version() {
-        let error = explain(&status(), AgentError::NotFound("status 404".to_owned()).into());
+        let error = watch_error(&status(), AgentError::NotFound("status 404".to_owned()).into());
         let text = error.render(false);
         assert!(
             text.contains("web-1 runs raptor 0.0.9") && text.contains("raptor slave"),

@@ -1,6 +1,6 @@
-//! `contexts.json`: the clusters that this user knows, and how to reach them.
+//! Reads and writes `contexts.json`, which lists the clusters that this user knows and how to reach them.
 //!
-//! When it is lost, the files of this home's `local` machines still name their clusters.
+//! If the file is lost, the clusters of `local` machines are recovered from those machines' home directories.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -22,65 +22,82 @@ use crate::session::Session;
 
 const VERSION: u32 = 1;
 
-/// Endpoints stored per cluster: enough to survive the loss of many machines, few enough to try in turn.
-const CONNECTIONS_MAX: usize = 16;
+/// The maximum number of connections stored per cluster: enough to survive the loss of many machines, and few
+/// enough to try in turn.
+const MAX_CONNECTIONS: usize = 16;
 
-/// The file. A write keeps unknown fields of newer versions.
+/// The content of `contexts.json`. Unknown fields from newer versions are preserved when it is written.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Contexts {
     version: u32,
+/// The cluster that commands use unless `--cluster` selects another.
     #[serde(default)]
     pub current: Option<Name>,
+/// The known clusters, by name.
     #[serde(default)]
     pub contexts: BTreeMap<Name, Context>,
     #[serde(flatten)]
     rest: Map<String, Value>,
 }
 
+/// What this host has stored about one cluster in order to reach it.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Context {
-    /// Identity of the cluster. It shows whether an agent belongs to this cluster.
+/// The identity of the cluster, for checking that an agent belongs to it. `None` if it is not known yet.
     #[serde(default)]
     pub genesis: Option<Genesis>,
-    /// Endpoints to try in turn; the one that answered last is first.
+/// The endpoints to try first, starting with the most recently used.
     #[serde(default)]
     pub connections: Vec<Endpoint>,
-    /// Endpoints of members that this home did not create. They are tried if none of the others answers.
+/// The endpoints of members as read from the cluster's document. They are tried after `connections`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<Endpoint>,
-    /// Number of updates in the document when these endpoints were read.
+/// The document's update count when `endpoints` was read, or `None` if it was never read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoints_revision: Option<u64>,
-    /// Whether the cluster has workers, or a rule for them. Then a machine is not asked only because its
-    /// compute type lists it.
+/// Whether the cluster has workers, or a rule that creates them. If so, a machine that a driver lists is only
+/// contacted if it is also in `endpoints`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_workers: bool,
-    /// Members whose answers do not count.
+/// The members that were reported stolen. Commands do not use their agents.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stolen: BTreeSet<NodeId>,
-    /// Fields of newer versions.
+/// Unknown fields that a newer version of raptor wrote.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
 
+/// A failure to read or write `contexts.json`.
 #[derive(Debug, thiserror::Error)]
 pub enum ContextsError {
+/// The file cannot be read or written.
     #[error("cannot {what} {}", path.display())]
     File {
-        /// `read` or `write`.
+/// The operation that failed: `read` or `write`.
         what: &'static str,
+/// The path of the file.
         path: PathBuf,
+/// The error from the operating system.
         #[source]
         source: io::Error,
     },
+/// The file is not valid JSON of the expected shape.
     #[error("{} is damaged", path.display())]
     Malformed {
+/// The path of the file.
         path: PathBuf,
+/// The error from the JSON parser.
         #[source]
         source: serde_json::Error,
     },
+/// The file has a format version that this build cannot read.
     #[error("{} has version {version}; this build reads version {VERSION}", path.display())]
-    Version { path: PathBuf, version: u32 },
+Version {
+/// The path of the file.
+path: PathBuf,
+/// The format version that the file declares.
+version: u32,
+},
 }
 
 impl From<ContextsError> for CommandError {
@@ -99,15 +116,21 @@ impl Default for Contexts {
 }
 
 impl Contexts {
+/// Returns the path of `contexts.json` in the home directory `home`.
     pub fn path(home: &Path) -> PathBuf {
         Home::new(home).contexts_file()
     }
 
+/// Returns the path to which a damaged `contexts.json` is moved.
     pub fn damaged_path(home: &Path) -> PathBuf {
         home.join("contexts.json.damaged")
     }
 
-    /// Reads the file in `home`. If it does not exist, no cluster is known.
+/// Reads `contexts.json` in `home`. A missing file means that no cluster is known.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable, is damaged, or has an unsupported version.
     pub fn load(home: &Path) -> Result<Self, ContextsError> {
         let path = Self::path(home);
         let bytes = match std::fs::read(&path) {
@@ -124,23 +147,27 @@ impl Contexts {
         }
     }
 
-    /// Writes the file atomically, readable only by its owner.
+/// Writes `contexts.json` in `home` atomically, readable only by its owner.
+///
+/// # Errors
+///
+/// Fails if the home directory cannot be created or written to.
     pub fn save(&self, home: &Path) -> Result<(), ContextsError> {
         let path = Self::path(home);
         let write = || {
             std::fs::create_dir_all(home)?;
-            let draft = home.join(format!(".contexts.json.{}", std::process::id()));
-            let mut file = create_private(&draft)?;
+            let temporary = home.join(format!(".contexts.json.{}", std::process::id()));
+            let mut file = create_private(&temporary)?;
             let mut text = serde_json::to_vec_pretty(self)?;
             text.push(b'\n');
             file.write_all(&text).and_then(|()| file.sync_all())?;
-            std::fs::rename(&draft, &path)?;
+            std::fs::rename(&temporary, &path)?;
             std::fs::File::open(home)?.sync_all()
         };
         write().map_err(|source| ContextsError::File { what: "write", path: path.clone(), source })
     }
 
-    /// Writes only the entry of `cluster`: commands for other clusters may have changed theirs meanwhile.
+/// Writes only the entry of `cluster`, because commands for other clusters may have changed theirs meanwhile.
     pub fn save_cluster(&self, home: &Path, cluster: &Name) -> Result<(), ContextsError> {
         let Some(_lock) = lock(&Self::path(home)) else { return self.save(home) };
         let mut stored = Self::load(home)?;
@@ -171,24 +198,26 @@ impl Contexts {
         }
         context.connections.retain(|known| known != endpoint);
         context.connections.insert(0, endpoint.clone());
-        context.connections.truncate(CONNECTIONS_MAX);
+        context.connections.truncate(MAX_CONNECTIONS);
         before != (self.current.clone(), self.contexts.get(cluster).cloned())
     }
 
-    /// Stores an SSH endpoint that the user named. It is tried before other SSH endpoints, but after the
-    /// sockets of this computer, which are faster. Returns whether it is new.
+/// Stores an SSH endpoint that the user named. It is tried before other SSH endpoints, but after the sockets
+/// on this host, which are faster. Returns whether it was added.
     pub fn learn(&mut self, cluster: &Name, endpoint: &Endpoint) -> bool {
         let Some(context) = self.contexts.get_mut(cluster) else { return false };
         if context.connections.contains(endpoint) {
             return false;
         }
-        let is_here = |known: &&Endpoint| matches!(known, Endpoint::Unix(_));
-        let place = context.connections.iter().take_while(is_here).count();
-        context.connections.insert(place, endpoint.clone());
-        context.connections.truncate(CONNECTIONS_MAX);
+
+        let is_local = |known: &&Endpoint| matches!(known, Endpoint::Unix(_));
+        let position = context.connections.iter().take_while(is_local).count();
+        context.connections.insert(position, endpoint.clone());
+        context.connections.truncate(MAX_CONNECTIONS);
         true
     }
 
+/// Removes `endpoint` from the stored endpoints of `cluster`.
     pub fn forget(&mut self, cluster: &Name, endpoint: &Endpoint) {
         if let Some(context) = self.contexts.get_mut(cluster) {
             context.connections.retain(|known| known != endpoint);
@@ -196,10 +225,11 @@ impl Contexts {
         }
     }
 
-    /// Forgets sockets on this machine whose home is gone, because the machine was rolled back or
-    /// destroyed. If only the agent is stopped, the home is still there. Returns whether there were any.
+/// Forgets local sockets whose directory no longer exists, because their machine was rolled back or
+/// destroyed. The directory of an agent that is merely stopped still exists. Returns whether any socket was
+/// forgotten.
     pub fn forget_gone(&mut self) -> bool {
-        let is_there = |endpoint: &Endpoint| match endpoint {
+        let exists = |endpoint: &Endpoint| match endpoint {
             Endpoint::Unix(socket) => socket.parent().is_none_or(Path::exists),
             _ => true,
         };
@@ -207,15 +237,17 @@ impl Contexts {
         for context in self.contexts.values_mut() {
             for list in [&mut context.connections, &mut context.endpoints] {
                 let before = list.len();
-                list.retain(is_there);
+                list.retain(exists);
                 has_changed |= list.len() != before;
             }
         }
         has_changed
     }
 
-    /// Forgets a cluster. Returns whether it was known. No other cluster becomes the current one: a second
-    /// `destroy --all` would end that.
+/// Forgets a cluster, and returns whether it was known.
+///
+/// No other cluster becomes the current one, because a repeated `destroy --all` would then destroy that
+/// cluster.
     pub fn remove(&mut self, cluster: &Name) -> bool {
         let known = self.contexts.remove(cluster).is_some();
         if self.contexts.is_empty() {
@@ -225,11 +257,12 @@ impl Contexts {
     }
 }
 
-/// Locks the file, if it exists. The last holder of the lock has replaced it with another.
+/// Locks the file at `path`. Returns `None` if the file does not exist or cannot be locked.
 fn lock(path: &Path) -> Option<File> {
     loop {
         let file = File::open(path).ok()?;
         file.lock().ok()?;
+// The previous owner of the lock may have replaced the file. Then lock the new file.
         if file.metadata().ok()?.ino() == path.metadata().ok()?.ino() {
             return Some(file);
         }
@@ -240,30 +273,39 @@ fn create_private(path: &Path) -> io::Result<File> {
     File::options().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
-/// A new `contexts.json` for the machines in `home`. Of two clusters with the same name it contains the
-/// one that runs.
+/// A member that runs as a `local` machine on this host.
+struct LocalMember {
+is_running: bool,
+genesis: Genesis,
+socket: PathBuf,
+}
+
+/// Rebuilds the content of `contexts.json` from the `local` machines in `home`. If two clusters have the same
+/// name, the running cluster wins.
 pub(crate) fn find_local_clusters(home: &Path) -> Contexts {
     let home = Home::new(home);
     let mut contexts = Contexts::default();
-    // The home of a member itself needs no list.
+// A member's own home directory needs no list.
     if home.machine_file().exists() {
         return contexts;
     }
-    let mut members: Vec<(bool, Genesis, PathBuf)> = Vec::new();
-    for cluster in folders(&home.machines_folder()) {
-        for machine in folders(&cluster).into_iter().map(Home::new) {
-            let genesis = genesis(&machine).filter(|genesis| {
+
+let mut members = Vec::new();
+    for cluster in subdirectories(&home.machines_folder()) {
+        for machine in subdirectories(&cluster).into_iter().map(Home::new) {
+            let genesis = read_genesis(&machine).filter(|genesis| {
                 cluster.ends_with(genesis.cluster_id().to_string())
                     && !is_being_founded(&home, genesis)
             });
             let Some(genesis) = genesis else { continue };
-            let runs = local::is_running(machine.root());
-            members.push((runs, genesis, machine.socket_file()));
+let is_running = local::is_running(machine.root());
+members.push(LocalMember { is_running, genesis, socket: machine.socket_file() });
         }
     }
-    // The last one added is tried first.
-    members.sort_by_key(|(runs, _, _)| *runs);
-    for (_, genesis, socket) in members {
+
+// Add the running members last, because the last endpoint added is tried first.
+members.sort_by_key(|member| member.is_running);
+for LocalMember { genesis, socket, .. } in members {
         let known = contexts.contexts.get(&genesis.name).and_then(|known| known.genesis.as_ref());
         if known.is_some_and(|known| *known != genesis) {
             contexts.remove(&genesis.name);
@@ -274,35 +316,45 @@ pub(crate) fn find_local_clusters(home: &Path) -> Contexts {
     contexts
 }
 
-/// The number of `local` machines in `home` that belong to a cluster.
+/// Counts the `local` machines in `home` that are members of `cluster`.
 pub fn count_local_machines(home: &Path, cluster: &Genesis) -> usize {
-    let folder = Home::new(home).new_machines_folder().join(cluster.cluster_id().to_string());
-    let is_member = |machine: &PathBuf| genesis(&Home::new(machine)).as_ref() == Some(cluster);
-    folders(&folder).into_iter().filter(is_member).count()
+    let directory = Home::new(home).new_machines_folder().join(cluster.cluster_id().to_string());
+    let is_member = |machine: &PathBuf| read_genesis(&Home::new(machine)).as_ref() == Some(cluster);
+    subdirectories(&directory).into_iter().filter(is_member).count()
 }
 
-/// The machine's cluster, unless it was evicted.
-fn genesis(machine: &Home) -> Option<Genesis> {
+/// Returns the identity of the machine's cluster, or `None` if the machine has none, was evicted or is a
+/// copy.
+fn read_genesis(machine: &Home) -> Option<Genesis> {
     let (_, file) = initialise::load(machine).ok()?;
-    file.genesis.filter(|_| !file.evicted && !file.copied)
+if file.evicted || file.copied {
+return None;
+}
+file.genesis
 }
 
-/// Whether `spawn` is still creating this cluster, or was interrupted and will continue.
+/// Returns whether `spawn` is still creating this cluster, or was interrupted and will continue.
 fn is_being_founded(home: &Home, genesis: &Genesis) -> bool {
     let founding = PendingCluster::load(home, &genesis.name).ok().flatten();
     founding.is_some_and(|founding| founding.cluster_id() == genesis.cluster_id())
 }
 
-fn folders(path: &Path) -> Vec<PathBuf> {
+/// Returns the sorted subdirectories of `path`, or nothing if it cannot be read.
+fn subdirectories(path: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
-    let mut folders: Vec<_> =
+    let mut directories: Vec<_> =
         entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
-    folders.sort();
-    folders
+    directories.sort();
+    directories
 }
 
-/// Reads the contexts, with errors for the user. If the file is missing or damaged, the `local` machines
-/// of this home tell which clusters exist.
+/// Reads the known clusters. If `contexts.json` is missing or damaged, recovers them from the `local`
+/// machines in the home directory.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable or has an unsupported version, or if it is damaged and nothing can be
+/// recovered.
 pub fn read_contexts(session: &Session) -> Result<Contexts, CommandError> {
     let home = &session.home;
     let error = match Contexts::load(home) {
@@ -310,6 +362,7 @@ pub fn read_contexts(session: &Session) -> Result<Contexts, CommandError> {
         Ok(contexts) => return Ok(contexts),
         Err(error) => error,
     };
+
     if matches!(error, ContextsError::File { .. }) {
         return Err(error.into());
     }
@@ -403,8 +456,8 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let here = endpoint(&format!("unix:{}/agent.sock", home.path().display()));
         let mut contexts = Contexts::default();
-        for way in [&endpoint("unix:/gone/agent/agent.sock"), &here, &endpoint("me@box")] {
-            contexts.remember(&name("one"), None, way);
+        for known in [&endpoint("unix:/gone/agent/agent.sock"), &here, &endpoint("me@box")] {
+            contexts.remember(&name("one"), None, known);
         }
         assert!(contexts.forget_gone());
         assert_eq!(contexts.contexts[&name("one")].connections, [endpoint("me@box"), here]);
@@ -415,8 +468,8 @@ mod tests {
     fn an_endpoint_that_the_user_named_is_tried_after_local_sockets() {
         let mut contexts = Contexts::default();
         assert!(!contexts.learn(&name("one"), &endpoint("me@new")), "the cluster is unknown");
-        for way in ["me@old", "unix:/b", "unix:/a"] {
-            contexts.remember(&name("one"), None, &endpoint(way));
+        for known in ["me@old", "unix:/b", "unix:/a"] {
+            contexts.remember(&name("one"), None, &endpoint(known));
         }
         assert!(contexts.learn(&name("one"), &endpoint("me@new")));
         assert!(!contexts.learn(&name("one"), &endpoint("me@new")));
@@ -431,7 +484,7 @@ mod tests {
             contexts.remember(&name("one"), None, &endpoint(&format!("unix:/{number}")));
         }
         let connections = &contexts.contexts[&name("one")].connections;
-        assert_eq!(connections.len(), CONNECTIONS_MAX);
+        assert_eq!(connections.len(), MAX_CONNECTIONS);
         assert_eq!(connections[0], endpoint("unix:/99"));
     }
 
@@ -440,8 +493,9 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         Contexts::default().save(home.path()).unwrap();
         for cluster in ["one", "two"] {
-            // Each has read the file before the other wrote it.
-            let (mut stale, cluster): (_, Name) = (Contexts::default(), cluster.parse().unwrap());
+// Each command has read the file before the other wrote it.
+let mut stale = Contexts::default();
+let cluster: Name = cluster.parse().unwrap();
             stale.remember(&cluster, None, &Endpoint::Unix("/a".into()));
             stale.save_cluster(home.path(), &cluster).unwrap();
         }

@@ -1,4 +1,4 @@
-//! Where an agent can be reached, as in `--connect` and `contexts.json`.
+//! Parses and formats the addresses of agents, as they appear in `--connect` and `contexts.json`.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -7,35 +7,42 @@ use std::{fmt, io};
 use raptor_model::{JumpHosts, RequestId, SshDestination, SshDestinationError};
 use serde::{Deserialize, Serialize};
 
+/// The address at which an agent can be reached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Endpoint {
+/// The agent's Unix socket on this host, written as `unix:PATH`.
     Unix(PathBuf),
+/// A machine that is reached through an SSH login.
     Ssh(SshEndpoint),
     /// A machine that a driver created. Its host key is stored under the machine request, because the
     /// address may have belonged to another machine before.
     Spawned {
+/// The id of the request that created the machine.
         request_id: RequestId,
+/// The user, host and port of the SSH login.
         destination: SshDestination,
     },
 }
 
-/// How to log in to a machine, where the user's own configuration does not say it: `[USER@]HOST[:PORT]
-/// [--via HOST] [-i KEY]`, as for `raptor slave`.
+/// The SSH login to a machine, written as `[USER@]HOST[:PORT] [--via HOST] [-i KEY]`, as for `raptor slave`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SshEndpoint {
+/// The user, host and port of the login.
     pub destination: SshDestination,
+/// The jump hosts to connect through, or `None` to leave that to the user's SSH configuration.
     pub via: Option<JumpHosts>,
+/// The path of the private key, or `None` to leave that to the user's SSH configuration.
     pub identity_file: Option<PathBuf>,
 }
 
-/// Prefix of the machine request and the address of a machine that a driver created.
+/// The prefix of an [`Endpoint::Spawned`], which is written as `spawned:REQUEST_ID:DESTINATION`.
 const SPAWNED: &str = "spawned:";
 
 /// Separates the address from the jump hosts. An address has no spaces.
 const VIA: &str = " --via ";
 
-/// Separates the path of the key. The path comes last, because it may have spaces.
+/// Precedes the path of the private key. The path comes last, because it may contain spaces.
 const IDENTITY: &str = " -i ";
 
 impl FromStr for Endpoint {
@@ -45,19 +52,20 @@ impl FromStr for Endpoint {
         if let Some(path) = text.strip_prefix("unix:") {
             return Ok(Self::Unix(PathBuf::from(path)));
         }
-        let spawned = text.strip_prefix(SPAWNED).and_then(|rest| rest.split_once(':'));
-        let spawned = spawned.and_then(|(request_id, rest)| Some((request_id.parse().ok()?, rest)));
-        match spawned {
-            Some((request_id, destination)) => {
-                Ok(Self::Spawned { request_id, destination: destination.parse()? })
-            }
-            None => text.parse().map(Self::Ssh),
-        }
+
+if let Some(rest) = text.strip_prefix(SPAWNED)
+&& let Some((request_id, destination)) = rest.split_once(':')
+&& let Ok(request_id) = request_id.parse()
+{
+return Ok(Self::Spawned { request_id, destination: destination.parse()? });
+}
+
+text.parse().map(Self::Ssh)
     }
 }
 
 impl Endpoint {
-    /// None for a socket on this computer.
+/// Returns the host name or IP address of the machine, or `None` for a socket on this host.
     pub fn host(&self) -> Option<&str> {
         match self {
             Self::Unix(_) => None,
@@ -67,12 +75,16 @@ impl Endpoint {
         }
     }
 
-    /// The same endpoint with paths that are valid in every folder, because it may be stored.
+/// Makes the endpoint's paths absolute, so that it can be stored and used from any directory.
+///
+/// # Errors
+///
+/// Fails if a path is empty, or if the current directory cannot be determined.
     pub fn with_absolute_paths(self) -> io::Result<Self> {
         Ok(match self {
             Self::Unix(path) => Self::Unix(std::path::absolute(path)?),
             Self::Ssh(SshEndpoint { destination, via, identity_file: Some(path) })
-                // `ssh` itself replaces it.
+// `ssh` expands the tilde itself.
                 if !path.starts_with("~") =>
             {
                 let identity_file = Some(std::path::absolute(path)?);
@@ -122,7 +134,7 @@ impl fmt::Display for Endpoint {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unix(path) => write!(formatter, "unix:{}", path.display()),
-            Self::Ssh(way) => way.fmt(formatter),
+            Self::Ssh(ssh) => ssh.fmt(formatter),
             Self::Spawned { request_id, destination } => {
                 write!(formatter, "{SPAWNED}{request_id}:{destination}")
             }
@@ -174,9 +186,9 @@ mod tests {
             let endpoint: Endpoint = text.parse().unwrap();
             assert_eq!(endpoint.to_string(), text);
         }
-        let Ok(Endpoint::Ssh(way)) = "box --via jump -i /k".parse() else { panic!() };
-        assert_eq!(way.via.unwrap().to_string(), "jump");
-        assert_eq!(way.identity_file.unwrap(), PathBuf::from("/k"));
+        let Ok(Endpoint::Ssh(ssh)) = "box --via jump -i /k".parse() else { panic!() };
+        assert_eq!(ssh.via.unwrap().to_string(), "jump");
+        assert_eq!(ssh.identity_file.unwrap(), PathBuf::from("/k"));
         for text in ["", "a b", "a --via", "-oX --via b", "a --via -oX"] {
             assert!(text.parse::<Endpoint>().is_err(), "{text}");
         }

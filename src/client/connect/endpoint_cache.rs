@@ -1,8 +1,8 @@
 //! Caches how to reach each member, and finds members that the cache lacks.
 //!
-//! The cache is refreshed when a command finds that the document has changed. If no cached endpoint answers,
-//! the drivers are asked: a container may have another address after its engine restarts, and members create
-//! machines by themselves.
+//! The cache is refreshed when a command finds that the document has changed. If no cached endpoint is
+//! reachable, the drivers list their machines: a container may have another address after its engine
+//! restarts, and members create machines by themselves.
 
 use std::collections::BTreeSet;
 
@@ -23,14 +23,15 @@ use crate::connect::endpoint::{Endpoint, SshEndpoint};
 use crate::error::with_causes;
 use crate::session::Session;
 
-/// Maximum number of cached endpoints, besides those that have answered.
-const ENDPOINTS_MAX: usize = 64;
+/// The maximum number of cached endpoints, not counting those that commands have already used.
+const MAX_ENDPOINTS: usize = 64;
 
-/// The endpoint of a machine. `made` is the machine request, if a driver created the machine.
-pub(crate) fn endpoint_for(access: &MachineAccess, made: Option<RequestId>) -> Endpoint {
+/// Returns the endpoint of a machine. `spawn_request` is the id of the machine request, if a driver created
+/// the machine.
+pub(crate) fn endpoint_for(access: &MachineAccess, spawn_request: Option<RequestId>) -> Endpoint {
     match access {
         MachineAccess::Local { home } => Endpoint::Unix(Home::new(home).socket_file()),
-        MachineAccess::Ssh { destination, via, identity_file, host_keys } => match made {
+        MachineAccess::Ssh { destination, via, identity_file, host_keys } => match spawn_request {
             Some(request_id) if !host_keys.is_empty() => {
                 Endpoint::Spawned { request_id, destination: destination.clone() }
             }
@@ -43,15 +44,15 @@ pub(crate) fn endpoint_for(access: &MachineAccess, made: Option<RequestId>) -> E
     }
 }
 
-/// Stores the SSH host keys of a machine that others created, under its machine request. The cluster or
-/// the driver has known them since its creation.
+/// Stores the SSH host keys of a machine that was not created from this host, under the id of its machine
+/// request. The cluster or the driver has known these keys since the machine was created.
 fn store_host_keys(session: &Session, request_id: RequestId, access: &MachineAccess) {
     let MachineAccess::Ssh { host_keys, .. } = access else { return };
     if host_keys.is_empty() {
         return;
     }
-    let kept = KnownHosts::new(session.known_hosts()).set(&request_id.to_string(), host_keys);
-    if let Err(error) = kept {
+    let stored = KnownHosts::new(session.known_hosts()).set(&request_id.to_string(), host_keys);
+    if let Err(error) = stored {
         session.detail(&format!("cannot store the host keys of {request_id}: {error}"));
     }
 }
@@ -60,44 +61,47 @@ fn store_host_keys(session: &Session, request_id: RequestId, access: &MachineAcc
 /// of these keys is a member, whatever its address is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberHostKeys {
-    /// The name under which they are stored.
+/// The name under which the keys are stored in `known_hosts`, which is the cluster's id.
     pub name: String,
-    /// The keys, `TYPE BASE64`.
+/// The public keys, each in the form `TYPE BASE64`.
     pub keys: Vec<String>,
 }
 
-/// The host keys of the members of `context` that this home knows; none if it knows none.
+/// Returns the stored SSH host keys of the members of `context`, or `None` if no key is stored.
 pub(crate) fn member_keys(session: &Session, context: &Context) -> Option<MemberHostKeys> {
     let name = context.genesis.as_ref()?.cluster_id().to_string();
     let path = session.known_hosts();
     let known = KnownHosts::new(&path);
     let names =
-        context.connections.iter().chain(&context.endpoints).filter_map(|place| match place {
+        context.connections.iter().chain(&context.endpoints).filter_map(|endpoint| match endpoint {
             Endpoint::Unix(_) => None,
             Endpoint::Ssh(ssh) => {
                 Some(SshTarget::new(ssh.destination.clone(), path.clone()).key_name())
             }
             Endpoint::Spawned { request_id, .. } => Some(request_id.to_string()),
         });
+
     let mut keys = known.keys(&name).unwrap_or_default();
     for key in names.flat_map(|name| known.keys(&name).unwrap_or_default()) {
         if !keys.contains(&key) {
             keys.push(key);
         }
     }
-    (!keys.is_empty()).then_some(MemberHostKeys { name, keys })
+
+if keys.is_empty() { None } else { Some(MemberHostKeys { name, keys }) }
 }
 
-/// Stores the host keys of members.
+/// Stores the SSH host keys of `members` under the cluster's id. The keys that were stored before are kept if
+/// `append` is true, and are replaced otherwise.
 pub(crate) fn keep_keys<'a>(
     session: &Session,
     cluster: ClusterId,
     members: impl IntoIterator<Item = &'a MachineAccess>,
-    adds: bool,
+    append: bool,
 ) {
     let known = KnownHosts::new(session.known_hosts());
     let name = cluster.to_string();
-    let before = if adds { known.keys(&name).unwrap_or_default() } else { Vec::new() };
+    let before = if append { known.keys(&name).unwrap_or_default() } else { Vec::new() };
     let keys = members.into_iter().filter_map(|access| match access {
         MachineAccess::Ssh { host_keys, .. } => Some(host_keys),
         MachineAccess::Local { .. } => None,
@@ -109,9 +113,8 @@ pub(crate) fn keep_keys<'a>(
     }
 }
 
-/// Asks the member that answered for the endpoints of the others, unless the document is the same as
-/// last time. Returns whether anything changed. If the document cannot be read, the cache stays as it
-/// is.
+/// Refreshes the endpoints in `context` from the document of the connected member, unless the document is
+/// unchanged or cannot be read. Returns whether `context` was updated.
 pub(crate) async fn remember_endpoints(
     session: &Session,
     context: &mut Context,
@@ -124,27 +127,33 @@ pub(crate) async fn remember_endpoints(
     let Ok(document) = connection.client.sections(&[CONFIG, MACHINES, MEMBERS]).await else {
         return false;
     };
+
     // Ids of machine requests are random, so the first machines are a random selection.
     let machines = trust::machine_records(session, &document);
-    let (mut accesses, mut ways) = (Vec::new(), Vec::new());
+let mut accesses = Vec::new();
+let mut endpoints = Vec::new();
     for (request_id, record) in &machines {
         let member = record.node.and_then(|node| document[MEMBERS].get(node.to_string()));
         let (Some(member), Some(access)) = (member, &record.access) else { continue };
         store_host_keys(session, *request_id, access);
-        let way =
-            endpoint_for(access, (!is_existing_host(&record.compute_type)).then_some(*request_id));
-        // The member that is asked is believed everything, such as whom to encrypt a secret for.
+
+let spawn_request =
+if is_existing_host(&record.compute_type) { None } else { Some(*request_id) };
+let endpoint = endpoint_for(access, spawn_request);
+// Never connect to a worker or a stolen member. Commands believe everything that the connected member says,
+// such as whom to encrypt a secret for.
         if is_worker(member) || member["stolen"] == true {
-            context.connections.retain(|known| *known != way);
+            context.connections.retain(|known| *known != endpoint);
         } else {
             accesses.push(access);
-            ways.push(way);
+            endpoints.push(endpoint);
         }
     }
+
     keep_keys(session, connection.status.cluster_id, accesses, false);
-    context.endpoints = ways.into_iter().take(ENDPOINTS_MAX).collect();
+    context.endpoints = endpoints.into_iter().take(MAX_ENDPOINTS).collect();
     let sections = [&document[MEMBERS], &document[CONFIG]["rules"]].map(Value::as_object);
-    context.has_workers = sections.into_iter().flatten().any(|it| it.values().any(is_worker));
+    context.has_workers = sections.into_iter().flatten().any(|section| section.values().any(is_worker));
     let nodes = fields::members().keys(&document).into_iter();
     context.stolen =
         nodes.filter(|node| fields::member(*node).stolen().is_true(&document)).collect();
@@ -152,20 +161,21 @@ pub(crate) async fn remember_endpoints(
     true
 }
 
+/// Returns whether the JSON record of a member or a rule has the worker role.
 fn is_worker(record: &Value) -> bool {
     record["role"] == Role::Worker.to_string()
 }
 
-/// False if the machine may be a worker, which need not admit that it is one.
-fn may_be_asked(context: &Context, machine: RequestId) -> bool {
-    let is_it = |known: &Endpoint| match known {
+/// Returns whether a machine is known not to be a worker. A worker could lie about its role when contacted.
+fn is_safe_to_contact(context: &Context, machine: RequestId) -> bool {
+    let is_machine = |known: &Endpoint| match known {
         Endpoint::Spawned { request_id, .. } => *request_id == machine,
         _ => false,
     };
-    !context.has_workers || context.endpoints.iter().any(is_it)
+    !context.has_workers || context.endpoints.iter().any(is_machine)
 }
 
-/// The endpoints of the cluster's machines, as the drivers list them, without those in `tried`.
+/// Asks the drivers for the endpoints of the cluster's running machines, leaving out those in `tried`.
 pub(crate) async fn endpoints_from_drivers(
     session: &Session,
     context: Option<&Context>,
@@ -174,29 +184,31 @@ pub(crate) async fn endpoints_from_drivers(
     let genesis = context.and_then(|context| context.genesis.as_ref());
     let loaded = configuration::loaded(session, None);
     let (Some(genesis), Ok(loaded)) = (genesis, loaded) else { return Vec::new() };
+
     let mut found = Vec::new();
     for compute_type in loaded.config.compute_types.keys() {
-        let machines = list(session, &loaded.config, compute_type, genesis.cluster_id()).await;
-        let is_asked = |machine: &Machine| {
-            machine.running && context.is_some_and(|it| may_be_asked(it, machine.request_id))
+        let machines = list_machines(session, &loaded.config, compute_type, genesis.cluster_id()).await;
+        let is_candidate = |machine: &Machine| {
+            machine.running && context.is_some_and(|context| is_safe_to_contact(context, machine.request_id))
         };
-        for machine in machines.into_iter().filter(is_asked) {
+        for machine in machines.into_iter().filter(is_candidate) {
             let Some(access) = &machine.access else { continue };
-            let place = endpoint_for(access, Some(machine.request_id));
-            if !tried.contains(&place) {
+            let endpoint = endpoint_for(access, Some(machine.request_id));
+            if !tried.contains(&endpoint) {
                 // Keys that are stored already are newer than the first keys, which the driver knows.
                 let known = KnownHosts::new(session.known_hosts());
                 if known.keys(&machine.request_id.to_string()).is_ok_and(|keys| keys.is_empty()) {
                     store_host_keys(session, machine.request_id, access);
                 }
-                found.push(place);
+                found.push(endpoint);
             }
         }
     }
     found
 }
 
-async fn list(
+/// Returns the cluster's machines of one compute type, or nothing if the driver fails.
+async fn list_machines(
     session: &Session,
     config: &Config,
     compute_type: &str,

@@ -1,4 +1,4 @@
-//! Shows, selects and forgets the clusters that this home knows.
+//! Shows, selects and forgets the clusters that this home directory knows.
 
 use raptor_model::{ClusterId, Genesis, Name};
 use serde::Serialize;
@@ -9,41 +9,57 @@ use crate::connect::endpoint::Endpoint;
 use crate::error::CommandError;
 use crate::session::Session;
 
+/// A planned change to the list of known clusters.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum ContextPlan {
+/// Selects another current cluster.
     Use {
+/// The cluster that becomes the current one.
         r#use: Name,
     },
+/// Forgets a cluster, which keeps running.
     Remove {
+/// The current cluster after the change, or `None` if no cluster remains.
         current: Option<Name>,
+/// The cluster to forget.
         remove: Name,
+/// Whether the current cluster changes as a result.
         #[serde(skip)]
         is_switched: bool,
     },
 }
 
+/// The result of a change to the list of known clusters.
 #[derive(Debug, Serialize)]
 pub struct ContextChanged {
+/// The current cluster after the change, or `None` if no cluster remains.
     pub current: Option<Name>,
+/// The cluster that was forgotten, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub removed: Option<Name>,
-    /// The current cluster was removed.
+/// Whether the current cluster changed because it was the cluster that was forgotten.
     #[serde(skip)]
     pub is_switched: bool,
 }
 
+/// The stored details of a known cluster, as `raptor context show` prints them.
 #[derive(Debug, Serialize)]
 pub struct ShownContext {
+/// The name of the cluster.
     pub name: Name,
+/// The id of the cluster, or `None` if it is not known yet.
     pub cluster_id: Option<ClusterId>,
+/// The founding record from which the cluster's id is derived, or `None` if it is not known yet.
     pub genesis: Option<Genesis>,
+/// The endpoints of members, in the order in which they are tried.
     pub connections: Vec<Endpoint>,
 }
 
+/// A planned change to `contexts.json`, with the work that saves it.
 pub type ContextChange<'a> = PlannedChange<'a, ContextPlan, ContextChanged>;
 
-/// Returns the known clusters, after forgetting those that have ended.
+/// Returns the known clusters, after forgetting the sockets of local machines that no longer exist.
 ///
 /// # Errors
 ///
@@ -69,7 +85,7 @@ pub fn show(session: &Session, name: Option<Name>) -> Result<ShownContext, Comma
         );
     };
 
-    let context = contexts.contexts.remove(&name).ok_or_else(|| unknown(&name))?;
+    let context = contexts.contexts.remove(&name).ok_or_else(|| unknown_cluster(&name))?;
     let cluster_id = context.genesis.as_ref().map(Genesis::cluster_id);
     Ok(ShownContext {
         name,
@@ -90,7 +106,7 @@ pub fn select(session: &Session, name: Name) -> Result<ContextChange<'_>, Comman
         contexts.remember(&name, None, endpoint);
     }
     if !contexts.contexts.contains_key(&name) {
-        return Err(unknown(&name));
+        return Err(unknown_cluster(&name));
     }
 
     contexts.current = Some(name.clone());
@@ -102,13 +118,13 @@ pub fn select(session: &Session, name: Name) -> Result<ContextChange<'_>, Comman
 ///
 /// # Errors
 ///
-/// Fails if the cluster is unknown, or has machines on this computer.
+/// Fails if the cluster is unknown, or has machines on this host.
 pub fn forget(session: &Session, name: Name) -> Result<ContextChange<'_>, CommandError> {
     let mut contexts = list(session)?;
-    check_machines(session, &contexts, &name)?;
+    check_no_local_machines(session, &contexts, &name)?;
     let before = contexts.current.clone();
     if !contexts.remove(&name) {
-        return Err(unknown(&name));
+        return Err(unknown_cluster(&name));
     }
 
     // Choosing another cluster is safe here, because the result tells the user about it.
@@ -121,6 +137,7 @@ pub fn forget(session: &Session, name: Name) -> Result<ContextChange<'_>, Comman
     Ok(save(session, contexts, plan, ContextChanged { current, removed: Some(name), is_switched }))
 }
 
+/// Returns the planned change that saves `contexts` and then returns `done`.
 fn save(
     session: &Session,
     contexts: Contexts,
@@ -133,8 +150,8 @@ fn save(
     })
 }
 
-/// Refuses to forget machines that run on this computer: nothing else leads to them.
-fn check_machines(session: &Session, contexts: &Contexts, name: &Name) -> Result<(), CommandError> {
+/// Fails if the cluster has machines on this host, because no command could find them once it is forgotten.
+fn check_no_local_machines(session: &Session, contexts: &Contexts, name: &Name) -> Result<(), CommandError> {
     let genesis = contexts.contexts.get(name).and_then(|context| context.genesis.as_ref());
     let count = genesis.map_or(0, |genesis| contexts::count_local_machines(&session.home, genesis));
     if count == 0 {
@@ -147,7 +164,7 @@ fn check_machines(session: &Session, contexts: &Contexts, name: &Name) -> Result
     .with_local_hint(format!("`raptor destroy --all -c {name}` removes the cluster")))
 }
 
-fn unknown(name: &Name) -> CommandError {
+fn unknown_cluster(name: &Name) -> CommandError {
     CommandError::user(format!("no cluster named {name} is known here"))
         .with_hint("`raptor context ls` lists the known ones")
 }

@@ -1,6 +1,8 @@
-//! Reconnects members that have lost each other but that this home still reaches: it tells each of them
-//! the others' endpoints. This is needed when all addresses have changed and the network carries no
-//! announcements. Until then, commands talk to the member that reaches the most others.
+//! Reconnects members that have lost each other but that this host still reaches, by telling each of them the
+//! others' endpoints.
+//!
+//! This is needed when all addresses have changed and the network carries no announcements. Until the members
+//! are reconnected, commands talk to the member that reaches the most others.
 
 use std::time::Duration;
 
@@ -18,34 +20,40 @@ use crate::connect::endpoint_cache::endpoints_from_drivers;
 use crate::error::with_causes;
 use crate::session::Session;
 
-/// Endpoints to try, all in parallel.
-const ENDPOINTS_MAX: usize = 16;
+/// The maximum number of endpoints to try. All of them are tried in parallel.
+const MAX_ENDPOINTS: usize = 16;
 
-/// Time limit for the others to answer: usually they are off.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest time to wait for the other members, which are usually powered off.
+const MAX_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Every command waits this long for members that are off, or four times as long as the first answer took.
-const ANSWER_TIMEOUT_MIN: Duration = Duration::from_millis(1_500);
+/// The shortest time to wait for the other members. A command waits four times as long as the first member
+/// took to respond, if that is longer.
+const MIN_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Time limit for the members to find each other after that.
-const MEETING_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long members get to find each other after they have received each other's endpoints.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-const INTERVAL: Duration = Duration::from_millis(200);
+/// How often to check whether the members have found each other.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// If the member that answered may be cut off, asks the members at `places`, too. Returns the one that
-/// reaches the most others: for a member that is cut off, a healthy cluster seems to be dead.
+/// Returns the connection to the member that reaches the most others. `first_latency` is how long it took to
+/// connect to `first`.
+///
+/// The members at `endpoints` are only contacted if `first` may be cut off. To a member that is cut off, a
+/// healthy cluster seems to be dead.
 pub(crate) async fn best_connected(
     session: &Session,
     first: Connection,
-    took: Duration,
-    places: &[Endpoint],
+    first_latency: Duration,
+    endpoints: &[Endpoint],
     context: Option<&Context>,
 ) -> Connection {
     if !first.status.may_be_cut_off() {
         return first;
     }
-    let limit = (took * 4).clamp(ANSWER_TIMEOUT_MIN, ANSWER_TIMEOUT);
-    let mut all = answering(session, &first, places.to_vec(), context, limit).await;
+
+    let timeout = (first_latency * 4).clamp(MIN_RESPONSE_TIMEOUT, MAX_RESPONSE_TIMEOUT);
+    let mut all = connect_to_all(session, &first, endpoints.to_vec(), context, timeout).await;
     let first_name = first.status.name.clone();
     let is_evicted = !session.dry_run && deliver_eviction(&first, &all).await;
     if !is_evicted {
@@ -53,8 +61,8 @@ pub(crate) async fn best_connected(
     }
 
     // The first one wins a tie.
-    let best = (0..all.len()).rev().max_by_key(|place| {
-        let status = &all[*place].status;
+    let best = (0..all.len()).rev().max_by_key(|index| {
+        let status = &all[*index].status;
         (!status.role.is_worker(), status.members.alive)
     });
     let mut best = all.remove(best.unwrap_or_default());
@@ -124,21 +132,23 @@ pub fn warn_if_cut_off(session: &Session, connection: &Connection) {
     }
 }
 
+/// Returns the warning for a member that may be cut off, or `None` if the member is well connected.
 fn cut_off_warning(status: &AgentStatus) -> Option<String> {
-    status.may_be_cut_off().then(|| {
-        format!(
-            "{} does not reach {} of the {} members; those that still run learn of this change when the \
-             members find each other again",
-            status.name, status.members.failed, status.members.all
-        )
-    })
+if !status.may_be_cut_off() {
+return None;
+}
+Some(format!(
+"{} does not reach {} of the {} members; those that still run learn of this change when the \
+         members find each other again",
+status.name, status.members.failed, status.members.all
+))
 }
 
-/// Tells the members each other's endpoints if the one that answers has no link to any other. Returns
-/// the members as they are afterwards.
+/// Tells the members each other's endpoints if the connected member has lost members that this host reaches.
+/// Returns the list of members as it is afterwards.
 ///
-/// The user can name a member's new address with `--connect`. The home saves it, so that the next member
-/// that the user names is introduced to this one.
+/// The user can name a member's new address with `--connect`. That address is saved, so that the next member
+/// that the user names can be introduced to this one.
 pub async fn introduce(
     session: &Session,
     connection: &Connection,
@@ -149,18 +159,19 @@ pub async fn introduce(
         seen.is_some_and(|member| member.status != Status::Alive)
     };
     let parted: Vec<&Connection> = connection.parted.iter().filter(is_lost).collect();
-    let are_missing = members.len() > 1 && alive(&members) <= 1;
+    let are_missing = members.len() > 1 && count_alive(&members) <= 1;
     if parted.is_empty() && (!are_missing || !connection.status.links.is_empty()) {
         return members;
     }
-    // The known endpoints have just been tried then.
-    let are_tried = connection.status.may_be_cut_off() && session.connect.is_none();
+
+// If the member may be cut off, opening the connection has just tried the known endpoints.
+    let skip_known = connection.status.may_be_cut_off() && session.connect.is_none();
     let found =
-        if parted.is_empty() { search(session, connection, are_tried).await } else { Vec::new() };
+        if parted.is_empty() { search(session, connection, skip_known).await } else { Vec::new() };
     let others: Vec<&Connection> = parted.into_iter().chain(&found).collect();
-    let is_kept = session.connect.is_some() && keep(session, connection);
+    let is_saved = session.connect.is_some() && save_endpoint(session, connection);
     if others.is_empty() {
-        if is_kept {
+        if is_saved {
             session.note(&format!(
                 "{} has no link to other members. Name the address of one: `raptor --connect USER@ADDRESS \
                  members` connects both",
@@ -169,84 +180,92 @@ pub async fn introduce(
         }
         return members;
     }
+
     let count = others.len() + 1;
     session.note(&format!("{count} members do not reach each other: reconnecting them"));
-    let expected = alive(&members) + others.len();
+    let expected = count_alive(&members) + others.len();
     let all: Vec<&Connection> = others.into_iter().chain([connection]).collect();
-    let peer = |one: &&Connection| BootstrapPeer {
-        id: one.status.node,
-        endpoints: one.status.endpoints.clone(),
+    let peer = |member: &&Connection| BootstrapPeer {
+        id: member.status.node,
+        endpoints: member.status.endpoints.clone(),
     };
-    for one in &all {
+    for member in &all {
         let bootstrap = BootstrapInfo {
-            genesis: one.status.genesis.clone(),
-            name: one.status.name.clone(),
+            genesis: member.status.genesis.clone(),
+            name: member.status.name.clone(),
             peers: all.iter().map(peer).collect(),
         };
-        if let Err(error) = one.client.call(&bootstrap).await {
-            session.detail(&format!("{}: {error}", one.endpoint));
+        if let Err(error) = member.client.call(&bootstrap).await {
+            session.detail(&format!("{}: {error}", member.endpoint));
         }
     }
-    let deadline = Instant::now() + MEETING_TIMEOUT;
+
+    let deadline = Instant::now() + RECONNECT_TIMEOUT;
     let mut latest = members;
-    while alive(&latest) < expected && Instant::now() < deadline {
-        tokio::time::sleep(INTERVAL).await;
+    while count_alive(&latest) < expected && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
         latest = connection.client.members().await.unwrap_or(latest);
     }
     latest
 }
 
-fn alive(members: &[Member]) -> usize {
+/// Counts the members that are alive.
+fn count_alive(members: &[Member]) -> usize {
     members.iter().filter(|member| member.status == Status::Alive).count()
 }
 
-/// Saves the endpoint of a member if this home knows its cluster. Returns true if it is saved.
-fn keep(session: &Session, connection: &Connection) -> bool {
+/// Saves the endpoint of `connection` if its cluster is known. Returns whether it was saved.
+fn save_endpoint(session: &Session, connection: &Connection) -> bool {
     let status = &connection.status;
     let Ok(mut contexts) = read_contexts(session) else { return false };
     let genesis = contexts.contexts.get(&status.cluster).and_then(|known| known.genesis.as_ref());
     if genesis != Some(&status.genesis) {
         return false;
     }
+
     contexts.remember(&status.cluster, Some(&status.genesis), &connection.endpoint);
     let saved = contexts.save_cluster(&session.home, &status.cluster);
     saved.inspect_err(|error| session.detail(&with_causes(error))).is_ok()
 }
 
-/// The other members that answer this computer.
+/// Connects to all other members that this host can reach.
 pub async fn others(session: &Session, connection: &Connection) -> Vec<Connection> {
     search(session, connection, false).await
 }
 
-async fn search(session: &Session, connection: &Connection, skips_known: bool) -> Vec<Connection> {
+/// Connects to the other members at the stored endpoints and at those that the drivers list. With
+/// `skip_known`, only the drivers' additional endpoints are tried.
+async fn search(session: &Session, connection: &Connection, skip_known: bool) -> Vec<Connection> {
     let Ok(contexts) = read_contexts(session) else { return Vec::new() };
     let context = contexts.contexts.get(&connection.status.cluster);
     // `--connect` names only one member.
     let everywhere = Session { connect: None, ..session.clone() };
-    let mut places = agent::candidates(&everywhere, context);
-    let listed = endpoints_from_drivers(&everywhere, context, &places).await;
-    if skips_known {
-        places.clear();
+    let mut endpoints = agent::candidates(&everywhere, context);
+    let listed = endpoints_from_drivers(&everywhere, context, &endpoints).await;
+    if skip_known {
+        endpoints.clear();
     }
-    places.extend(listed);
-    answering(&everywhere, connection, places, context, ANSWER_TIMEOUT).await
+    endpoints.extend(listed);
+    connect_to_all(&everywhere, connection, endpoints, context, MAX_RESPONSE_TIMEOUT).await
 }
 
-/// The members at `places` that answer, without duplicates and the one that is connected already.
-async fn answering(
+/// Connects to the members at `endpoints` in parallel. Returns one connection for each reachable member of
+/// the cluster, except for the member behind `connection`.
+async fn connect_to_all(
     session: &Session,
     connection: &Connection,
-    mut places: Vec<Endpoint>,
+    mut endpoints: Vec<Endpoint>,
     context: Option<&Context>,
-    limit: Duration,
+    timeout_per_member: Duration,
 ) -> Vec<Connection> {
-    places.retain(|place| *place != connection.endpoint);
-    let tries = places.into_iter().take(ENDPOINTS_MAX).map(|place| async move {
+    endpoints.retain(|endpoint| *endpoint != connection.endpoint);
+    let attempts = endpoints.into_iter().take(MAX_ENDPOINTS).map(|endpoint| async move {
         let session = session.without_sudo_prompt();
-        let reached = agent::reach(&session, &place, context);
-        tokio::time::timeout(limit, reached).await.ok()?.ok()
+        let reached = agent::reach(&session, &endpoint, context);
+        tokio::time::timeout(timeout_per_member, reached).await.ok()?.ok()
     });
-    let reached: Vec<_> = stream::iter(tries).buffer_unordered(ENDPOINTS_MAX).collect().await;
+    let reached: Vec<_> = stream::iter(attempts).buffer_unordered(MAX_ENDPOINTS).collect().await;
+
     let mut seen = std::collections::BTreeSet::from([connection.status.node]);
     let is_other = |other: &Connection| {
         other.status.cluster_id == connection.status.cluster_id && seen.insert(other.status.node)

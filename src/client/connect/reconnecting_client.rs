@@ -1,5 +1,5 @@
-//! Streams to members for commands that run for long. If the member that carries them restarts or
-//! hangs, the next stream goes through another one.
+//! Opens TCP streams to members for long-running commands. If the agent that relays the streams restarts or
+//! hangs, the next stream goes through another agent.
 
 use std::sync::Arc;
 
@@ -11,46 +11,53 @@ use tokio::time::Instant;
 use crate::connect::agent::{self, Connection};
 use crate::session::Session;
 
-/// Opens streams, and finds another agent when the current one does not answer.
+/// A client that opens TCP streams to members, and switches to another agent when its agent is unreachable.
 pub struct ReconnectingClient {
     session: Session,
     current: Mutex<Current>,
 }
 
+/// The connection that new streams use.
 struct Current {
     connection: Arc<Connection>,
-    /// When the last search for an agent failed. Requests that waited for it fail, too.
+/// When the last search for an agent failed. Requests that waited for that search fail too.
     failed_at: Option<Instant>,
 }
 
 impl ReconnectingClient {
-    /// Starts with an open connection. Later ones lead to the same cluster, whatever the user selects in
-    /// the meantime.
+/// Creates a client from an open connection. Later connections lead to the same cluster, even if the user
+/// selects another cluster in the meantime.
     pub fn new(session: &Session, connection: Connection) -> Self {
         let current = Current { connection: Arc::new(connection), failed_at: None };
         Self { session: session.clone(), current: Mutex::new(current) }
     }
 
+/// Opens a stream to the TCP `port` of the member `node`.
+///
+/// # Errors
+///
+/// Fails if no agent is reachable, or if the agent cannot connect to that port.
     pub async fn connect(&self, node: &str, port: u16) -> Result<UpgradedStream, ClientError> {
-        let began = Instant::now();
+        let started = Instant::now();
         let connection = Arc::clone(&self.current.lock().await.connection);
-        match stream(&connection, node, port).await {
+        match open_stream(&connection, node, port).await {
             // No byte of the stream was sent, so another agent may open it.
             Err(error) if error.is_agent_gone() => {
-                let connection = self.replace(&connection, began).await.ok_or(error)?;
-                stream(&connection, node, port).await
+                let connection = self.replace(&connection, started).await.ok_or(error)?;
+                open_stream(&connection, node, port).await
             }
             opened => opened,
         }
     }
 
-    /// A connection in place of `lost`. All requests that lost it share the search.
-    async fn replace(&self, lost: &Arc<Connection>, began: Instant) -> Option<Arc<Connection>> {
+/// Returns a connection that replaces `lost`, or `None` if no agent is reachable. All requests that lost the
+/// same connection share one search.
+    async fn replace(&self, lost: &Arc<Connection>, started: Instant) -> Option<Arc<Connection>> {
         let mut current = self.current.lock().await;
         if !Arc::ptr_eq(&current.connection, lost) {
             return Some(Arc::clone(&current.connection));
         }
-        if current.failed_at.is_some_and(|failed_at| failed_at > began) {
+        if current.failed_at.is_some_and(|failed_at| failed_at > started) {
             return None;
         }
         match Box::pin(agent::reopen(&self.session, lost)).await {
@@ -68,8 +75,9 @@ impl ReconnectingClient {
     }
 }
 
-/// Opens a stream. The member at its end may take long to answer, the agent may not.
-async fn stream(
+/// Opens a stream through an agent. The target member may take long to respond, but the request fails if the
+/// relaying agent hangs.
+async fn open_stream(
     through: &Connection,
     node: &str,
     port: u16,
@@ -97,7 +105,7 @@ mod tests {
     use crate::connect::contexts::Contexts;
     use crate::connect::endpoint::Endpoint;
 
-    /// An agent that refuses all streams, with its own name.
+/// Starts a fake agent that rejects every stream, with its own name as the error message.
     fn serve(socket: &Path, name: &'static str, genesis: &Genesis) -> tokio::task::JoinHandle<()> {
         let status = json!({
             "node": genesis.founder, "name": name, "cluster": genesis.name,
@@ -116,7 +124,7 @@ mod tests {
         tokio::spawn(async move { drop(axum::serve(listener, router).await) })
     }
 
-    async fn answer(client: &ReconnectingClient) -> String {
+    async fn responding_agent(client: &ReconnectingClient) -> String {
         client.connect("db-1", 80).await.err().unwrap().to_string()
     }
 
@@ -134,11 +142,11 @@ mod tests {
         contexts.save(home.path()).unwrap();
         let server = serve(&first, "first", &genesis);
         let other = serve(&second, "second", &genesis);
-        let folder = home.path().display().to_string();
-        let session = Session::new(&folder);
+        let directory = home.path().display().to_string();
+        let session = Session::new(&directory);
         let connection = agent::open(&session).await.unwrap();
         let client = ReconnectingClient::new(&session, connection);
-        assert_eq!(answer(&client).await, "first");
+        assert_eq!(responding_agent(&client).await, "first");
 
         // An SSH tunnel to a machine that is off accepts connections and closes them.
         server.abort();
@@ -146,15 +154,15 @@ mod tests {
         std::fs::remove_file(&first).unwrap();
         let tunnel = UnixListener::bind(&first).unwrap();
         let tunnel = tokio::spawn(async move { while tunnel.accept().await.is_ok() {} });
-        assert_eq!(answer(&client).await, "second");
+        assert_eq!(responding_agent(&client).await, "second");
 
-        // The first one is back, and the second one is gone.
+// The first agent is back, and the second is gone.
         other.abort();
         tunnel.abort();
         assert!(other.await.is_err() && tunnel.await.is_err());
         std::fs::remove_file(&first).unwrap();
         std::fs::remove_file(&second).unwrap();
         let _server = serve(&first, "first", &genesis);
-        assert_eq!(answer(&client).await, "first");
+        assert_eq!(responding_agent(&client).await, "first");
     }
 }

@@ -20,21 +20,26 @@ pub(crate) async fn open_host(
     session: &Session,
     ssh: &SshEndpoint,
 ) -> Result<(Arc<dyn Host>, bool), FailureCause> {
-    log_in(session, target(session, ssh), None).await
+    log_in(session, ssh_target(session, ssh), None).await
 }
 
-fn target(session: &Session, ssh: &SshEndpoint) -> SshTarget {
+/// Returns the SSH target for a login that the user has specified.
+fn ssh_target(session: &Session, ssh: &SshEndpoint) -> SshTarget {
     let mut target = SshTarget::new(ssh.destination.clone(), session.known_hosts());
     target.via = ssh.via.as_ref().map(|via| via.hosts().to_vec()).unwrap_or_default();
     target.identity_file.clone_from(&ssh.identity_file);
     target
 }
 
+/// Applies the user's `ssh` settings and the session's sudo prompt to `target`.
 fn with_settings(session: &Session, target: SshTarget) -> Result<SshTarget, CommandError> {
     let loaded = configuration::loaded(session, None)?;
     Ok(SshTarget { sudo: session.sudo.clone(), ..loaded.config.ssh.apply_to(target) })
 }
 
+/// Logs in to `target`. Returns the host, and whether root commands need sudo there.
+///
+/// If `members` is given, the host key of any of these members is accepted too.
 async fn log_in(
     session: &Session,
     target: SshTarget,
@@ -43,11 +48,12 @@ async fn log_in(
     let mut target = with_settings(session, target).map_err(|error| error.render(false))?;
     let sudo = !target.destination.is_root();
     let mut host = OpenSshHost::connect(target.clone()).await;
-    // The address may belong to another member in the meantime. Then its key is known, too.
-    let is_another = |error: &HostError| {
+
+// The address may now belong to another member, whose host key is known too.
+    let is_key_mismatch = |error: &HostError| {
         matches!(error.cause, SshCause::HostKeyChanged { .. } | SshCause::HostKeyNotRecorded)
     };
-    if host.as_ref().is_err_and(is_another)
+    if host.as_ref().is_err_and(is_key_mismatch)
         && let Some(keys) =
             members.and_then(|context| endpoint_cache::member_keys(session, context))
     {
@@ -58,14 +64,14 @@ async fn log_in(
     Ok((Arc::new(host?), sudo))
 }
 
-/// Logs in and opens a tunnel to the agent. If the machine shows the host key of one of the `members`, it is
-/// that member, whichever key its address had before.
+/// Logs in and opens a tunnel to the agent. A machine that presents the host key of one of the `members` is
+/// accepted as that member, whichever key its address had before.
 pub(crate) async fn open_tunnel(
     session: &Session,
     ssh: &SshEndpoint,
     members: Option<&Context>,
 ) -> Result<Arc<SshTunnel>, FailureCause> {
-    let (host, sudo) = log_in(session, target(session, ssh), members).await?;
+    let (host, sudo) = log_in(session, ssh_target(session, ssh), members).await?;
     Ok(SshTunnel::open(host, sudo).await?)
 }
 
@@ -81,6 +87,7 @@ pub(crate) async fn open_spawned(
     Ok(SshTunnel::open(host, sudo).await?)
 }
 
+/// Returns the SSH target for a machine that a driver created for the machine request `id`.
 fn spawned_target(session: &Session, id: RequestId, destination: &SshDestination) -> SshTarget {
     let mut target = SshTarget::new(destination.clone(), session.known_hosts());
     target.host_key_alias = Some(id.to_string());
@@ -88,7 +95,11 @@ fn spawned_target(session: &Session, id: RequestId, destination: &SshDestination
     target
 }
 
-/// Logs in to this machine and no other member. It must show one of the `recorded` host keys, if any.
+/// Logs in to the machine at `endpoint`, without accepting the host keys of other members. Returns the host,
+/// and whether root commands need sudo there.
+///
+/// `recorded` has the id of the machine's request and its recorded host keys. If there are any keys, the
+/// machine must present one of them.
 pub(crate) async fn open_machine(
     session: &Session,
     endpoint: &Endpoint,
@@ -100,7 +111,8 @@ pub(crate) async fn open_machine(
     log_in(session, target, None).await
 }
 
-/// The `ssh` command with which a person logs in as [`open_machine`] does.
+/// Returns the `ssh` command line with which the user can log in as [`open_machine`] does. Returns `None` for
+/// a local socket, or if the configuration is invalid.
 pub(crate) fn login_command(
     session: &Session,
     endpoint: &Endpoint,
@@ -110,6 +122,7 @@ pub(crate) fn login_command(
     Some(with_settings(session, target).ok()?.command_line())
 }
 
+/// Returns the SSH target for [`open_machine`], or `None` if `endpoint` is a local socket.
 fn machine_target(
     session: &Session,
     endpoint: &Endpoint,
@@ -117,13 +130,14 @@ fn machine_target(
 ) -> Option<SshTarget> {
     let mut target = match endpoint {
         Endpoint::Unix(_) => return None,
-        Endpoint::Ssh(ssh) => target(session, ssh),
+        Endpoint::Ssh(ssh) => ssh_target(session, ssh),
         Endpoint::Spawned { request_id, destination } => {
             spawned_target(session, *request_id, destination)
         }
     };
     if let Some((request_id, keys)) = recorded.filter(|(_, keys)| !keys.is_empty()) {
-        (target.host_key_alias, target.host_keys) = (Some(request_id.to_string()), keys.to_vec());
+target.host_key_alias = Some(request_id.to_string());
+target.host_keys = keys.to_vec();
     }
     Some(target)
 }

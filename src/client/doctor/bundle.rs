@@ -1,8 +1,11 @@
-//! One file with logs and state for somebody who helps, without secrets.
+//! Writes the support bundle: an archive of logs and cluster state that contains no secrets.
 //!
-//! Three things keep them out. Only what is listed here goes in, so no key file, ticket, sealed value, note
-//! or log of an app does. Settings show their texts only under harmless keys. And all text is searched for
-//! the secrets that this computer can learn, and for the usual shapes of others.
+//! Three measures keep secrets out:
+//!
+//! - Only what this module lists goes in. That excludes key files, tickets, sealed (encrypted) values,
+//! notes and the logs of apps.
+//! - String values in the settings are masked unless their key is known to be harmless.
+//! - All text is searched for the secrets that this host can read, and for common secret patterns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
@@ -29,28 +32,38 @@ use crate::{configuration, secrets};
 
 const MASK: &str = "***";
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Shorter values, and shorter parts of values, are common words of a log.
-const VALUE_LENGTH_MIN: usize = 5;
-const PART_LENGTH_MIN: usize = 8;
+/// The length in bytes of the shortest secret that is masked. Shorter values are common words in a log.
+const MIN_SECRET_LENGTH: usize = 5;
 
-/// Settings whose texts are shown.
-const HARMLESS: &str = "driver image modules name listen engine network link_mode parent ipv4_range region \
+/// The length in bytes of the shortest part of a secret that is masked on its own.
+const MIN_PART_LENGTH: usize = 8;
+
+/// The keys of the settings whose string values are not masked, separated by spaces.
+const HARMLESS_KEYS: &str = "driver image modules name listen engine network link_mode parent ipv4_range region \
                         size compute_type server_type default_compute_type default_server_type enabled \
                         resolver secret token_secret token_env identity_file";
 
-/// Sections of settings whose keys people choose.
-const FREE_FORM: [&str; 6] = ["user", "env", "environment", "variables", "options", "settings"];
+/// The sections of the settings in which users choose the keys. Strings and numbers in them are always
+/// masked.
+const FREE_FORM_SECTIONS: [&str; 6] = ["user", "env", "environment", "variables", "options", "settings"];
 
-/// Parts of the names of values that are secret.
+/// Substrings that mark the name of a variable or option as that of a secret.
 const SECRET_NAMES: [&str; 8] =
     ["pass", "pwd", "secret", "token", "key", "credential", "authorization", "cookie"];
 
-/// How tickets, recovery keys and the tokens of Swarm begin.
-const SECRET_STARTS: [&str; 3] = ["raptor1-", "AGE-SECRET-KEY-", "SWMTKN-"];
+/// The prefixes of join tickets, recovery keys and Docker Swarm tokens.
+const SECRET_PREFIXES: [&str; 3] = ["raptor1-", "AGE-SECRET-KEY-", "SWMTKN-"];
 
-/// Returns the number of the cluster's secrets that could not be searched for; none if that is unknown.
+/// Writes the support bundle to `path` as a gzipped tar archive.
+///
+/// Returns how many of the cluster's secrets could not be read, and so could not be masked by value. Returns
+/// `None` if that number is unknown.
+///
+/// # Errors
+///
+/// Fails if `path` already exists or cannot be written.
 pub async fn write(
     session: &Session,
     path: &Path,
@@ -64,15 +77,17 @@ pub async fn write(
             redactor.learn(&value.to_string_lossy());
         }
     }
+
     let document = targets.document.as_ref().unwrap_or(&Value::Null);
     let own = configuration::layer(session, LayerName::File, None).unwrap_or_default();
     let mut settings = json!({ "cluster": document[CONFIG], "this_computer": own });
     redactor.mask_settings(&mut settings, false, false);
+
     let apps = match targets.client() {
-        Some(client) => timeout(ANSWER_TIMEOUT, client.apps()).await.ok().and_then(Result::ok),
+        Some(client) => timeout(RESPONSE_TIMEOUT, client.apps()).await.ok().and_then(Result::ok),
         None => None,
     };
-    let records: BTreeMap<_, _> = [MEMBERS, MACHINES, BACKUPS].map(|it| (it, &document[it])).into();
+    let records: BTreeMap<_, _> = [MEMBERS, MACHINES, BACKUPS].map(|section| (section, &document[section])).into();
     let mut files = vec![
         ("doctor.json".to_owned(), json!(diagnosis)),
         ("status.json".to_owned(), json!(cluster.status)),
@@ -83,27 +98,29 @@ pub async fn write(
         ("records.json".to_owned(), json!(records)),
         ("settings.json".to_owned(), settings),
     ];
-    let is_meant = |name: &String| cluster.only.as_ref().is_none_or(|only| only == name);
-    for machine in cluster.machines.iter().filter(|it| is_meant(&it.target.name)) {
-        let folder = format!("machines/{}", machine.target.name.replace(['/', ':'], "_"));
+
+    let is_selected = |name: &String| cluster.only.as_ref().is_none_or(|only| only == name);
+    for machine in cluster.machines.iter().filter(|machine| is_selected(&machine.target.name)) {
+        let directory = format!("machines/{}", machine.target.name.replace(['/', ':'], "_"));
         let member = json!({ "member": machine.target.member, "links": machine.mesh });
         let sections = machine.survey.iter().filter(|(_, text)| !text.is_empty());
         let survey: Vec<String> =
             sections.map(|(name, text)| format!("=== {name}\n{text}\n")).collect();
-        files.push((format!("{folder}/member.json"), member));
-        files.push((format!("{folder}/survey.txt"), json!(survey.concat())));
+        files.push((format!("{directory}/member.json"), member));
+        files.push((format!("{directory}/survey.txt"), json!(survey.concat())));
         let logs = machine.logs.iter().filter(|(_, log)| !log.is_empty());
-        files.extend(logs.map(|(file, log)| (format!("{folder}/{file}"), json!(log))));
+        files.extend(logs.map(|(file, log)| (format!("{directory}/{file}"), json!(log))));
     }
+
     for (_, content) in &mut files {
         redactor.redact_all(content);
     }
     let seconds = cluster.now.as_millis() / 1000;
-    pack(path, &files, seconds).map_err(|error| CommandError::file("write", path, &error))?;
+    write_archive(path, &files, seconds).map_err(|error| CommandError::file("write", path, &error))?;
     Ok(unread)
 }
 
-/// Lists the fields of an app that go into a bundle. Its status also has the output of a failed task.
+/// Returns the fields of an app that go into a bundle. The full status also has the output of failed tasks.
 fn app_state(app: &AppStatus) -> Value {
     json!({
         "app": app.app,
@@ -119,26 +136,31 @@ fn app_state(app: &AppStatus) -> Value {
     })
 }
 
+/// Gives `redactor` the value of every secret that this host can read. Returns the number of unreadable
+/// secrets, or `None` if the cluster's document is unavailable.
 async fn learn_secrets(
     session: &Session,
     targets: &Targets,
     redactor: &mut Redactor,
 ) -> Option<usize> {
-    let (connection, document) = (targets.connection.as_ref().ok()?, targets.document.as_ref()?);
-    let asking = deploy::records(document).into_keys().map(|app| async move {
-        timeout(ANSWER_TIMEOUT, connection.client.call(&GetAppSecrets { app })).await.ok()?.ok()
+let connection = targets.connection.as_ref().ok()?;
+let document = targets.document.as_ref()?;
+
+    let requests = deploy::records(document).into_keys().map(|app| async move {
+        timeout(RESPONSE_TIMEOUT, connection.client.call(&GetAppSecrets { app })).await.ok()?.ok()
     });
-    let of_apps: BTreeMap<String, String> =
-        join_all(asking).await.into_iter().flatten().flat_map(|it| it.values).collect();
+    let app_secrets: BTreeMap<String, String> =
+        join_all(requests).await.into_iter().flatten().flat_map(|response| response.values).collect();
     let open = secrets::open(session, document, connection.status.cluster_id).ok();
+
     let mut unread = 0;
     for name in secrets::records(document).keys() {
-        let here = open.as_ref().and_then(|open| open(name.as_str()).ok());
-        let Some(text) = here.as_deref().or(of_apps.get(name.as_str())) else {
+        let decrypted = open.as_ref().and_then(|open| open(name.as_str()).ok());
+        let Some(text) = decrypted.as_deref().or(app_secrets.get(name.as_str())) else {
             unread += 1;
             continue;
         };
-        // A revision's values are stored with their places.
+// A revision's secret is a JSON object, in which each value is paired with its location.
         match serde_json::from_str::<BTreeMap<String, (String, String)>>(text) {
             Ok(values) => values.values().for_each(|(_, value)| redactor.learn(value)),
             Err(_) => redactor.learn(text),
@@ -147,8 +169,10 @@ async fn learn_secrets(
     Some(unread)
 }
 
-/// Never replaces a file, or follows a link that somebody has put in its place.
-fn pack(path: &Path, files: &[(String, Value)], seconds: u64) -> io::Result<()> {
+/// Writes `files` into a new archive, with `modified_s` (Unix time) as their modification time.
+///
+/// This never replaces an existing file, and never follows a symbolic link at `path`.
+fn write_archive(path: &Path, files: &[(String, Value)], modified_s: u64) -> io::Result<()> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     let written = files.iter().try_for_each(|(name, content)| {
@@ -156,7 +180,7 @@ fn pack(path: &Path, files: &[(String, Value)], seconds: u64) -> io::Result<()> 
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o600);
-        header.set_mtime(seconds);
+        header.set_mtime(modified_s);
         archive.append_data(&mut header, format!("raptor-doctor/{name}"), text.as_bytes())
     });
     written.and_then(|()| archive.into_inner()?.finish().map(drop)).inspect_err(|_| {
@@ -164,36 +188,42 @@ fn pack(path: &Path, files: &[(String, Value)], seconds: u64) -> io::Result<()> 
     })
 }
 
+/// Returns whether the name of a variable, option or field suggests that its value is secret.
 fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    // Public keys, whose comparison is one of the checks.
+// Host keys are public, and comparing them is one of the checks.
     SECRET_NAMES.iter().any(|part| name.contains(part)) && name != "host_keys"
 }
 
+/// Masks known secrets and common secret patterns in text and JSON.
 #[derive(Default)]
 struct Redactor {
-    /// With their lengths: a long one goes first, or the rest of it would stay.
+/// The strings to mask, each with its length. Longer strings are masked first, because masking a shorter
+/// string inside one would leave the rest visible.
     known: BTreeSet<(usize, String)>,
 }
 
 impl Redactor {
+/// Adds each line and each long part of `secret` to the strings that are masked.
     fn learn(&mut self, secret: &str) {
-        let is_gap = |it: char| it.is_whitespace() || "=:@,;&?\"'".contains(it);
-        let parts = secret.split(is_gap).filter(|part| part.len() >= PART_LENGTH_MIN);
-        let lines = secret.lines().map(str::trim).filter(|line| line.len() >= VALUE_LENGTH_MIN);
+        let is_separator = |character: char| character.is_whitespace() || "=:@,;&?\"'".contains(character);
+        let parts = secret.split(is_separator).filter(|part| part.len() >= MIN_PART_LENGTH);
+        let lines = secret.lines().map(str::trim).filter(|line| line.len() >= MIN_SECRET_LENGTH);
         for text in lines.chain(parts) {
-            // As it is, and as a log quotes it.
+// Mask both the plain form and the escaped form that logs use.
             let forms = [text.to_owned(), text.replace('\\', "\\\\").replace('"', "\\\"")];
             self.known.extend(forms.map(|form| (form.len(), form)));
         }
     }
 
+/// Masks the settings in `value` that are not known to be harmless, and learns them as secrets. The flags
+/// describe the key under which `value` is stored.
     fn mask_settings(&mut self, value: &mut Value, is_harmless: bool, is_free_form: bool) {
         match value {
             Value::Object(fields) => {
                 for (key, field) in fields {
-                    let is_harmless = HARMLESS.split(' ').any(|known| known == key);
-                    let is_free_form = is_free_form || FREE_FORM.contains(&key.as_str());
+                    let is_harmless = HARMLESS_KEYS.split(' ').any(|known| known == key);
+                    let is_free_form = is_free_form || FREE_FORM_SECTIONS.contains(&key.as_str());
                     self.mask_settings(field, is_harmless, is_free_form);
                 }
             }
@@ -210,6 +240,7 @@ impl Redactor {
         }
     }
 
+/// Masks the secrets in every string inside `value`, and all strings whose key suggests a secret.
     fn redact_all(&self, value: &mut Value) {
         match value {
             Value::Object(fields) => {
@@ -226,9 +257,10 @@ impl Redactor {
         }
     }
 
+/// Returns `text` with secret patterns and known secrets masked.
     fn redact(&self, text: &str) -> String {
-        // Shapes come first: a mask in the middle of one would hide it.
-        let mut text = without_shapes(text);
+// Patterns come first, because a mask in the middle of a pattern would hide it.
+        let mut text = mask_secret_patterns(text);
         for (_, secret) in self.known.iter().rev() {
             if text.contains(secret) {
                 text = text.replace(secret, MASK);
@@ -238,14 +270,15 @@ impl Redactor {
     }
 }
 
-/// Keys of raptor's own that name a secret or a check, and hold none.
+/// Returns whether `key` is one of raptor's own keys that names a secret or a check, but contains no secret.
 fn is_own_key(key: &str) -> bool {
     ["secret", "token_secret", "token_env", "recovery_key"].contains(&key)
 }
 
 /// Masks private keys, tickets, the logins and queries of URLs, and the rest of a line after `password=`.
-fn without_shapes(text: &str) -> String {
-    let (mut clean, mut is_in_key) = (String::new(), false);
+fn mask_secret_patterns(text: &str) -> String {
+let mut clean = String::new();
+let mut is_in_key = false;
     for line in text.split_inclusive('\n') {
         let end = if line.ends_with('\n') { "\n" } else { "" };
         if is_in_key || line.contains("PRIVATE KEY-----") {
@@ -253,11 +286,11 @@ fn without_shapes(text: &str) -> String {
             clean.extend([MASK, end]);
             continue;
         }
-        let (line, is_cut) = match secret_value(line) {
+        let (line, is_cut) = match secret_value_offset(line) {
             Some(start) => (&line[..start], true),
             None => (line, false),
         };
-        clean.extend(line.split_inclusive(char::is_whitespace).map(without_secret_word));
+        clean.extend(line.split_inclusive(char::is_whitespace).map(mask_word));
         if is_cut {
             clean.extend([MASK, end]);
         }
@@ -265,29 +298,31 @@ fn without_shapes(text: &str) -> String {
     clean
 }
 
-/// Where the value of the first secret name begins. Its end cannot be known.
-fn secret_value(line: &str) -> Option<usize> {
-    let is_gap = |it: char| !it.is_alphanumeric() && !"_-".contains(it);
-    line.match_indices(['=', ':', ' ']).find_map(|(place, sign)| {
-        let before = line[..place].trim_end_matches(['"', '\'', '\\', ' ']);
-        let name = before.rsplit(is_gap).next()?;
+/// Returns the byte offset in `line` of the first value that follows a secret name, such as `password=`. The
+/// end of that value cannot be known.
+fn secret_value_offset(line: &str) -> Option<usize> {
+    let is_separator = |character: char| !character.is_alphanumeric() && !"_-".contains(character);
+    line.match_indices(['=', ':', ' ']).find_map(|(offset, sign)| {
+        let before = line[..offset].trim_end_matches(['"', '\'', '\\', ' ']);
+        let name = before.rsplit(is_separator).next()?;
         let is_secret = match sign {
             " " => {
                 ["Bearer", "-u", "--user"].contains(&name)
                     || (name.starts_with("--") && is_secret_name(name))
             }
-            // The path of a module in a line of the log.
+// This is a Rust module path in a log line, such as `raptor_agent::secrets:`.
             ":" if before[..before.len() - name.len()].ends_with("::") => false,
-            _ => is_secret_name(name) && !line[place..].starts_with("::"),
+            _ => is_secret_name(name) && !line[offset..].starts_with("::"),
         };
-        is_secret.then_some(place + 1)
+if is_secret { Some(offset + 1) } else { None }
     })
 }
 
-fn without_secret_word(word: &str) -> String {
+/// Masks `word` if it contains a ticket or key, and masks the credentials and query of a URL.
+fn mask_word(word: &str) -> String {
     let space = &word[word.trim_end().len()..];
-    if let Some(start) = SECRET_STARTS.iter().filter_map(|start| word.find(start)).min() {
-        return format!("{}{MASK}{space}", without_secret_word(&word[..start]));
+    if let Some(start) = SECRET_PREFIXES.iter().filter_map(|start| word.find(start)).min() {
+        return format!("{}{MASK}{space}", mask_word(&word[..start]));
     }
     let Some((scheme, rest)) = word.split_once("://") else { return word.to_owned() };
     let (login, rest) = rest.rsplit_once('@').map_or(("", rest), |(_, rest)| ("***@", rest));

@@ -1,6 +1,6 @@
-//! Judges what `raptor doctor` has collected. Pure.
+//! Evaluates the evidence that `raptor doctor` has collected. This module performs no I/O.
 //!
-//! A check is `ok` only where a rule here says so. What is missing makes it `not_checked`.
+//! A check is only `ok` if a rule here says so. Missing evidence makes it `not_checked`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -24,62 +24,88 @@ use serde_json::Value;
 use crate::connect::agent::{FailureCause, SshdFault};
 use crate::connect::endpoint::Endpoint;
 use crate::display::format_duration;
-use crate::doctor::{RECOVERY_SAVED, firewall};
+use crate::doctor::RECOVERY_SAVED;
+use crate::doctor::firewall::{self, FirewallFix};
 use crate::error::CommandError;
 use crate::machines::machine_shell::Target;
 use crate::network::port_check::{self, PortCheck};
 
-/// Seconds by which a clock may differ before it is a warning, and before it is a problem.
-const CLOCK_LIMITS_S: (u64, u64) = (10, 60);
+/// A clock that differs by more than this many seconds causes a warning.
+const CLOCK_WARNING_S: u64 = 10;
 
-/// Common tunnels leave this much, in bytes.
-const MTU_USUAL: usize = 1_400;
+/// A clock that differs by more than this many seconds is a problem.
+const CLOCK_PROBLEM_S: u64 = 60;
 
-/// The least that IPv6 allows, and where the search for a link's MTU begins.
-const MTU_MIN: usize = 1_280;
+/// The MTU in bytes that common tunnels provide. A link with a smaller MTU is called narrow.
+const USUAL_MTU: usize = 1_400;
 
+/// The smallest MTU that IPv6 allows, at which the search for a link's MTU starts.
+const MIN_MTU: usize = 1_280;
+
+/// How long a new link may take to discover its MTU.
 const MTU_SEARCH_TIME: Duration = Duration::from_secs(10);
 
-const FREE_KIB_MIN: u64 = 32 * 1024;
+/// The free space in KiB below which a disk counts as full.
+const MIN_FREE_KIB: u64 = 32 * 1024;
 
-/// For backups that people make by hand.
-const BACKUP_AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
+/// The age at which the last backup causes a warning, if backups are not automatic.
+const MAX_MANUAL_BACKUP_AGE: Duration = Duration::from_secs(7 * 86_400);
 
-/// How much later than two intervals an automatic backup may come.
-const BACKUP_DELAY: Duration = Duration::from_secs(600);
+/// The grace period after two backup intervals before an automatic backup counts as overdue.
+const BACKUP_GRACE_PERIOD: Duration = Duration::from_secs(600);
 
 const NO_AGENT: &str = "no agent answers";
 
-/// Causes come before their effects. `docs/troubleshooting.md` describes each.
+/// A check that `raptor doctor` performs. Causes are ordered before their effects. `docs/troubleshooting.md`
+/// describes each check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Check {
+/// This host can log in to the machine.
     Ssh,
+/// The machine's disks have free space.
     Disk,
+/// The agent runs and responds.
     Agent,
+/// The machine's firewall blocks neither the mesh nor published ports.
     Firewall,
+/// UDP connects the member to its neighbours in the mesh.
     Udp,
+/// NAT does not prevent direct links between members.
     Nat,
+/// The member's links carry packets of the usual size.
     Mtu,
+/// The machine's clock agrees with the clock of this host.
     Clock,
+/// The machine resolves its own host name and its `.raptor` name.
     Names,
+/// The container engine responds and is supported.
     Docker,
+/// The member runs the same version of raptor as this host.
     Version,
+/// No two machines share an SSH host key.
     HostKeys,
+/// The cluster has a recent backup.
     Backup,
+/// An operator has confirmed that the recovery key is saved.
     RecoveryKey,
-    /// The other problems of `raptor status`.
+/// `raptor status` reports no problem that the other checks do not cover.
     Status,
 }
 
-/// The worst comes first.
+/// The result of a check, ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
+/// Something is broken.
     Problem,
+/// The evidence for the check could not be collected.
     NotChecked,
+/// Something needs attention, although the cluster works.
     Warning,
+/// The check passed.
     Ok,
+/// The check does not apply to this cluster.
     NotApplicable,
 }
 
@@ -89,15 +115,20 @@ impl Verdict {
     }
 }
 
+/// The result of one check on one machine or on the whole cluster, with advice on fixing it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Finding {
+/// How serious the finding is.
     pub result: Verdict,
+/// The check that produced the finding.
     pub check: Check,
-    /// None if it is about the cluster.
+/// The name of the machine, or `None` if the finding is about the cluster.
     pub node: Option<String>,
+/// A description of what is wrong.
     pub message: String,
+/// Advice on how to fix it. Empty if there is none.
     pub remedy: String,
-    /// A line for this computer's shell.
+/// A command that the user can run in this host's shell to fix or investigate it.
     pub command: Option<String>,
 }
 
@@ -107,62 +138,79 @@ impl Finding {
         self
     }
 
+/// Sets the suggested command, and a remedy that quotes the command followed by its `effect`.
     fn command(&mut self, command: String, effect: &str) {
         self.remedy = format!("`{command}` {effect}");
         self.command = Some(command);
     }
 }
 
+/// The report of `raptor doctor`.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Diagnosis {
-    /// The worst result of each.
+/// The worst verdict of each check.
     pub checks: BTreeMap<Check, Verdict>,
+/// The findings that are not `ok`, worst first.
     pub findings: Vec<Finding>,
 }
 
+/// The evidence that `raptor doctor` has collected about a cluster.
 pub struct Cluster {
+/// The evidence from each machine, sorted by name.
     pub machines: Vec<Machine>,
-    /// The machine that the user has named.
+/// The name of the machine that the user selected, or `None` to report on all machines.
     pub only: Option<String>,
-    /// With the problems of the whole cluster.
+/// The connected agent's status, including the problems of the whole cluster. `None` if no agent is
+/// reachable.
     pub status: Option<AgentStatus>,
+/// The replicated document, or `None` if no full member is reachable.
     pub document: Option<Value>,
+/// The merged configuration, or the error that prevented loading it.
     pub config: Result<Config, CommandError>,
-    /// The recovery key on this computer.
+/// The path of the cluster's recovery key, if the key is on this host.
     pub key_file: Option<PathBuf>,
-    /// How a command for this cluster begins.
+/// The start of a suggested command: `raptor`, followed by the options that select this cluster.
     pub raptor: String,
+/// The time at which the evidence was collected.
     pub now: Timestamp,
 }
 
+/// The evidence that `raptor doctor` has collected about one machine.
 #[derive(Debug, Default)]
 pub struct Machine {
+/// The machine's name, membership and address.
     pub target: Target,
-    /// None if this computer has no login for it.
+/// The result of logging in over SSH, or `None` if no login was tried.
     pub login: Option<Result<(), FailureCause>>,
-    /// If it is silent: the words of an `ssh` command that logs in.
+/// The `ssh` command line that logs in to the machine. Only set if its agent is unreachable.
     pub login_command: Option<Vec<String>>,
-    /// The whole sections of `survey.sh`.
+/// The complete sections of the output of `survey.sh`, by section name.
     pub survey: BTreeMap<String, String>,
-    /// Why the survey is not complete.
+/// The reason why the survey is incomplete, or `None` if it finished.
     pub failure: Option<String>,
+/// The status that the machine's own agent reported to the survey, or `None` if it did not respond.
     pub agent: Option<AgentStatus>,
-    /// Seconds that its clock is at least ahead of this computer's; negative if behind.
+/// A lower bound on how many seconds the machine's clock is ahead of this host's, or behind it if negative.
+/// `None` if the survey lacks the time.
     pub clock_s: Option<i64>,
+/// The member's links and routes, or `None` if they could not be read.
     pub mesh: Option<MeshView>,
+/// Whether this host can reach the machine's published ports.
     pub ports: PortCheck,
-    /// By their names in the bundle.
+/// The content of the machine's logs, by their file names in the bundle.
     pub logs: BTreeMap<&'static str, String>,
 }
 
 impl Machine {
+/// Parses the output of `survey.sh`, which ran from `began` to `ended` by this host's clock.
     pub fn set_survey(&mut self, text: &str, began: Timestamp, ended: Timestamp) {
-        // The last one is empty, or was cut off.
+// Skip the last section, which is either the empty end marker or was cut off.
         for section in text.rsplit("\n=== ").skip(1) {
             let (name, body) = section.split_once('\n').unwrap_or((section, ""));
             self.survey.insert(name.to_owned(), body.trim().to_owned());
         }
         self.agent = self.section("status").and_then(|text| serde_json::from_str(text).ok());
+
         let offset = |section, own: Timestamp| {
             let theirs = self.section(section)?.parse::<i64>().ok()?;
             theirs.checked_sub_unsigned(own.as_millis() / 1000)
@@ -171,6 +219,7 @@ impl Machine {
         self.clock_s = bounds.map(|(most, least)| if most < 0 { most } else { least.max(0) });
     }
 
+/// Returns the text of a section of the survey, or `None` if the survey did not complete that section.
     pub fn section(&self, name: &str) -> Option<&str> {
         self.survey.get(name).map(String::as_str)
     }
@@ -179,14 +228,14 @@ impl Machine {
         &self.target.name
     }
 
-    /// Whether `raptor exec` cannot reach it.
+/// Returns whether the machine's agent is unreachable, so that `raptor exec` cannot be used on it.
     pub fn is_silent(&self) -> bool {
         self.agent.is_none() || !self.target.is_alive()
     }
 
     /// Returns the problems that its agent reports. `shared` are the problems of the whole cluster.
     fn own_problems(&self, shared: &[Problem]) -> Vec<Problem> {
-        // One that is cut off would call all others failed.
+// Ignore problems about members, because a member that is cut off reports all others as failed.
         let reported = self.agent.iter().flat_map(|agent| &agent.details);
         let reported = reported.filter(|problem| problem.kind != ProblemKind::Member);
         if !self.target.member.as_ref().is_some_and(|member| member.role.is_worker()) {
@@ -215,27 +264,31 @@ impl Machine {
         reported.filter(is_new).map(marked).collect()
     }
 
-    /// A `local` member has no machine of its own.
+/// Returns whether this is a `local` member, which is a process without a machine of its own.
     fn is_process(&self) -> bool {
         self.target.member.as_ref().is_some_and(|member| member.compute_type == "local")
-            || self.section("machine").is_some_and(|it| it.contains(r#""compute_type": "local""#))
+            || self.section("machine").is_some_and(|file| file.contains(r#""compute_type": "local""#))
     }
 
+/// Returns the UDP port on which the member listens for the mesh, if it is known.
     fn port(&self) -> Option<u16> {
         let own = self.agent.iter().flat_map(|agent| &agent.endpoints);
-        let file = self.section("machine").and_then(|it| serde_json::from_str::<Value>(it).ok());
+        let file = self.section("machine").and_then(|text| serde_json::from_str::<Value>(text).ok());
         // Behind NAT the first endpoint has the router's port.
-        let listen = file.and_then(|it| it["listen"].as_str()?.rsplit(':').next()?.parse().ok());
+        let listen = file.and_then(|file| file["listen"].as_str()?.rsplit(':').next()?.parse().ok());
         listen.filter(|port| *port != 0).or(own.last().map(std::net::SocketAddr::port))
     }
 
-    /// Its network devices with their MTUs; that of the default route is first.
+/// Returns the machine's network devices with their MTUs. The device of the default route comes first.
     fn devices(&self) -> impl Iterator<Item = (&str, usize)> {
         let lines = self.section("devices").unwrap_or_default().lines();
-        lines
-            .filter_map(|line| line.split_once(' ').and_then(|it| Some((it.0, it.1.parse().ok()?))))
+lines.filter_map(|line| {
+let (device, mtu) = line.split_once(' ')?;
+Some((device, mtu.parse().ok()?))
+})
     }
 
+/// Returns the reason why raptor cannot use the machine's container engine, if the survey shows one.
     fn unsupported_engine(&self) -> Option<UnsupportedEngine> {
         match self.section("podman") {
             Some("no_client") => return Some(UnsupportedEngine::NoClient),
@@ -247,40 +300,45 @@ impl Machine {
         EngineProfile::from_info(&info).err()
     }
 
+/// Returns the SSH host keys from the survey, or the recorded keys if the survey lacks them.
     fn host_keys(&self) -> Vec<&str> {
         let recorded = || self.target.host_keys.iter().map(String::as_str).collect();
         self.section("host_keys").map_or_else(recorded, |keys| keys.lines().collect())
     }
 }
 
+/// Runs all checks on the collected evidence.
 pub fn diagnose(cluster: &Cluster) -> Diagnosis {
     use Check::{
         Agent, Backup, Clock, Disk, Docker, Firewall, HostKeys, Mtu, Names, Nat, RecoveryKey, Ssh,
         Status, Udp, Version,
     };
-    let mut judge = Judge { cluster, findings: Vec::new() };
+
+    let mut checker = Checker { cluster, findings: Vec::new() };
     for machine in &cluster.machines {
-        judge.ssh(machine);
-        judge.agent(machine);
-        judge.disk(machine);
-        judge.links(machine);
-        judge.ports(machine);
-        judge.clock(machine);
-        judge.version(machine);
+        checker.check_ssh(machine);
+        checker.check_agent(machine);
+        checker.check_disk(machine);
+        checker.check_links(machine);
+        checker.check_ports(machine);
+        checker.check_clock(machine);
+        checker.check_version(machine);
         if !machine.is_process() {
-            judge.names(machine);
-            judge.docker(machine);
-            judge.host_keys(machine);
+            checker.check_names(machine);
+            checker.check_docker(machine);
+            checker.check_host_keys(machine);
         }
     }
-    let status_verdict = judge.status();
+    let status_verdict = checker.check_status();
     if cluster.only.is_none() {
-        judge.recovery();
+        checker.check_recovery();
     }
-    let mut findings = judge.findings;
-    findings.retain(|it| cluster.only.is_none() || it.node.is_none() || it.node == cluster.only);
+
+    let mut findings = checker.findings;
+    findings.retain(|finding| cluster.only.is_none() || finding.node.is_none() || finding.node == cluster.only);
     findings.sort();
     findings.dedup();
+
     let all = [
         Ssh,
         Disk,
@@ -298,22 +356,25 @@ pub fn diagnose(cluster: &Cluster) -> Diagnosis {
         RecoveryKey,
         Status,
     ];
-    let worst = |check| findings.iter().find(|it| it.check == check).map(|it| it.result);
+    let worst = |check| findings.iter().find(|finding| finding.check == check).map(|finding| finding.result);
     let mut checks: BTreeMap<Check, Verdict> =
         all.map(|check| (check, worst(check).unwrap_or(Verdict::NotApplicable))).into();
     // The row must agree with `raptor status`, even if a more precise finding has replaced the problem.
     checks.entry(Status).and_modify(|verdict| *verdict = status_verdict.min(*verdict));
 
-    findings.retain(|it| it.result != Verdict::Ok);
+    findings.retain(|finding| finding.result != Verdict::Ok);
     Diagnosis { checks, findings }
 }
 
-struct Judge<'a> {
+/// Runs the checks on a cluster, and collects their findings.
+struct Checker<'a> {
     cluster: &'a Cluster,
     findings: Vec<Finding>,
 }
 
-impl<'a> Judge<'a> {
+impl<'a> Checker<'a> {
+/// Adds a finding about `machine`, or about the cluster if that is `None`. Returns the finding, so that the
+/// caller can add a remedy.
     fn add(
         &mut self,
         result: Verdict,
@@ -321,29 +382,37 @@ impl<'a> Judge<'a> {
         machine: Option<&Machine>,
         message: impl Into<String>,
     ) -> &mut Finding {
-        let (node, message) = (machine.map(|it| it.name().to_owned()), message.into());
-        let (place, remedy) = (self.findings.len(), String::new());
-        self.findings.push(Finding { result, check, node, message, remedy, command: None });
-        &mut self.findings[place]
+let index = self.findings.len();
+self.findings.push(Finding {
+result,
+check,
+node: machine.map(|machine| machine.name().to_owned()),
+message: message.into(),
+remedy: String::new(),
+command: None,
+});
+&mut self.findings[index]
     }
 
     fn ok(&mut self, check: Check, machine: &Machine) {
         self.add(Verdict::Ok, check, Some(machine), "");
     }
 
-    fn unchecked(&mut self, check: Check, machine: &Machine) {
-        let why = match &machine.failure {
-            Some(why) => why,
+/// Records that the evidence for `check` is missing on `machine`.
+    fn not_checked(&mut self, check: Check, machine: &Machine) {
+        let reason = match &machine.failure {
+            Some(reason) => reason,
             None if machine.agent.is_none() => "its agent does not answer",
             None => "it did not tell",
         };
-        self.add(Verdict::NotChecked, check, Some(machine), why);
+        self.add(Verdict::NotChecked, check, Some(machine), reason);
     }
 
-    /// The command that runs `script` on the machine as the agent's user.
-    fn on(&self, machine: &Machine, script: &str) -> String {
+/// Returns the command with which the user can run `script` on the machine, as the agent's user.
+    fn remote_command(&self, machine: &Machine, script: &str) -> String {
         let is_silent = machine.is_silent();
-        let (raptor, name) = (&self.cluster.raptor, machine.name());
+let raptor = &self.cluster.raptor;
+let name = machine.name();
         let destination = match &machine.target.endpoint {
             Some(Endpoint::Unix(_)) => return script.to_owned(),
             Some(Endpoint::Ssh(ssh)) if is_silent => Some(&ssh.destination),
@@ -356,20 +425,24 @@ impl<'a> Judge<'a> {
         let Some((destination, login)) = destination.zip(machine.login_command.as_ref()) else {
             return format!("{raptor} exec {name} {}", hint_argument(script));
         };
+
         let with_sudo = format!("sudo sh -c {}", quote(script));
         let remote = if destination.is_root() { script } else { &with_sudo };
         format!("{} {}", quote_all(login), hint_argument(remote))
     }
 
-    fn ssh(&mut self, machine: &Machine) {
-        let (name, is_alive) = (machine.name(), machine.target.is_alive());
+/// Checks that this host can log in to the machine.
+    fn check_ssh(&mut self, machine: &Machine) {
+let name = machine.name();
+let is_alive = machine.target.is_alive();
         let cause = match &machine.login {
             None => return,
             Some(Ok(())) => return self.ok(Check::Ssh, machine),
             Some(Err(cause)) => cause,
         };
+
         let start =
-            self.on(machine, "service ssh start || systemctl start sshd || service sshd start");
+            self.remote_command(machine, "service ssh start || systemctl start sshd || service sshd start");
         let record = format!("{} doctor {name} --record-host-keys", self.cluster.raptor);
         let result = if is_alive { Verdict::Warning } else { Verdict::Problem };
         let message = format!("this computer cannot log in to {name}: {}", cause.why);
@@ -383,62 +456,75 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn agent(&mut self, machine: &Machine) {
-        let (name, raptor) = (machine.name(), &self.cluster.raptor);
+/// Checks that the machine's agent runs and responds.
+    fn check_agent(&mut self, machine: &Machine) {
+let name = machine.name();
+let raptor = &self.cluster.raptor;
         if machine.agent.is_some() || (machine.target.is_alive() && machine.survey.is_empty()) {
             return self.ok(Check::Agent, machine);
         }
         let Some(process) = machine.section("status").and(machine.section("process")) else {
-            return self.unchecked(Check::Agent, machine);
+            return self.not_checked(Check::Agent, machine);
         };
-        let (message, command, effect) = if let Ok(pid) = process.parse::<u32>() {
-            let message = format!("the agent of {name} runs, but does not answer");
-            (message, self.on(machine, &format!("kill -9 {pid}")), "ends it, and another starts")
-        } else {
-            let error = machine.section("last_line").filter(|line| !line.is_empty());
-            let error = error.map(|line| format!("; its log has: {line}")).unwrap_or_default();
-            let start = if machine.target.is_here() {
-                format!("{raptor} agent start")
-            } else {
-                self.on(machine, "/usr/local/bin/raptor agent start")
-            };
-            (format!("the agent of {name} does not run{error}"), start, "starts it")
-        };
-        let effect = format!("{effect}; `{raptor} agent logs {name}` may say why");
-        self.add(Verdict::Problem, Check::Agent, Some(machine), message).command(command, &effect);
+
+let message;
+let command;
+let effect;
+if let Ok(pid) = process.parse::<u32>() {
+message = format!("the agent of {name} runs, but does not answer");
+command = self.remote_command(machine, &format!("kill -9 {pid}"));
+effect = "ends it, and another starts";
+} else {
+let error = machine.section("last_line").filter(|line| !line.is_empty());
+let error = error.map(|line| format!("; its log has: {line}")).unwrap_or_default();
+message = format!("the agent of {name} does not run{error}");
+command = if machine.target.is_here() {
+format!("{raptor} agent start")
+} else {
+self.remote_command(machine, "/usr/local/bin/raptor agent start")
+};
+effect = "starts it";
+}
+
+let effect = format!("{effect}; `{raptor} agent logs {name}` may say why");
+self.add(Verdict::Problem, Check::Agent, Some(machine), message).command(command, &effect);
     }
 
-    /// An agent watches its disks, and [`Self::status`] has what it finds.
-    fn disk(&mut self, machine: &Machine) {
-        let row = machine.section("disk").and_then(|it| it.lines().nth(1));
+/// Checks the free space of a machine whose agent is down. A running agent watches its own disks, and
+/// [`Self::check_status`] adds what it reports.
+    fn check_disk(&mut self, machine: &Machine) {
+        let row = machine.section("disk").and_then(|text| text.lines().nth(1));
         match row.and_then(|row| row.split_whitespace().nth(3)?.parse::<u64>().ok()) {
             _ if machine.agent.is_some() => self.ok(Check::Disk, machine),
-            Some(FREE_KIB_MIN..) => self.ok(Check::Disk, machine),
+            Some(MIN_FREE_KIB..) => self.ok(Check::Disk, machine),
             Some(_) => {
                 let message = format!("the disk of {} is full (raptor's home)", machine.name());
-                self.full_disk(Verdict::Problem, machine, &message);
+                self.report_full_disk(Verdict::Problem, machine, &message);
             }
-            None => self.unchecked(Check::Disk, machine),
+            None => self.not_checked(Check::Disk, machine),
         }
     }
 
-    /// Only a person knows what may be deleted.
-    fn full_disk(&mut self, result: Verdict, machine: &Machine, message: &str) {
+/// Reports a full disk. The suggested command only lists large files, because only the operator knows what
+/// may be deleted.
+    fn report_full_disk(&mut self, result: Verdict, machine: &Machine, message: &str) {
         let script =
             "du -axk / /var/lib/raptor /var/lib/docker 2>/dev/null | sort -nu | tail -n 20";
-        let command = self.on(machine, script);
+        let command = self.remote_command(machine, script);
         self.add(result, Check::Disk, Some(machine), message)
             .command(command, "lists what is largest; delete what you do not need");
     }
 
-    fn links(&mut self, machine: &'a Machine) {
-        let (name, machines) = (machine.name(), &self.cluster.machines);
+/// Checks the machine's mesh links, which covers the firewall, UDP, NAT and MTU checks.
+    fn check_links(&mut self, machine: &'a Machine) {
+let name = machine.name();
+let machines = &self.cluster.machines;
         let checks = [Check::Firewall, Check::Udp, Check::Nat, Check::Mtu];
-        let runs = |it: &Machine| it.agent.is_some() || it.target.is_alive();
-        let has_others = machines.iter().any(|it| it.name() != name && runs(it));
+        let is_running = |other: &Machine| other.agent.is_some() || other.target.is_alive();
+        let has_others = machines.iter().any(|other| other.name() != name && is_running(other));
         let is_alone = |agent: &AgentStatus| agent.links.is_empty() && has_others;
-        let is_missed = machine.target.member.is_some() && !machine.target.is_alive();
-        if machine.agent.as_ref().is_some_and(|agent| is_missed || is_alone(agent)) {
+        let is_unreachable_member = machine.target.member.is_some() && !machine.target.is_alive();
+        if machine.agent.as_ref().is_some_and(|agent| is_unreachable_member || is_alone(agent)) {
             let port = machine.port().map(|port| format!(" {port}")).unwrap_or_default();
             let message =
                 format!("the agent of {name} runs, but UDP does not connect it to the others");
@@ -447,54 +533,57 @@ impl<'a> Judge<'a> {
                  is not possible, `raptor net relay USER@MEMBER` on {name} carries the mesh through SSH. \
                  An agent that has just started or resumed needs a few seconds to connect"
             ));
-            self.firewall(Verdict::Problem, machine);
+            self.check_firewall(Verdict::Problem, machine);
             for check in [Check::Nat, Check::Mtu] {
                 self.add(Verdict::NotChecked, check, Some(machine), "it has no link to measure");
             }
             return;
         }
+
         match &machine.mesh {
             _ if machines.len() == 1 && self.cluster.status.is_some() => {}
             Some(mesh) if !mesh.links.is_empty() => {
-                self.neighbours(machine, mesh);
-                self.mtu(machine);
+                self.check_neighbours(machine, mesh);
+                self.check_mtu(machine);
             }
             Some(_) => {
                 for check in checks {
                     self.add(Verdict::NotChecked, check, Some(machine), "no other agent runs");
                 }
             }
-            None => checks.into_iter().for_each(|check| self.unchecked(check, machine)),
+            None => checks.into_iter().for_each(|check| self.not_checked(check, machine)),
         }
     }
 
-    /// For a machine that lacks a link.
-    fn firewall(&mut self, result: Verdict, machine: &Machine) {
+/// Checks whether the firewall blocks the mesh's UDP port, on a machine that is known to lack a link.
+    fn check_firewall(&mut self, result: Verdict, machine: &Machine) {
         let Some(port) = machine.section("nft").and(machine.port()) else {
-            return self.unchecked(Check::Firewall, machine);
+            return self.not_checked(Check::Firewall, machine);
         };
         let listing = |kind: &str| machine.section(kind).unwrap_or_default();
-        let Some((kind, script)) = firewall::suspect(listing, port) else {
+let Some(fix) = firewall::suspect(listing, port) else {
             return self.ok(Check::Firewall, machine);
         };
-        let message = format!("{kind} on {} seems to block UDP port {port}", machine.name());
-        self.open_firewall(result, machine, message, (kind, &script));
+let message = format!("{} on {} seems to block UDP port {port}", fix.firewall, machine.name());
+self.report_firewall(result, machine, message, &fix);
     }
 
-    fn open_firewall(
+/// Reports a firewall that blocks traffic, with the command that opens it.
+    fn report_firewall(
         &mut self,
         result: Verdict,
         machine: &Machine,
         message: String,
-        (kind, script): (&str, &str),
+fix: &FirewallFix,
     ) {
-        let is_kept = ["ufw", "firewalld"].contains(&kind);
-        let effect = if is_kept { "opens it" } else { "opens it; add that to the saved rules too" };
-        let command = self.on(machine, script);
+let is_persistent = ["ufw", "firewalld"].contains(&fix.firewall);
+let effect = if is_persistent { "opens it" } else { "opens it; add that to the saved rules too" };
+let command = self.remote_command(machine, &fix.command);
         self.add(result, Check::Firewall, Some(machine), message).command(command, effect);
     }
 
-    /// Whether the machine now has a finding with a command, in place of its agent's `problem`.
+/// Tries to replace a `problem` that an agent reports with a finding that has a command to fix it. Returns
+/// whether the machine now has such a finding.
     fn explain(&mut self, result: Verdict, machine: &Machine, problem: &Problem) -> bool {
         match problem.reason {
             Reason::EngineUnreachable | Reason::ModuleLacksEngine => {
@@ -508,6 +597,8 @@ impl<'a> Judge<'a> {
         }
     }
 
+/// Raises the machine's finding about Docker to at least `result`. Returns `false` if there is no such
+/// finding with a command.
     fn explain_engine(&mut self, result: Verdict, machine: &Machine) -> bool {
         let restarts_docker = |finding: &&mut Finding| {
             finding.check == Check::Docker
@@ -519,31 +610,34 @@ impl<'a> Judge<'a> {
         true
     }
 
+/// Reports the firewall that drops packets from `interface`. Returns `false` if none can be identified.
     fn explain_firewall(&mut self, result: Verdict, machine: &Machine, interface: &str) -> bool {
-        // A member has written the name, which must not reach a shell as anything else.
-        if !interface.chars().all(|it| it.is_ascii_alphanumeric() || "-_".contains(it)) {
+// The interface name comes from a member and goes into a shell command, so allow only plain names.
+        if !interface.chars().all(|character| character.is_ascii_alphanumeric() || "-_".contains(character)) {
             return false;
         }
         let listing = |kind: &str| machine.section(kind).unwrap_or_default();
-        let Some((kind, script)) = firewall::for_interface(listing, interface) else {
+let Some(fix) = firewall::for_interface(listing, interface) else {
             return false;
         };
         let message =
-            format!("{kind} on {} blocks traffic from members on {interface}", machine.name());
-        self.open_firewall(result, machine, message, (kind, &script));
+format!("{} on {} blocks traffic from members on {interface}", fix.firewall, machine.name());
+self.report_firewall(result, machine, message, &fix);
         true
     }
 
-    /// Members dial only their neighbours on the rings, so only there does a missing link prove something.
-    fn neighbours(&mut self, machine: &Machine, mesh: &MeshView) {
+/// Checks that the member has a link to each of its neighbours on the rings. Members only dial those
+/// neighbours, so other missing links prove nothing.
+    fn check_neighbours(&mut self, machine: &Machine, mesh: &MeshView) {
         for check in [Check::Firewall, Check::Udp, Check::Nat] {
             self.ok(check, machine);
         }
-        let is_dialled = |it: &&MeshView| it.link_mode == LinkMode::Full;
+
+        let is_dialled = |view: &&MeshView| view.link_mode == LinkMode::Full;
         let views =
-            self.cluster.machines.iter().filter_map(|it| it.mesh.as_ref()).filter(is_dialled);
-        let alive = mesh.routes.iter().filter(|it| it.status == raptor_model::Status::Alive);
-        let on_rings = alive.filter(|it| it.link_mode == LinkMode::Full).map(|it| it.address);
+            self.cluster.machines.iter().filter_map(|other| other.mesh.as_ref()).filter(is_dialled);
+        let alive = mesh.routes.iter().filter(|route| route.status == raptor_model::Status::Alive);
+        let on_rings = alive.filter(|route| route.link_mode == LinkMode::Full).map(|route| route.address);
         let rings = self.cluster.config.as_ref().map_or(1, |config| config.mesh.rings);
         let rings = RingTopology::new(rings, on_rings.chain([mesh.address]));
         let wanted = rings.neighbours(mesh.address, |_| true);
@@ -552,13 +646,15 @@ impl<'a> Judge<'a> {
                 && wanted.contains(&other.address)
                 && mesh.links.iter().all(|link| link.id != other.id)
         });
-        let is_translated = |it: &MeshView| {
-            [NatKind::Easy, NatKind::Symmetric].iter().any(|kind| it.nat == Some(kind.to_string()))
+
+        let is_behind_nat = |view: &MeshView| {
+            [NatKind::Easy, NatKind::Symmetric].iter().any(|kind| view.nat == Some(kind.to_string()))
         };
         let (behind_nat, blocked): (Vec<&MeshView>, Vec<&MeshView>) =
-            missing.partition(|other| is_translated(mesh) && is_translated(other));
+            missing.partition(|other| is_behind_nat(mesh) && is_behind_nat(other));
+
         let detour = |others: &[&MeshView]| {
-            let names: Vec<&str> = others.iter().map(|it| it.node.as_str()).collect();
+            let names: Vec<&str> = others.iter().map(|view| view.node.as_str()).collect();
             format!("{} reaches {} only through other members", mesh.node, names.join(", "))
         };
         let port = machine.port().map(|port| format!(" {port}")).unwrap_or_default();
@@ -576,97 +672,111 @@ impl<'a> Judge<'a> {
             self.add(Verdict::Warning, Check::Udp, Some(machine), detour(&blocked)).remedy(
                 format!("allow UDP port{port} between them, if they are meant to have a path"),
             );
-            self.firewall(Verdict::Warning, machine);
+            self.check_firewall(Verdict::Warning, machine);
         }
     }
 
-    /// The narrow links of a machine, in either direction, by their other ends.
+/// Returns the links from or to the machine `name` whose MTU is unusually small, keyed by the name of the
+/// member at the other end.
     fn narrow_links(&self, name: &str) -> BTreeMap<&'a str, &'a LinkView> {
         let mut narrow = BTreeMap::new();
         for mesh in self.cluster.machines.iter().filter_map(|it| it.mesh.as_ref()) {
-            for link in mesh.links.iter().filter(|link| link.mtu < MTU_USUAL) {
+            for link in mesh.links.iter().filter(|link| link.mtu < USUAL_MTU) {
                 for (own, other) in [(&mesh.node, &link.node), (&link.node, &mesh.node)] {
-                    narrow.extend((own.as_str() == name).then_some((other.as_str(), link)));
+if own.as_str() == name {
+narrow.insert(other.as_str(), link);
+}
                 }
             }
         }
         narrow
     }
 
-    fn mtu(&mut self, machine: &Machine) {
-        self.ok(Check::Mtu, machine);
-        let small = |it: &Machine| it.devices().any(|(_, mtu)| mtu < MTU_USUAL);
-        let (narrow, mut names, mut least) = (self.narrow_links(machine.name()), vec![], MTU_USUAL);
-        for (other, link) in &narrow {
-            let is_other_small =
-                self.cluster.machines.iter().any(|it| it.name() == *other && small(it));
-            // The end with more narrow links is nearer to the cause.
-            let is_others = self.narrow_links(other).len() > narrow.len();
-            let is_meant = link.mtu >= MTU_MIN && (small(machine) || is_other_small);
-            if is_meant || (!small(machine) && (is_other_small || is_others)) {
-                continue;
-            }
-            if self.cluster.now.since(link.since) < MTU_SEARCH_TIME {
-                self.add(Verdict::NotChecked, Check::Mtu, Some(machine), "a link is too new");
-            } else {
-                names.push(*other);
-                least = least.min(link.mtu);
-            }
-        }
-        if names.is_empty() {
-            return;
-        }
-        let (name, others) = (machine.name(), names.join(", "));
-        let message =
-            format!("only packets of up to {least} bytes pass between {name} and {others}");
-        let set =
-            |device: &str, mtu| self.on(machine, &format!("ip link set dev {device} mtu {mtu}"));
-        let command = match (machine.devices().find(|it| it.1 < MTU_MIN), machine.devices().next())
-        {
-            (Some((device, _)), _) => Some((
-                set(device, 1_500),
-                "raises its MTU, if its network allows that; the mesh notices it within 10 minutes",
-            )),
-            (None, Some((device, _))) if least >= MTU_MIN => {
-                Some((set(device, least), "keeps other programs from hanging, until the next boot"))
-            }
-            _ => None,
-        };
-        let finding = self.add(Verdict::Warning, Check::Mtu, Some(machine), message);
-        match command {
-            Some((command, effect)) => finding.command(command, effect),
-            None => drop(finding.remedy("raise the MTU of the tunnel or router on that path; the mesh notices that within 10 minutes")),
-        }
+/// Checks for links whose MTU is unusually small, and blames the end that is the likely cause.
+fn check_mtu(&mut self, machine: &Machine) {
+self.ok(Check::Mtu, machine);
+
+let has_small_device = |machine: &Machine| machine.devices().any(|(_, mtu)| mtu < USUAL_MTU);
+let is_own_small = has_small_device(machine);
+let narrow = self.narrow_links(machine.name());
+let mut names = Vec::new();
+let mut least = USUAL_MTU;
+for (other, link) in &narrow {
+let is_other_small =
+self.cluster.machines.iter().any(|peer| peer.name() == *other && has_small_device(peer));
+// The end with more narrow links is nearer to the cause.
+let other_has_more = self.narrow_links(other).len() > narrow.len();
+let is_intended = link.mtu >= MIN_MTU && (is_own_small || is_other_small);
+if is_intended || (!is_own_small && (is_other_small || other_has_more)) {
+continue;
+}
+
+if self.cluster.now.since(link.since) < MTU_SEARCH_TIME {
+self.add(Verdict::NotChecked, Check::Mtu, Some(machine), "a link is too new");
+} else {
+names.push(*other);
+least = least.min(link.mtu);
+}
+}
+if names.is_empty() {
+return;
+}
+
+let name = machine.name();
+let others = names.join(", ");
+let message =
+format!("only packets of up to {least} bytes pass between {name} and {others}");
+let set_mtu =
+|device: &str, mtu| self.remote_command(machine, &format!("ip link set dev {device} mtu {mtu}"));
+
+if let Some((device, _)) = machine.devices().find(|(_, mtu)| *mtu < MIN_MTU) {
+let command = set_mtu(device, 1_500);
+let effect = "raises its MTU, if its network allows that; the mesh notices it within 10 minutes";
+self.add(Verdict::Warning, Check::Mtu, Some(machine), message).command(command, effect);
+} else if let Some((device, _)) = machine.devices().next()
+&& least >= MIN_MTU
+{
+let command = set_mtu(device, least);
+let effect = "keeps other programs from hanging, until the next boot";
+self.add(Verdict::Warning, Check::Mtu, Some(machine), message).command(command, effect);
+} else {
+let remedy = "raise the MTU of the tunnel or router on that path; the mesh notices that within 10 minutes";
+self.add(Verdict::Warning, Check::Mtu, Some(machine), message).remedy(remedy);
+}
     }
 
-    fn clock(&mut self, machine: &Machine) {
-        let Some(offset) = machine.clock_s else { return self.unchecked(Check::Clock, machine) };
-        if offset.unsigned_abs() <= CLOCK_LIMITS_S.0 {
+/// Checks the machine's clock. If all machines agree with each other, blames the clock of this host instead.
+    fn check_clock(&mut self, machine: &Machine) {
+        let Some(offset) = machine.clock_s else { return self.not_checked(Check::Clock, machine) };
+if offset.unsigned_abs() <= CLOCK_WARNING_S {
             return self.ok(Check::Clock, machine);
         }
-        let all: Vec<i64> = self.cluster.machines.iter().filter_map(|it| it.clock_s).collect();
-        if all.len() > 1 && all.iter().all(|it| it.abs_diff(offset) <= CLOCK_LIMITS_S.0) {
+
+let offsets: Vec<i64> = self.cluster.machines.iter().filter_map(|other| other.clock_s).collect();
+if offsets.len() > 1 && offsets.iter().all(|other| other.abs_diff(offset) <= CLOCK_WARNING_S) {
             let message = "the clock of this computer differs from those of all members";
             self.add(Verdict::Warning, Check::Clock, None, message)
                 .remedy("switch on its automatic time; on Linux `timedatectl set-ntp true`");
             return;
         }
-        let by = format_duration(Duration::from_secs(offset.unsigned_abs()));
-        let way = if offset > 0 { "ahead of" } else { "behind" };
-        let message = format!("the clock of {} is {by} {way} this computer's", machine.name());
+
+        let difference = format_duration(Duration::from_secs(offset.unsigned_abs()));
+        let direction = if offset > 0 { "ahead of" } else { "behind" };
+        let message = format!("the clock of {} is {difference} {direction} this computer's", machine.name());
         let (script, effect) = if machine.section("systemd") == Some("yes") {
             ("timedatectl set-ntp true".to_owned(), "keeps it right")
         } else {
             let script = format!("date -s @$(($(date +%s) - ({offset})))");
             (script, "corrects it, if run once; chrony keeps it right")
         };
-        let is_far = offset.unsigned_abs() > CLOCK_LIMITS_S.1;
+let is_far = offset.unsigned_abs() > CLOCK_PROBLEM_S;
         let result = if is_far { Verdict::Problem } else { Verdict::Warning };
-        let command = self.on(machine, &script);
+        let command = self.remote_command(machine, &script);
         self.add(result, Check::Clock, Some(machine), message).command(command, effect);
     }
 
-    fn names(&mut self, machine: &Machine) {
+/// Checks that the machine resolves its `.raptor` name and its own host name.
+    fn check_names(&mut self, machine: &Machine) {
         let name = machine.name();
         let lacks_dns = |line: &str| line.starts_with("hosts:") && !line.contains("dns");
         let own_name = r#"echo "127.0.1.1 $(uname -n)" >>/etc/hosts"#;
@@ -677,29 +787,30 @@ impl<'a> Judge<'a> {
                 Some("no") if section == "host_name" => {
                     let message =
                         format!("{name} cannot resolve its own host name, which delays sudo");
-                    let command = self.on(machine, own_name);
+                    let command = self.remote_command(machine, own_name);
                     self.add(Verdict::Warning, Check::Names, Some(machine), message)
                         .command(command, "adds it");
                 }
                 Some("no") => {
                     let message = format!("programs on {name} cannot resolve {name}.raptor");
                     let command =
-                        self.on(machine, "sed -i '/^hosts:/s/$/ dns/' /etc/nsswitch.conf");
+                        self.remote_command(machine, "sed -i '/^hosts:/s/$/ dns/' /etc/nsswitch.conf");
                     let finding = self.add(Verdict::Problem, Check::Names, Some(machine), message);
-                    // The agent mends resolv.conf by itself.
+// Only nsswitch.conf needs a command, because the agent repairs resolv.conf by itself.
                     if machine.section("nsswitch").is_some_and(lacks_dns) {
                         finding.command(command, "lets them use DNS");
                     } else {
                         finding.remedy("check `hosts:` in /etc/nsswitch.conf, and that its firewall allows `lo`");
                     }
                 }
-                _ => self.unchecked(Check::Names, machine),
+                _ => self.not_checked(Check::Names, machine),
             }
         }
     }
 
-    /// Only a warning, because the operator may block this computer on purpose.
-    fn ports(&mut self, machine: &Machine) {
+/// Reports published ports that this host cannot reach. That is only a warning, because the operator may
+/// block this host on purpose.
+    fn check_ports(&mut self, machine: &Machine) {
         let name = machine.name();
         if let Some(message) = machine.ports.warning(name) {
             self.add(Verdict::Warning, Check::Firewall, Some(machine), message)
@@ -717,39 +828,39 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Only a warning: [`Self::status`] has a problem if a service needs the engine.
-    fn docker(&mut self, machine: &Machine) {
-        let Some(said) = machine.section("docker") else {
-            return self.unchecked(Check::Docker, machine);
+/// Checks the container engine. A failure is only a warning, because [`Self::check_status`] adds a problem if a
+/// service needs the engine.
+    fn check_docker(&mut self, machine: &Machine) {
+        let Some(output) = machine.section("docker") else {
+            return self.not_checked(Check::Docker, machine);
         };
-        if let Some(why) = said.strip_prefix("failed:").map(str::trim) {
-            let why = if why.is_empty() { "it hangs" } else { why };
-            let message = format!("Docker does not answer on {}: {why}", machine.name());
+        if let Some(error) = output.strip_prefix("failed:").map(str::trim) {
+            let error = if error.is_empty() { "it hangs" } else { error };
+            let message = format!("Docker does not answer on {}: {error}", machine.name());
             let has_systemd = machine.section("systemd") == Some("yes");
             let script = if has_systemd {
                 "systemctl restart docker"
             } else {
                 "service docker stop; service docker start"
             };
-            let command = self.on(machine, script);
+            let command = self.remote_command(machine, script);
             self.add(Verdict::Warning, Check::Docker, Some(machine), message)
                 .command(command, "restarts it");
         } else if let Some(reason) = machine.unsupported_engine() {
             let message = format!("containers cannot run on {}: {reason}", machine.name());
             self.add(Verdict::Warning, Check::Docker, Some(machine), message)
                 .remedy(reason.remedy());
-        } else if !said.is_empty() {
+        } else if !output.is_empty() {
             self.ok(Check::Docker, machine);
         }
     }
 
-    fn version(&mut self, machine: &Machine) {
-        let build = |it: &Machine| {
-            let told = it.target.member.as_ref().map(|member| member.build.clone());
-            it.agent.as_ref().map(|agent| agent.build.clone()).or(told).filter(|it| !it.is_empty())
-        };
-        match build(machine) {
-            None => self.unchecked(Check::Version, machine),
+/// Checks that the member runs the same build of raptor as this host.
+    fn check_version(&mut self, machine: &Machine) {
+let gossiped = machine.target.member.as_ref().map(|member| &member.build);
+let build = machine.agent.as_ref().map(|agent| &agent.build).or(gossiped);
+match build.map(String::as_str).filter(|build| !build.is_empty()) {
+            None => self.not_checked(Check::Version, machine),
             Some(build) if build == BUILD => self.ok(Check::Version, machine),
             Some(build) => {
                 let message =
@@ -763,8 +874,10 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn host_keys(&mut self, machine: &Machine) {
-        let (name, own) = (machine.name(), machine.host_keys());
+/// Checks that no other machine has one of this machine's SSH host keys.
+    fn check_host_keys(&mut self, machine: &Machine) {
+let name = machine.name();
+let own = machine.host_keys();
         let twins = self.cluster.machines.iter().filter(|other| {
             other.name() != name
                 && !other.is_process()
@@ -778,7 +891,8 @@ impl<'a> Judge<'a> {
             );
             let script = "rm /etc/ssh/ssh_host_*_key* && ssh-keygen -A && \
                           { service ssh reload || systemctl reload sshd || service sshd reload; }";
-            let (renew, raptor) = (self.on(machine, script), &self.cluster.raptor);
+let renew = self.remote_command(machine, script);
+let raptor = &self.cluster.raptor;
             self.add(Verdict::Warning, Check::HostKeys, Some(machine), message).command(
                 format!("{renew} && {raptor} doctor {name} --record-host-keys"),
                 "gives it keys of its own",
@@ -786,22 +900,24 @@ impl<'a> Judge<'a> {
         } else if !own.is_empty() {
             self.ok(Check::HostKeys, machine);
         } else if machine.section("host_keys").is_none() {
-            self.unchecked(Check::HostKeys, machine);
+            self.not_checked(Check::HostKeys, machine);
         }
     }
 
-    /// Adds what the agents find themselves. Each knows some things only about itself.
-    /// Returns the verdict on the worst of these problems.
-    fn status(&mut self) -> Verdict {
+/// Adds the problems that the agents report, and returns the worst verdict among them.
+///
+/// Every agent's report counts, because some problems are only known to the affected agent.
+    fn check_status(&mut self) -> Verdict {
         let cluster = self.cluster;
         let result = if cluster.status.is_some() { Verdict::Ok } else { Verdict::NotChecked };
         self.add(result, Check::Status, None, NO_AGENT);
-        let is_meant = |it: &&Machine| cluster.only.as_ref().is_none_or(|only| only == it.name());
+
+        let is_selected = |machine: &&Machine| cluster.only.as_ref().is_none_or(|only| only == machine.name());
         let shared = cluster.status.as_ref().map_or(&[][..], |status| status.details.as_slice());
         let mut all: BTreeSet<Problem> = shared.iter().cloned().collect();
         let ungrouped: Vec<Problem> =
             shared.iter().flat_map(Problem::and_consequences).cloned().collect();
-        for machine in cluster.machines.iter().filter(is_meant) {
+        for machine in cluster.machines.iter().filter(is_selected) {
             all.extend(machine.own_problems(&ungrouped));
         }
 
@@ -811,17 +927,18 @@ impl<'a> Judge<'a> {
         let mut worst = Verdict::Ok;
         for problem in &all {
             if cluster.only.as_ref().is_none_or(|only| is_about(problem, only)) {
-                self.told(problem);
+self.add_reported_problem(problem);
                 worst = worst.min(Verdict::of(problem));
             }
         }
         worst
     }
 
-    fn told(&mut self, problem: &Problem) {
+/// Adds a finding for a problem that an agent reports, unless a more precise finding explains it.
+fn add_reported_problem(&mut self, problem: &Problem) {
         // A finding about a machine does not say which services suffer, so it cannot replace such a problem.
         let is_replaceable = problem.consequences.is_empty();
-        if is_replaceable && self.has_found_cause_of_silence(problem) {
+        if is_replaceable && self.has_found_why_unreachable(problem) {
             return;
         }
 
@@ -835,7 +952,7 @@ impl<'a> Judge<'a> {
         if let (Reason::DiskFull | Reason::DiskNearlyFull, [Some(machine)]) =
             (reason, &machines[..])
         {
-            return self.full_disk(result, machine, message);
+            return self.report_full_disk(result, machine, message);
         }
 
         // Each machine gets its finding, even if the problem must be listed for another machine.
@@ -860,7 +977,7 @@ impl<'a> Judge<'a> {
     }
 
     /// Returns whether `problem` says that members are unreachable, and a finding already says why.
-    fn has_found_cause_of_silence(&self, problem: &Problem) -> bool {
+    fn has_found_why_unreachable(&self, problem: &Problem) -> bool {
         let causes = self.findings.iter().filter(|finding| {
             finding.result == Verdict::Problem && matches!(finding.check, Check::Agent | Check::Udp)
         });
@@ -882,7 +999,8 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn recovery(&mut self) {
+/// Checks that the cluster has a recent backup, and that its recovery key has been saved.
+    fn check_recovery(&mut self) {
         let Cluster { raptor, key_file, now, .. } = self.cluster;
         let known = match (&self.cluster.document, &self.cluster.config) {
             (Some(document), Ok(config)) => Ok((document, config)),
@@ -892,17 +1010,18 @@ impl<'a> Judge<'a> {
         let (document, backup) = match known {
             Ok((document, _)) if document.get(THROWAWAY).is_some() => return,
             Ok((document, config)) => (document, &config.backup),
-            Err(why) => {
-                self.add(Verdict::NotChecked, Check::Backup, None, &why);
-                self.add(Verdict::NotChecked, Check::RecoveryKey, None, why);
+            Err(reason) => {
+                self.add(Verdict::NotChecked, Check::Backup, None, &reason);
+                self.add(Verdict::NotChecked, Check::RecoveryKey, None, reason);
                 return;
             }
         };
+
         let records = document[BACKUPS].as_object().into_iter().flatten();
-        let times = records.filter_map(|it| serde_json::from_value(it.1["at"].clone()).ok());
+let times = records.filter_map(|(_, record)| serde_json::from_value(record["at"].clone()).ok());
         let limit = match Duration::from_millis(backup.every_ms) {
-            every if every.is_zero() || backup.targets.is_empty() => BACKUP_AGE_MAX,
-            every => every * 2 + BACKUP_DELAY,
+            every if every.is_zero() || backup.targets.is_empty() => MAX_MANUAL_BACKUP_AGE,
+            every => every * 2 + BACKUP_GRACE_PERIOD,
         };
         let (result, message) = match times.max().map(|at: Timestamp| now.since(at)) {
             None => (Verdict::Warning, "no backup of the cluster is recorded".to_owned()),
@@ -911,9 +1030,9 @@ impl<'a> Judge<'a> {
                 (Verdict::Warning, format!("the last backup is {} old", format_duration(age)))
             }
         };
-        let place = if backup.targets.is_empty() { " ~/raptor-backups" } else { "" };
+        let directory = if backup.targets.is_empty() { " ~/raptor-backups" } else { "" };
         self.add(result, Check::Backup, None, message).command(
-            format!("{raptor} backup{place}"),
+            format!("{raptor} backup{directory}"),
             "makes one; `backup.every_ms` makes them regularly",
         );
 

@@ -1,126 +1,167 @@
-//! Finds the part of a machine's firewall that may drop the mesh's packets. Pure.
+//! Finds the part of a machine's firewall that may drop the mesh's packets. This module performs no I/O.
 //!
-//! Rules are too rich to be judged for certain, so they are only read when packets are known to be lost.
+//! Firewall rules are too rich to be judged for certain, so they are only read when packets are known to be
+//! lost.
 
-/// The firewall's name, and the command that opens the UDP port in it. `listing` has the rules of each kind.
-pub fn suspect<'a>(listing: impl Fn(&str) -> &'a str, port: u16) -> Option<(&'static str, String)> {
-    let is_open = |rules: &str| {
-        let names_port =
-            |line: &&str| line.split_whitespace().any(|it| it == format!("{port}/udp"));
-        rules
-            .lines()
-            .find(names_port)
-            .is_some_and(|it| !it.contains("DENY") && !it.contains("REJECT"))
-    };
-    let (ufw, firewalld) = (listing("ufw"), listing("firewalld"));
-    let has_ufw = ufw.starts_with("Status: active");
-    if has_ufw {
-        let (out, into): (Vec<&str>, Vec<&str>) = ufw.lines().partition(|it| it.contains(" OUT "));
-        let limits_out = !out.is_empty() || !ufw.contains("allow (outgoing)");
-        let closed =
-            [("", !is_open(&into.join("\n"))), ("out ", limits_out && !is_open(&out.join("\n")))];
-        let rules =
-            closed.iter().filter(|it| it.1).map(|it| format!("ufw allow {}{port}/udp", it.0));
-        if let Some(command) = all_of(rules.collect()) {
-            return Some(("ufw", command));
-        }
-    }
-    if firewalld.contains("ports:") && !is_open(firewalld) {
-        let command =
-            format!("firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload");
-        return Some(("firewalld", command));
-    }
-    let in_iptables = iptables(listing("iptables"), port, has_ufw).map(|it| ("iptables", it));
-    in_iptables.or_else(|| Some(("nftables", nftables(listing("nft"), port)?)))
+/// A firewall that seems to drop packets, and how to let them through.
+pub(crate) struct FirewallFix {
+/// The name of the firewall, such as `ufw` or `nftables`.
+pub firewall: &'static str,
+/// The shell command that allows the packets.
+pub command: String,
 }
 
-/// The same for a machine whose agent has found that packets from `interface` are dropped.
+/// Finds the firewall that seems to block the UDP `port`. `listing` returns the rules that a tool, such as
+/// `ufw` or `nft`, has printed.
+pub(crate) fn suspect<'a>(listing: impl Fn(&str) -> &'a str, port: u16) -> Option<FirewallFix> {
+let ufw = listing("ufw");
+let firewalld = listing("firewalld");
+
+let has_ufw = ufw.starts_with("Status: active");
+if has_ufw && let Some(command) = ufw_command(ufw, port) {
+return Some(FirewallFix { firewall: "ufw", command });
+}
+if firewalld.contains("ports:") && !allows_port(firewalld.lines(), port) {
+let command =
+format!("firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload");
+return Some(FirewallFix { firewall: "firewalld", command });
+}
+if let Some(command) = iptables_command(listing("iptables"), port, has_ufw) {
+return Some(FirewallFix { firewall: "iptables", command });
+}
+
+let command = nftables_command(listing("nft"), port)?;
+Some(FirewallFix { firewall: "nftables", command })
+}
+
+/// Like [`suspect`], for a machine whose agent has found that packets from `interface` are dropped.
 pub(crate) fn for_interface<'a>(
-    listing: impl Fn(&str) -> &'a str,
-    interface: &str,
-) -> Option<(&'static str, String)> {
-    let (ufw, firewalld) = (listing("ufw"), listing("firewalld"));
-    if ufw.starts_with("Status: active") && !ufw.contains(&format!(" on {interface} ")) {
-        return Some(("ufw", format!("ufw allow in on {interface}")));
-    }
-    if firewalld.contains("ports:") {
-        let trust = format!("firewall-cmd --permanent --zone=trusted --add-interface={interface}");
-        return Some(("firewalld", format!("{trust} && firewall-cmd --reload")));
-    }
-    let is_blanket = |rule: &str| drops_udp(std::iter::once(rule), None, false);
-    let is_input = |line: &&str| line.starts_with("-P INPUT ") || line.starts_with("-A INPUT ");
-    let rules = listing("iptables");
-    if rules.lines().filter(is_input).any(is_blanket)
-        && !rules.contains(&format!("-i {interface} -j ACC"))
-    {
-        let rule = format!("-I INPUT -i {interface} -j ACCEPT");
-        return Some(("iptables", format!("iptables {rule} && ip6tables {rule}")));
-    }
-    let closed = chains(listing("nft")).into_iter().filter(|chain| {
-        chain.hook == "input" && drops_udp(chain.rules.iter().copied(), None, chain.drops_rest)
-    });
-    let opening =
-        closed.map(|it| format!("nft insert rule {} iifname {interface} accept", it.name));
-    Some(("nftables", all_of(opening.collect())?))
+listing: impl Fn(&str) -> &'a str,
+interface: &str,
+) -> Option<FirewallFix> {
+let ufw = listing("ufw");
+let firewalld = listing("firewalld");
+if ufw.starts_with("Status: active") && !ufw.contains(&format!(" on {interface} ")) {
+let command = format!("ufw allow in on {interface}");
+return Some(FirewallFix { firewall: "ufw", command });
+}
+if firewalld.contains("ports:") {
+let trust = format!("firewall-cmd --permanent --zone=trusted --add-interface={interface}");
+let command = format!("{trust} && firewall-cmd --reload");
+return Some(FirewallFix { firewall: "firewalld", command });
 }
 
-/// Whether a rule may drop the packets before one accepts them. Without `port`: those to any port.
+let drops_all_udp = |rule: &str| drops_udp(std::iter::once(rule), None, false);
+let is_input = |line: &&str| line.starts_with("-P INPUT ") || line.starts_with("-A INPUT ");
+let rules = listing("iptables");
+if rules.lines().filter(is_input).any(drops_all_udp)
+&& !rules.contains(&format!("-i {interface} -j ACC"))
+{
+let rule = format!("-I INPUT -i {interface} -j ACCEPT");
+let command = format!("iptables {rule} && ip6tables {rule}");
+return Some(FirewallFix { firewall: "iptables", command });
+}
+
+let mut commands = Vec::new();
+for chain in parse_chains(listing("nft")) {
+if chain.hook == "input" && drops_udp(chain.rules.into_iter(), None, chain.drops_by_default) {
+commands.push(format!("nft insert rule {} iifname {interface} accept", chain.name));
+}
+}
+Some(FirewallFix { firewall: "nftables", command: join_commands(commands)? })
+}
+
+/// Returns whether some line of ufw or firewalld names the UDP `port`, and the first such line allows it.
+fn allows_port<'a>(lines: impl IntoIterator<Item = &'a str>, port: u16) -> bool {
+let entry = format!("{port}/udp");
+let rule = lines.into_iter().find(|line| line.split_whitespace().any(|word| word == entry));
+rule.is_some_and(|rule| !rule.contains("DENY") && !rule.contains("REJECT"))
+}
+
+/// Returns whether UDP packets to `port` may be dropped before one of the `rules` accepts them. Without a
+/// `port`, only rules for all ports count. `drops_rest` is the result if no rule matches.
 fn drops_udp<'a>(
-    rules: impl Iterator<Item = &'a str>,
-    port: Option<u16>,
-    drops_rest: bool,
+rules: impl Iterator<Item = &'a str>,
+port: Option<u16>,
+drops_by_default: bool,
 ) -> bool {
-    for rule in rules.map(str::to_ascii_lowercase) {
-        let words: Vec<&str> = rule.split([' ', '\t', ',']).collect();
-        let has = |word: &str| words.contains(&word);
-        let has_port = has("udp") && port.is_some_and(|port| has(&port.to_string()));
-        if has_port && has("accept") {
-            return false;
-        }
-        let is_for_others = ["tcp", "icmp", "icmpv6", "invalid"].into_iter().any(has)
-            || (rule.contains("port ") && !has_port);
-        if (has("drop") || has("reject")) && !is_for_others {
-            return true;
-        }
-    }
-    drops_rest
+for rule in rules.map(str::to_ascii_lowercase) {
+let words: Vec<&str> = rule.split([' ', '\t', ',']).collect();
+let has = |word: &str| words.contains(&word);
+let has_port = has("udp") && port.is_some_and(|port| has(&port.to_string()));
+if has_port && has("accept") {
+return false;
 }
 
-/// The policies of ufw say nothing, because its own chains accept before them.
-fn iptables(listing: &str, port: u16, has_ufw: bool) -> Option<String> {
-    let opening = |(chain, end): (&str, &str)| {
-        let start = format!("-A {chain} ");
-        let rules = listing.lines().filter(|line| line.starts_with(&start));
-        drops_udp(rules, Some(port), !has_ufw && listing.contains(&format!("-P {chain} DROP")))
-            .then(|| format!("iptables -I {chain} -p udp --{end} {port} -j ACCEPT"))
-    };
-    all_of([("INPUT", "dport"), ("OUTPUT", "sport")].into_iter().filter_map(opening).collect())
+let is_for_others = ["tcp", "icmp", "icmpv6", "invalid"].into_iter().any(has)
+|| (rule.contains("port ") && !has_port);
+if (has("drop") || has("reject")) && !is_for_others {
+return true;
+}
+}
+drops_by_default
 }
 
-fn nftables(listing: &str, port: u16) -> Option<String> {
-    let opening = |chain: Chain<'_>| {
-        let end = match chain.hook {
-            "input" => "dport",
-            "output" => "sport",
-            _ => return None,
-        };
-        drops_udp(chain.rules.into_iter(), Some(port), chain.drops_rest)
-            .then(|| format!("nft insert rule {} udp {end} {port} accept", chain.name))
-    };
-    all_of(chains(listing).into_iter().filter_map(opening).collect())
+/// Returns the command that opens the UDP `port` in ufw, or `None` if it is open in both directions.
+fn ufw_command(listing: &str, port: u16) -> Option<String> {
+let (outgoing, incoming): (Vec<&str>, Vec<&str>) = listing.lines().partition(|line| line.contains(" OUT "));
+let limits_outgoing = !outgoing.is_empty() || !listing.contains("allow (outgoing)");
+
+let mut commands = Vec::new();
+if !allows_port(incoming, port) {
+commands.push(format!("ufw allow {port}/udp"));
+}
+if limits_outgoing && !allows_port(outgoing, port) {
+commands.push(format!("ufw allow out {port}/udp"));
+}
+join_commands(commands)
+}
+
+/// Returns the command that opens the UDP `port` in iptables, or `None` if no rule seems to block it.
+fn iptables_command(listing: &str, port: u16, has_ufw: bool) -> Option<String> {
+let mut commands = Vec::new();
+for (chain, option) in [("INPUT", "dport"), ("OUTPUT", "sport")] {
+let prefix = format!("-A {chain} ");
+let rules = listing.lines().filter(|line| line.starts_with(&prefix));
+// The policies that ufw sets prove nothing, because its own chains accept packets first.
+let drops_by_default = !has_ufw && listing.contains(&format!("-P {chain} DROP"));
+if drops_udp(rules, Some(port), drops_by_default) {
+commands.push(format!("iptables -I {chain} -p udp --{option} {port} -j ACCEPT"));
+}
+}
+join_commands(commands)
+}
+
+/// Returns the command that opens the UDP `port` in nftables, or `None` if no chain seems to block it.
+fn nftables_command(listing: &str, port: u16) -> Option<String> {
+let mut commands = Vec::new();
+for chain in parse_chains(listing) {
+let field = match chain.hook {
+"input" => "dport",
+"output" => "sport",
+_ => continue,
+};
+if drops_udp(chain.rules.into_iter(), Some(port), chain.drops_by_default) {
+commands.push(format!("nft insert rule {} udp {field} {port} accept", chain.name));
+}
+}
+join_commands(commands)
 }
 
 /// A base chain of nftables.
 struct Chain<'a> {
-    /// `FAMILY TABLE CHAIN`.
+/// The chain's full name, as `FAMILY TABLE CHAIN`.
     name: String,
+/// The netfilter hook that the chain is attached to, such as `input`.
     hook: &'a str,
-    drops_rest: bool,
+/// Whether the chain's policy drops the packets that no rule matches.
+    drops_by_default: bool,
     rules: Vec<&'a str>,
 }
 
-/// Without the agent's own chains, and those of firewalld and iptables, which have their own listings.
-fn chains(listing: &str) -> Vec<Chain<'_>> {
+/// Parses the base chains in an nftables ruleset. Skips the agent's own chains, and those of firewalld and
+/// iptables, which have their own listings.
+fn parse_chains(listing: &str) -> Vec<Chain<'_>> {
     let mut chains = Vec::new();
     for table in listing.split("\ntable ") {
         let table = table.strip_prefix("table ").unwrap_or(table);
@@ -135,15 +176,17 @@ fn chains(listing: &str) -> Vec<Chain<'_>> {
             if let Some(hook) = head.split_whitespace().nth(3)
                 && !["INPUT", "OUTPUT"].contains(&title)
             {
-                let (name, drops_rest) = (format!("{name} {title}"), head.contains("policy drop"));
-                chains.push(Chain { name, hook, drops_rest, rules: lines.collect() });
+let name = format!("{name} {title}");
+let drops_by_default = head.contains("policy drop");
+                chains.push(Chain { name, hook, drops_by_default, rules: lines.collect() });
             }
         }
     }
     chains
 }
 
-fn all_of(commands: Vec<String>) -> Option<String> {
+/// Joins shell commands with `&&`. Returns `None` if there are none.
+fn join_commands(commands: Vec<String>) -> Option<String> {
     commands.into_iter().reduce(|all, next| format!("{all} && {next}"))
 }
 
@@ -152,7 +195,7 @@ mod tests {
     use super::*;
 
     fn opening(kind: &str, rules: &str) -> Option<String> {
-        suspect(|asked| if asked == kind { rules } else { "" }, 4863).map(|(_, command)| command)
+suspect(|asked| if asked == kind { rules } else { "" }, 4863).map(|fix| fix.command)
     }
 
     #[test]
@@ -176,7 +219,7 @@ mod tests {
     #[test]
     fn blocked_interface_is_opened_in_the_firewall_that_drops_everything() {
         let opening = |kind: &str, rules: &str| {
-            for_interface(|asked| if asked == kind { rules } else { "" }, "mesh").map(|it| it.1)
+for_interface(|asked| if asked == kind { rules } else { "" }, "mesh").map(|fix| fix.command)
         };
         assert_eq!(opening("ufw", "Status: active\n").unwrap(), "ufw allow in on mesh");
         assert_eq!(opening("ufw", "Status: active\nAnywhere on mesh  ALLOW IN"), None);

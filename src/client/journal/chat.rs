@@ -14,11 +14,11 @@ use crate::error::CommandError;
 use crate::journal::{feed, operator};
 use crate::session::Session;
 
-/// Number of notes that are shown at the start.
-const HISTORY: usize = 100;
+/// The number of past notes that are shown when the chat opens.
+const HISTORY_LENGTH: usize = 100;
 
-/// How long a note waits for a member that answers.
-const OUTAGE_MAX: Duration = Duration::from_secs(60);
+/// How long sending a note is retried while no member is reachable.
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A chat that the user has just joined.
@@ -27,6 +27,7 @@ pub struct JoinedChat {
     pub history: Vec<Event>,
     /// Delivers new notes and the users who are present. It may repeat notes of `history`.
     pub watch: ClusterWatch,
+/// Sends the user's own notes.
     pub sender: NoteSender,
 }
 
@@ -36,12 +37,12 @@ pub struct JoinedChat {
 ///
 /// Fails if the member does not respond.
 pub async fn join(session: &Session, connection: Connection) -> Result<JoinedChat, CommandError> {
-    let filter = ListEvents { kind: Some(EventKind::Note), since: None, limit: Some(HISTORY) };
+    let filter = ListEvents { kind: Some(EventKind::Note), since: None, limit: Some(HISTORY_LENGTH) };
     let history = feed::list(session, &connection, &filter).await?;
     let sender = NoteSender { client: watch::Sender::new(connection.client.clone()) };
 
     let request = WatchRequest {
-        events: Some(HISTORY),
+        events: Some(HISTORY_LENGTH),
         presence: true,
         operator: Some(operator()),
         activity: Some("chat".to_owned()),
@@ -68,13 +69,13 @@ impl NoteSender {
     /// Fails if the member rejects the note, or if no member responds for a minute.
     pub async fn send(&self, note: &NewEvent) -> Result<Event, ClientError> {
         let mut clients = self.client.subscribe();
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let client = clients.borrow_and_update().clone();
             let attempt = async {
                 let written = client.call(note).await;
                 if written.as_ref().is_err_and(ClientError::is_agent_gone)
-                    && began.elapsed() < OUTAGE_MAX
+                    && started.elapsed() < SEND_TIMEOUT
                 {
                     sleep(RETRY_INTERVAL).await;
                     return None;

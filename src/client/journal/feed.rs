@@ -39,15 +39,18 @@ fn warn_if_incomplete(session: &Session, status: &AgentStatus) {
 }
 
 fn incomplete_warning(status: &AgentStatus) -> Option<String> {
-    status.is_journal_incomplete.then(|| {
-        format!("warning: the journal of {} may lack events; see `raptor status`", status.name)
-    })
+if !status.is_journal_incomplete {
+return None;
+}
+Some(format!("warning: the journal of {} may lack events; see `raptor status`", status.name))
 }
 
 /// What has happened since the last call of [`EventFeed::next`].
 #[derive(Debug)]
 pub enum FeedUpdate {
+/// New events in the journal that match the feed's filter.
     Events(Vec<Event>),
+/// Members or services whose state has changed.
     Changes(Vec<StateChange>),
 }
 
@@ -58,7 +61,9 @@ pub struct EventFeed<'a> {
     filter: ListEvents,
     /// The ids of the events that the caller already has.
     listed: BTreeSet<String>,
+/// The last known states of the members, or `None` before the first update.
     members: Option<States>,
+/// The last known states of the services, or `None` before the first update.
     services: Option<States>,
     has_lost_member: bool,
 }
@@ -128,18 +133,21 @@ impl<'a> EventFeed<'a> {
     }
 }
 
-/// A change of a member or a service that the feed has observed. It is not in the journal. Programs rely on the keys.
+/// A change in the state of a member or service that the feed has observed. It is not stored in the journal.
+/// Scripts rely on the field names.
 #[derive(Debug, Serialize)]
 pub struct StateChange {
     time: Timestamp,
-    /// `member` or `service`; no event has these kinds.
+/// Either `member` or `service`. No journal event has these kinds.
     kind: &'static str,
     subject: String,
-    /// Null while the subject does not exist.
+/// The previous state, or `None` if the subject did not exist.
     before: Option<Value>,
+/// The new state, or `None` if the subject no longer exists.
     after: Option<Value>,
 }
 
+/// The states of members or services as JSON, by their names.
 type States = BTreeMap<String, Value>;
 
 fn member_states(members: &[Member]) -> States {
@@ -166,7 +174,7 @@ fn service_states(apps: &[AppStatus]) -> States {
     states
 }
 
-/// Stores `now` in `last`, and returns the differences. The first states are no change.
+/// Stores `now` in `last`, and returns the differences between them. Returns no changes if `last` is `None`.
 fn compare(
     kind: &'static str,
     last: &mut Option<States>,

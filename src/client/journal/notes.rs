@@ -1,5 +1,7 @@
-//! Shows each note once to each person. The home remembers the ids of the notes that were shown, not a time:
-//! a note may arrive late, or come from a member whose clock is wrong.
+//! Shows each note once to each user.
+//!
+//! The home directory stores the ids of the notes that were shown. A timestamp would not do, because a note
+//! may arrive late, or come from a member whose clock is wrong.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
@@ -21,25 +23,28 @@ use crate::session::Session;
 use crate::ui::MessageKind;
 
 /// How many of the latest notes are searched for new ones.
-const SEARCHED: usize = 200;
+const SEARCHED_NOTES: usize = 200;
 
-const SHOWN_MAX: usize = 3;
+/// The maximum number of new notes that one command prints.
+const MAX_SHOWN_NOTES: usize = 3;
 
-/// Number of ids that are kept. The file may grow to twice as many.
-const REMEMBERED: usize = 5 * SEARCHED;
+/// The number of ids that are kept when the file is trimmed. The file may grow to twice as many.
+const REMEMBERED_IDS: usize = 5 * SEARCHED_NOTES;
 
-/// After this time the notes are left for the next command.
+/// The timeout for listing notes, after which they are left for the next command.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Prints the notes that this person has not seen. Commands for scripts leave them for the next one.
+/// Prints the notes that this user has not seen yet. A dry run, or a command whose output is for scripts,
+/// leaves them for the next command.
 pub async fn show_new(session: &Session, connection: &Connection) {
     if session.dry_run || !session.ui.shows(MessageKind::Remark) {
         return;
     }
-    let request = ListEvents { kind: Some(EventKind::Note), since: None, limit: Some(SEARCHED) };
+    let request = ListEvents { kind: Some(EventKind::Note), since: None, limit: Some(SEARCHED_NOTES) };
     let Ok(Ok(notes)) = timeout(LIST_TIMEOUT, connection.client.call(&request)).await else {
         return;
     };
+
     let shown = ShownNotes::of(session, connection);
     let new = shown.unseen(notes, &operator());
     for line in summary(&new) {
@@ -48,8 +53,9 @@ pub async fn show_new(session: &Session, connection: &Connection) {
     shown.add(&new);
 }
 
+/// Formats the latest of the `new` notes, followed by a line that counts the rest.
 fn summary(new: &[Event]) -> Vec<String> {
-    let (earlier, latest) = new.split_at(new.len().saturating_sub(SHOWN_MAX));
+    let (earlier, latest) = new.split_at(new.len().saturating_sub(MAX_SHOWN_NOTES));
     let mut lines: Vec<_> =
         latest.iter().map(|note| format!("note: {}", note_line(note))).collect();
     if !earlier.is_empty() {
@@ -58,15 +64,18 @@ fn summary(new: &[Event]) -> Vec<String> {
     lines
 }
 
-/// A file with one id in a line. It is appended to, so that commands that run at once lose nothing.
+/// The file that lists the ids of the notes that a user has seen, one per line. Ids are appended, so that
+/// concurrent commands lose nothing.
 pub struct ShownNotes(PathBuf);
 
 impl ShownNotes {
+/// Returns the file for the current user and the cluster of `connection`.
     pub fn of(session: &Session, connection: &Connection) -> Self {
         let name = format!("{}-{}", connection.status.cluster_id, escape(&operator()));
         Self(session.home.join("shown-notes").join(name))
     }
 
+/// Removes the notes that were already shown, and those that `operator` wrote, from `notes`.
     fn unseen(&self, mut notes: Vec<Event>, operator: &str) -> Vec<Event> {
         let text = fs::read_to_string(&self.0).unwrap_or_default();
         let ids: BTreeSet<&str> = text.lines().collect();
@@ -76,7 +85,7 @@ impl ShownNotes {
         notes
     }
 
-    /// If the file cannot be written, the notes are shown again.
+/// Marks `notes` as shown. If the file cannot be written, they will be shown again.
     pub fn add(&self, notes: &[Event]) {
         let _ = self.try_add(notes);
     }
@@ -87,28 +96,34 @@ impl ShownNotes {
         let ids = notes.iter().map(|note| escape(&note.content.id));
         let new: String =
             ids.filter(|id| !known.contains(id.as_str())).map(|id| id + "\n").collect();
-        let Some(folder) = self.0.parent().filter(|_| !new.is_empty()) else { return Ok(()) };
-        create_folder(folder)?;
+if new.is_empty() {
+return Ok(());
+}
+
+let Some(directory) = self.0.parent() else { return Ok(()) };
+create_folder(directory)?;
         text.push_str(&new);
         let lines: Vec<&str> = text.split_inclusive('\n').collect();
-        if lines.len() > 2 * REMEMBERED {
+        if lines.len() > 2 * REMEMBERED_IDS {
             return Ok(write_atomic(
                 &self.0,
-                lines[lines.len() - REMEMBERED..].concat().as_bytes(),
+                lines[lines.len() - REMEMBERED_IDS..].concat().as_bytes(),
             )?);
         }
+
         let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(&self.0)?;
         give_to_owner(&self.0);
         Ok(file.write_all(new.as_bytes())?)
     }
 }
 
-/// RFC 3339 without fractions of a second.
+/// Formats `time` as RFC 3339, without fractions of a second.
 pub fn seconds(time: Timestamp) -> String {
     let text = time.to_string();
     format!("{}Z", text.split('.').next().unwrap_or_default())
 }
 
+/// Formats a note as `TIME AUTHOR: TEXT`, on one line that is safe to print.
 pub fn note_line(note: &Event) -> String {
     let writer = note.content.operator.as_deref().unwrap_or(note.member.as_str());
     printable(&format!("{} {writer}: {}", seconds(note.time), note.content.text))
@@ -123,7 +138,9 @@ mod tests {
     fn a_note_is_new_once_also_if_it_arrives_late_and_never_to_its_writer() {
         let home = tempfile::tempdir().unwrap();
         let shown = ShownNotes(home.path().join("a/b"));
-        let (late, first, own) = (note("a\nb", 1, "bob"), note("c", 5, "bob"), note("d", 6, "ann"));
+let late = note("a\nb", 1, "bob");
+let first = note("c", 5, "bob");
+let own = note("d", 6, "ann");
         let new = shown.unseen(vec![first.clone(), own.clone()], "ann");
         assert_eq!(new, std::slice::from_ref(&first));
         shown.add(&new);
@@ -140,9 +157,9 @@ mod tests {
         let shown = ShownNotes(home.path().join("a"));
         let notes: Vec<Event> =
             (0..2_500).map(|time| note(&time.to_string(), time, "bob")).collect();
-        notes.chunks(SEARCHED).for_each(|notes| shown.add(notes));
-        assert!(fs::read_to_string(&shown.0).unwrap().lines().count() <= 2 * REMEMBERED);
-        assert_eq!(shown.unseen(notes[2_500 - REMEMBERED..].to_vec(), "ann"), []);
+        notes.chunks(SEARCHED_NOTES).for_each(|notes| shown.add(notes));
+        assert!(fs::read_to_string(&shown.0).unwrap().lines().count() <= 2 * REMEMBERED_IDS);
+        assert_eq!(shown.unseen(notes[2_500 - REMEMBERED_IDS..].to_vec(), "ann"), []);
         let lines = summary(&notes);
         assert!(lines[2].ends_with("bob: 2499"), "{lines:?}");
         assert_eq!(lines[3..], ["note: 2497 more: `raptor chat`"]);

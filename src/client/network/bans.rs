@@ -13,13 +13,17 @@ use crate::error::CommandError;
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 
-/// A ban that the user or a program asks for.
+/// A request to ban addresses, from the user or from a tool such as fail2ban.
 #[derive(Debug, Clone)]
 pub struct NewBans {
+/// The addresses to ban.
     pub addresses: Vec<IpAddr>,
+/// How long the bans last.
     pub ttl: Duration,
+/// The reason for the bans, for other operators. It may be empty.
     pub reason: String,
-    /// The program that bans, such as fail2ban. Its bans get no event.
+/// The tool that requests the bans, such as fail2ban, or `None` for the user. A tool's bans are not recorded
+/// in the journal.
     pub source: Option<String>,
 }
 
@@ -45,8 +49,8 @@ pub async fn add(
         ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
         reason,
         operator: journal::operator(),
-        // A program has this variable from whoever started it, perhaps long ago.
-        login: logins::ssh_client().filter(|_| source.is_none()),
+// A tool inherits `SSH_CONNECTION` from whoever started it, perhaps long ago.
+login: if source.is_none() { logins::ssh_client() } else { None },
         source,
         dry_run: session.dry_run,
     };
@@ -79,24 +83,20 @@ pub async fn remove(
     Ok(change)
 }
 
-/// Writes one event, however many addresses there are.
+/// Records a change of bans in the journal as one event, however many addresses there are.
 async fn record(
     session: &Session,
     client: &ApiClient,
     addresses: &[IpAddr],
     verb: &str,
-    rest: &str,
+    details: &str,
 ) {
-    const NAMED_MAX: usize = 10;
+    const MAX_LISTED_ADDRESSES: usize = 10;
     let Some(first) = addresses.first() else { return };
-    let named: Vec<String> = addresses.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+    let named: Vec<String> = addresses.iter().take(MAX_LISTED_ADDRESSES).map(ToString::to_string).collect();
     let others = addresses.len() - named.len();
     let more = if others == 0 { String::new() } else { format!(" and {others} more") };
-    let text = format!("{verb} {}{more}{rest}", named.join(", "));
-    journal::record(
-        session,
-        client,
-        vec![AuditEvent::new(EventKind::Ban, &first.to_string(), &text)],
-    )
-    .await;
+    let text = format!("{verb} {}{more}{details}", named.join(", "));
+let event = AuditEvent::new(EventKind::Ban, &first.to_string(), &text);
+journal::record(session, client, vec![event]).await;
 }

@@ -1,4 +1,4 @@
-//! Connects to a member's published TCP ports from this computer, to find those that a firewall blocks.
+//! Connects to a member's published TCP ports from this host, to find those that a firewall blocks.
 //!
 //! Only the host that SSH connects to is tried. An address that a member reports may be anybody's, and so
 //! may the host name of a route.
@@ -16,27 +16,32 @@ use tokio::time::timeout;
 
 use crate::connect::endpoint::Endpoint;
 
-/// Leaves time to repeat one lost packet.
+/// The timeout for a DNS lookup or a connection. It leaves time to retransmit one lost packet.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A file may publish a range of thousands of ports. Only the lowest are tried.
-const PORTS_MAX: usize = 64;
+/// The maximum number of ports that are tried, starting with the lowest. A Compose file may publish
+/// thousands.
+const MAX_PORTS: usize = 64;
 
+/// The advice that accompanies a warning about unreachable ports.
 pub(crate) const REMEDY: &str = "unless that is intended, change the firewall of the host or its provider; \
                           unlike Docker, raptor does not bypass ufw, firewalld or INPUT";
 
-/// The text that follows "open to all". raptor knows whom its gateway accepts, but not what reaches it.
+/// Returns the caveat to print after "open to all", or an empty string if `ports` are not public. raptor
+/// knows whom its gateway accepts, but not what a firewall lets through.
 pub fn firewall_caveat(ports: &OpenPorts) -> &'static str {
     if ports.scope == Scope::Public { ", unless a firewall blocks it" } else { "" }
 }
 
+/// The result of connecting to a member's published ports from this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum PortCheck {
-    /// No port that should accept this computer has failed.
+/// Every port that should accept connections from this host did so.
     #[default]
     Passed,
-    /// There are ports, but this computer is the member itself or has no direct route to it.
+/// The member publishes ports, but this host is the member itself or has no direct route to it.
     NotTried,
+/// Connecting to these addresses failed or timed out.
     Unreachable(Vec<SocketAddr>),
 }
 
@@ -60,7 +65,7 @@ impl PortCheck {
 
     async fn connect(address: IpAddr, open: &[OpenPorts]) -> Self {
         let mut attempts = Vec::new();
-        for port in ports_at(address, open).into_iter().take(PORTS_MAX) {
+        for port in ports_at(address, open).into_iter().take(MAX_PORTS) {
             attempts.push(if_unreachable(SocketAddr::new(address, port)));
         }
 
@@ -79,6 +84,7 @@ impl PortCheck {
     }
 }
 
+/// Returns the ports that ready services publish on `member` to clients outside the mesh.
 fn external_ports(member: &str, services: &[ServiceReport]) -> Vec<OpenPorts> {
     services
         .iter()
@@ -89,6 +95,7 @@ fn external_ports(member: &str, services: &[ServiceReport]) -> Vec<OpenPorts> {
         .collect()
 }
 
+/// Resolves the host of an SSH endpoint. Returns `None` if this host has no direct route to it.
 async fn direct_address(endpoint: Option<&Endpoint>) -> Option<IpAddr> {
     let endpoint = endpoint?;
     if matches!(endpoint, Endpoint::Ssh(ssh) if ssh.via.is_some()) {
@@ -103,7 +110,7 @@ async fn direct_address(endpoint: Option<&Endpoint>) -> Option<IpAddr> {
     if address.is_loopback() { None } else { Some(address) }
 }
 
-/// The TCP ports that should accept a connection to `address`.
+/// Returns the TCP ports that should accept a connection to `address`.
 fn ports_at(address: IpAddr, open: &[OpenPorts]) -> BTreeSet<u16> {
     let mut ports = BTreeSet::new();
     for group in open {
@@ -117,7 +124,7 @@ fn ports_at(address: IpAddr, open: &[OpenPorts]) -> BTreeSet<u16> {
     ports
 }
 
-/// The number in an entry of [`OpenPorts::ports`], such as `5432/tcp` or `https://example.org/api`.
+/// Parses the TCP port in an entry of [`OpenPorts::ports`], such as `5432/tcp` or `https://example.org/api`.
 fn tcp_port(entry: &str) -> Option<u16> {
     let Some((scheme, rest)) = entry.split_once("://") else {
         return entry.strip_suffix("/tcp")?.parse().ok();
@@ -129,6 +136,7 @@ fn tcp_port(entry: &str) -> Option<u16> {
     }
 }
 
+/// Connects to `address`, and returns it if the connection fails.
 async fn if_unreachable(address: SocketAddr) -> Option<SocketAddr> {
     match timeout(TIMEOUT, TcpStream::connect(address)).await {
         Ok(Ok(_)) => None,

@@ -11,18 +11,20 @@ use serde::Serialize;
 use crate::display::printable;
 use crate::error::CommandError;
 
-/// Time limit for a hop to answer, in milliseconds.
-const ANSWER_TIMEOUT_MS: u64 = 1_000;
+/// How long to wait for a hop to respond, in milliseconds.
+const PROBE_TIMEOUT_MS: u64 = 1_000;
 
-/// Silent hops in a row that end the trace.
-const SILENT_MAX: usize = 3;
+/// The number of consecutive hops without a response after which a trace stops.
+const MAX_UNRESPONSIVE_HOPS: usize = 3;
 
+/// The result of one ping to a member.
 #[derive(Debug, Serialize)]
 pub struct PingAnswer<'a> {
     address: Ipv6Addr,
     error: Option<String>,
     hops: Option<u8>,
     node: &'a Name,
+/// The round-trip time in milliseconds, or `None` if no response arrived.
     pub rtt_ms: Option<f64>,
     sequence: u64,
 }
@@ -39,6 +41,11 @@ impl fmt::Display for PingAnswer<'_> {
     }
 }
 
+/// Makes the connected agent ping `member` once over the mesh. `sequence` numbers the ping in the output.
+///
+/// # Errors
+///
+/// Fails if the request to the agent fails. A lost ping is not an error.
 pub async fn ping<'a>(
     client: &ApiClient,
     member: &'a Member,
@@ -52,9 +59,10 @@ pub async fn ping<'a>(
     Ok(PingAnswer { address: member.address, error, hops, node: &member.name, rtt_ms, sequence })
 }
 
+/// The packet loss and round-trip times of a series of pings to one member.
 #[derive(Debug, Serialize)]
 pub struct PingSummary {
-    /// From 0 to 1.
+/// The fraction of the pings that were lost, from 0 to 1.
     loss: f64,
     node: Name,
     received: u64,
@@ -65,6 +73,7 @@ pub struct PingSummary {
 }
 
 impl PingSummary {
+/// Summarises `sent` pings, given the round-trip times of those that got a response.
     #[allow(clippy::cast_precision_loss)] // Counts of pings are far below 2^53.
     pub fn new(node: Name, sent: u64, rtts_ms: &[f64]) -> Self {
         let received = rtts_ms.len() as u64;
@@ -74,7 +83,7 @@ impl PingSummary {
             node,
             received,
             rtt_max_ms: rtts_ms().reduce(f64::max),
-            rtt_mean_ms: (received > 0).then(|| rtts_ms().sum::<f64>() / received as f64),
+rtt_mean_ms: if received == 0 { None } else { Some(rtts_ms().sum::<f64>() / received as f64) },
             rtt_min_ms: rtts_ms().reduce(f64::min),
             sent,
         }
@@ -95,45 +104,51 @@ impl fmt::Display for PingSummary {
     }
 }
 
-/// One member at one distance. The field names are part of the JSON output.
+/// One hop on the route to a member. The field names are part of the JSON output.
 #[derive(Debug, PartialEq, Serialize)]
 pub struct TraceHop {
-    /// Number of links from here.
+/// The number of links between the connected member and this hop.
     #[serde(rename = "hop")]
     pub distance: u8,
-    /// Name of the member that answered; null if none did.
+/// The name of the member that responded, or `None` if no member did.
     pub node: Option<String>,
-    /// Its mesh address.
+/// The mesh address of the member that responded.
     pub address: Option<Ipv6Addr>,
-    /// Round-trip time of each probe in milliseconds; null if no answer came.
+/// The round-trip time of each probe in milliseconds, with `None` for a lost probe.
     pub rtts_ms: Vec<Option<f64>>,
-    /// True for the member that is the target of the trace.
+/// Whether this hop is the target of the trace.
     pub is_end: bool,
+/// The reason why the probe could not be sent, if it could not.
     pub error: Option<String>,
 }
 
-/// Probes hop by hop, each `count` times.
+/// Traces the mesh route to `member`, by sending `count` probes for each distance up to `max_hops`.
+///
+/// # Errors
+///
+/// Fails if a request to the agent fails. Lost probes are not errors.
 pub async fn trace(
     client: &ApiClient,
     member: &Member,
-    hops_max: u8,
+    max_hops: u8,
     count: u8,
 ) -> Result<Vec<TraceHop>, CommandError> {
     let mut hops = Vec::new();
-    let mut silent = 0;
-    for distance in 1..=hops_max {
+    let mut unresponsive = 0;
+    for distance in 1..=max_hops {
         let found = probe(client, member, distance, count).await?;
-        let is_over = found.iter().any(|hop| hop.is_end || hop.error.is_some());
-        silent = if found.iter().all(|hop| hop.node.is_none()) { silent + 1 } else { 0 };
+        let is_finished = found.iter().any(|hop| hop.is_end || hop.error.is_some());
+        unresponsive = if found.iter().all(|hop| hop.node.is_none()) { unresponsive + 1 } else { 0 };
         hops.extend(found);
-        if is_over || silent == SILENT_MAX {
+        if is_finished || unresponsive == MAX_UNRESPONSIVE_HOPS {
             break;
         }
     }
     Ok(hops)
 }
 
-/// All members that answer at one distance; one row without a name if none does.
+/// Sends `count` probes that travel at most `distance` links, and returns a hop for each member that
+/// responds. Returns one hop without a name if no member does.
 async fn probe(
     client: &ApiClient,
     member: &Member,
@@ -143,7 +158,7 @@ async fn probe(
     let request = EchoRequest {
         node: member.id.to_string(),
         ttl: Some(distance),
-        timeout_ms: ANSWER_TIMEOUT_MS,
+        timeout_ms: PROBE_TIMEOUT_MS,
     };
     let mut hops: Vec<TraceHop> = Vec::new();
     let mut lost = 0;
@@ -157,7 +172,7 @@ async fn probe(
             continue;
         };
         let name = answer.node.map_or_else(|| answer.address.to_string(), |name| name.to_string());
-        // The route may change meanwhile, so another member may answer.
+// The route may change between probes, so another member may respond.
         let known = hops.iter_mut().find(|hop| hop.address == Some(answer.address));
         match known {
             Some(hop) => hop.rtts_ms.push(Some(answer.rtt_ms)),
@@ -171,6 +186,7 @@ async fn probe(
             }),
         }
     }
+
     if hops.is_empty() {
         hops.push(silent_hop(distance));
     }
@@ -180,6 +196,7 @@ async fn probe(
     Ok(hops)
 }
 
+/// Returns a hop at `distance` from which no response arrived.
 pub fn silent_hop(distance: u8) -> TraceHop {
     TraceHop {
         distance,
@@ -190,6 +207,3 @@ pub fn silent_hop(distance: u8) -> TraceHop {
         error: None,
     }
 }
-
-#[cfg(test)]
-mod tests {}

@@ -12,12 +12,12 @@ use crate::connect::endpoint::{Endpoint, SshEndpoint};
 use crate::error::CommandError;
 use crate::session::Session;
 
-/// Pause before the first new attempt; it doubles up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The delay before the first attempt to reconnect. The delay doubles up to [`MAX_RETRY_DELAY`].
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// After a link has lasted this long, the pause starts at the minimum again.
+/// How long a link must last for the retry delay to return to its minimum.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 /// Links the member at `ssh` to another member, and connects again whenever the connection breaks.
@@ -26,7 +26,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 ///
 /// Fails only if the first attempt fails.
 pub async fn keep_linked(session: &Session, ssh: SshEndpoint) -> Result<Infallible, CommandError> {
-    let mut pause = PAUSE_MIN;
+    let mut delay = MIN_RETRY_DELAY;
     let mut was_linked = false;
     loop {
         let started = Instant::now();
@@ -36,32 +36,39 @@ pub async fn keep_linked(session: &Session, ssh: SshEndpoint) -> Result<Infallib
             session
                 .note(&format!("{near} and {far} are linked through SSH until you press Ctrl-C"));
         });
-        let why = match outcome.await {
+        let reason = match outcome.await {
             Ok(()) => "the connection ended".to_owned(),
             Err(error) if !was_linked && !is_linked => return Err(error),
             Err(error) => error.render(false).trim_end().to_owned(),
         };
+
         was_linked |= is_linked;
         if started.elapsed() >= STABLE_AFTER {
-            pause = PAUSE_MIN;
+            delay = MIN_RETRY_DELAY;
         }
-        let seconds = pause.as_secs();
-        session.note(&format!("{}: {why}; trying again in {seconds} s", ssh.destination));
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        let seconds = delay.as_secs();
+        session.note(&format!("{}: {reason}; trying again in {seconds} s", ssh.destination));
+        tokio::time::sleep(delay).await;
+        delay = (delay * 2).min(MAX_RETRY_DELAY);
     }
 }
 
+/// Relays packets between the member at `ssh` and another member until the connection closes. Calls
+/// `on_linked` with the names of both members once the relay is open.
 async fn link(
     session: &Session,
     ssh: &SshEndpoint,
-    linked: impl FnOnce(&Name, &Name),
+    on_linked: impl FnOnce(&Name, &Name),
 ) -> Result<(), CommandError> {
     let endpoint = Endpoint::Ssh(ssh.clone());
-    let far = agent::reach(session, &endpoint, None).await.map_err(|unreached| {
-        let error = CommandError::remote(format!("{endpoint}: {unreached}"));
-        unreached.hint.into_iter().fold(error, CommandError::with_hint)
-    })?;
+let far = agent::reach(session, &endpoint, None).await.map_err(|cause| {
+let error = CommandError::remote(format!("{endpoint}: {cause}"));
+match cause.hint {
+Some(hint) => error.with_hint(hint),
+None => error,
+}
+})?;
+
     let far_status = &far.status;
     let itself = BTreeSet::from([far_status.node]);
     let near = agent::open_excluding(session, &far_status.cluster, &itself).await;
@@ -70,11 +77,12 @@ async fn link(
         let error = format!("no other member of the cluster {} answers", far_status.cluster);
         CommandError::user(error).with_hint("`raptor join` adds this machine to a cluster")
     })?;
-    let (mut one, mut other) = tokio::try_join!(
+
+    let (mut near_stream, mut far_stream) = tokio::try_join!(
         async { near.client.upgrade(&OpenRelay { node: far_status.node }).await },
         async { far.client.upgrade(&OpenRelay { node: near.status.node }).await }
     )?;
-    linked(&near.status.name, &far_status.name);
-    tokio::io::copy_bidirectional(&mut one, &mut other).await?;
+    on_linked(&near.status.name, &far_status.name);
+    tokio::io::copy_bidirectional(&mut near_stream, &mut far_stream).await?;
     Ok(())
 }

@@ -20,42 +20,52 @@ use crate::change::PlannedChange;
 use crate::configuration::trust;
 use crate::connect::agent;
 use crate::doctor::MANUAL_BACKUP;
-use crate::error::{CommandError, ErrorKind};
+use crate::error::{CommandError, ErrorKind, user};
 use crate::machines::throwaway;
 use crate::secrets;
 use crate::session::Session;
 use crate::volumes::offsite::{VolumeBackup, back_up, groups, volume_targets};
 
-const CONCURRENT: usize = 4;
+/// The maximum number of backup targets that are written at the same time.
+const MAX_CONCURRENT_TARGETS: usize = 4;
 
+/// The options of `raptor backup`.
 #[derive(Debug, Clone)]
 pub struct BackupOptions {
-    /// Where to write the backup; may be repeated.
+/// The directories or URLs to write the backup to. If empty, the configured backup targets are used.
     pub targets: Vec<String>,
 
-    /// Number of this cluster's backups to keep in a folder. Default: backup.keep.
+/// How many of this cluster's backups to keep at each target, or `None` for the `backup.keep` setting.
     pub keep: Option<u32>,
 
-    /// Secret of the cluster with the credentials: USER:PASSWORD, a token, or for S3 ID and SECRET.
+/// The name of the cluster secret with the credentials: `USER:PASSWORD`, a token, or an S3 key id and secret.
     pub secret: Option<String>,
 
-    /// File with the credentials, mode 0600.
+/// The path of a file with the credentials, which only its owner may be able to read.
     pub credentials_file: Option<PathBuf>,
 }
 
+/// The result of writing a backup of the cluster's document to one backup target.
 #[derive(Debug, Serialize)]
 pub struct BackupOutcome {
+/// The backup target, as it is shown to the user.
     pub target: String,
+/// The file name of the new backup, or `None` if writing failed.
     pub name: Option<String>,
+/// The size of the new backup, or `None` if writing failed.
     pub bytes: Option<usize>,
+/// The names of the old backups that were removed.
     removed: Vec<String>,
-    /// Why old backups could not be removed.
+/// The reason why old backups could not be removed, or `None` if nothing failed.
     pub left: Option<String>,
+/// The reason why the backup could not be written, or `None` if it was written.
     pub error: Option<String>,
 }
 
+/// The plan of `raptor backup`.
 #[derive(Debug, Serialize)]
 pub struct BackupPlan {
+/// The backup targets, as they are shown to the user.
     pub write_backup_to: Vec<String>,
 }
 
@@ -76,46 +86,57 @@ pub async fn plan_backup(
         (section, _) => ["backup", "ssh"].contains(&section),
     };
     let config = trust::confirmed(session, Some(&document), is_used).await?.config;
+
     let secrets = secrets::open(session, &document, connection.status.cluster_id)?;
     let targets = targets(session, &options, &config, &secrets)?;
     let plan =
         BackupPlan { write_backup_to: targets.iter().map(|target| target.title.clone()).collect() };
     let keep = options.keep.unwrap_or(config.backup.keep);
+
     Ok(PlannedChange::new(plan, async move {
         if let Some(name) = &options.secret {
             secrets::record_read(session, &connection, name, None).await;
         }
+
         let cluster = connection.status.cluster_id;
         throwaway::keep_key(session, &connection.client, &document, cluster).await?;
         let outcomes =
             write(session, &connection.status, &document, &secrets, &targets, keep).await?;
         if outcomes.iter().any(|outcome| outcome.error.is_none()) {
-            record(session, &connection.client, &document).await;
+            record_backup(session, &connection.client, &document).await;
         }
-        let targets = volume_targets(&document).into_iter().map(|(name, _)| name);
-        let targets = targets.filter(|_| options.targets.is_empty()).collect();
+
+// Volumes only go to the configured targets.
+let targets = if options.targets.is_empty() {
+volume_targets(&document).into_iter().map(|(name, _)| name).collect()
+} else {
+Vec::new()
+};
         let volumes = back_up(&connection.client, &groups(&document), None, targets).await;
         Ok(Backups { archives: outcomes, volumes })
     }))
 }
 
+/// The result of `raptor backup`.
 #[derive(Debug)]
 pub struct Backups {
+/// The result of backing up the cluster's document, for each backup target.
     pub archives: Vec<BackupOutcome>,
+/// The results of backing up the volumes.
     pub volumes: Vec<VolumeBackup>,
 }
 
-/// One list, with the archives first.
+/// Serialises the results as one list, with the archives first.
 impl Serialize for Backups {
-    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let archives = self.archives.iter().map(|it| json!(it));
-        to.collect_seq(archives.chain(self.volumes.iter().map(|it| json!(it))))
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let archives = self.archives.iter().map(|archive| json!(archive));
+        serializer.collect_seq(archives.chain(self.volumes.iter().map(|volume| json!(volume))))
     }
 }
 
 /// Records the time of this backup for `raptor doctor`, and makes the members retry their failed backups at once.
 /// The backup is valid even if this fails.
-async fn record(session: &Session, client: &ApiClient, document: &Value) {
+async fn record_backup(session: &Session, client: &ApiClient, document: &Value) {
     let mut changes = vec![fields::backup(MANUAL_BACKUP).set(&json!({ "at": wall_clock() }))];
 
     // A target that works from this host may still fail on the members, so only their own attempt ends the problem.
@@ -126,6 +147,12 @@ async fn record(session: &Session, client: &ApiClient, document: &Value) {
     }
 }
 
+/// Creates an encrypted backup of `document`, writes it to all `targets`, and keeps the latest `keep` backups
+/// at each. A failure at one target is reported in that target's outcome.
+///
+/// # Errors
+///
+/// Fails if the cluster has no recovery key, or if the key on this host is unreadable.
 pub async fn write(
     session: &Session,
     status: &AgentStatus,
@@ -135,7 +162,6 @@ pub async fn write(
     keep: u32,
 ) -> Result<Vec<BackupOutcome>, CommandError> {
     let home = Home::new(&session.home);
-    let user = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
     let recovery = recovery_key::load(&home.recovery_file(status.cluster_id));
     let proof = match recovery.map_err(|error| user(&error))? {
         Some(key) => Some(BackupMacKey::of(&key)),
@@ -147,11 +173,13 @@ pub async fn write(
              --allow-unverified",
         );
     }
-    let made = backups::create(document, status, &home, proof.as_ref());
-    let (head, archive) = made.map_err(|error| {
+
+    let created = backups::create(document, status, &home, proof.as_ref());
+    let (head, archive) = created.map_err(|error| {
         CommandError::caused(ErrorKind::User, &error)
             .with_hint("`raptor secret recovery --new` creates one")
     })?;
+
     let writing = targets.iter().map(|target| async {
         let written = catalog::write(target, &head, &archive, keep).await;
         let target = target.title.clone();
@@ -174,9 +202,14 @@ pub async fn write(
             },
         }
     });
-    Ok(futures_util::stream::iter(writing).buffered(CONCURRENT).collect().await)
+    Ok(futures_util::stream::iter(writing).buffered(MAX_CONCURRENT_TARGETS).collect().await)
 }
 
+/// Opens the backup targets in `options`, or the configured targets if `options` names none.
+///
+/// # Errors
+///
+/// Fails if there is no target, if a URL is invalid, or if credentials cannot be read.
 pub fn targets(
     session: &Session,
     options: &BackupOptions,
@@ -192,13 +225,14 @@ pub fn targets(
         return Err(CommandError::usage("name a place for the backup")
             .with_hint("for example `raptor backup /mnt/backups`, or set backup.targets"));
     }
+
     let from_file = credentials(options.credentials_file.as_ref())?;
     let mut targets = Vec::new();
     for (url, secret) in wanted {
         let credentials = match secret {
             Some(name) => {
-                let text = secrets(name).map_err(|why| {
-                    CommandError::user(format!("the secret {name:?} cannot be used: {why}"))
+                let text = secrets(name).map_err(|error| {
+                    CommandError::user(format!("the secret {name:?} cannot be used: {error}"))
                         .with_hint("`raptor secret ls` lists the secrets")
                 })?;
                 Some(Credentials::new(&text))
@@ -214,7 +248,7 @@ pub fn targets(
     Ok(targets)
 }
 
-/// What is needed to open a target.
+/// Returns the credentials and SSH settings with which a backup target is opened.
 pub fn access(session: &Session, config: &Config, credentials: Option<Credentials>) -> StoreAccess {
     StoreAccess {
         credentials,
@@ -223,7 +257,11 @@ pub fn access(session: &Session, config: &Config, credentials: Option<Credential
     }
 }
 
-/// Reads credentials from a file; refuses it if other users can read it.
+/// Reads credentials from `file`. Returns `None` if no file is given.
+///
+/// # Errors
+///
+/// Fails if the file is missing, is not text, or is readable by other users.
 pub fn credentials(file: Option<&PathBuf>) -> Result<Option<Credentials>, CommandError> {
     let Some(path) = file else { return Ok(None) };
     let content = identity_file::read_private(path)

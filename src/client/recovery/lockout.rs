@@ -15,24 +15,30 @@ use crate::recovery::theft::{LockedOut, Lockout};
 use crate::session::Session;
 use crate::volumes::with_lost_data;
 
+/// The plan for evicting a stolen member with `raptor evict --stolen`.
 #[derive(Debug, Serialize)]
 pub struct LockoutPlan {
+/// The name of the cluster.
     pub cluster: Name,
+/// The name of the stolen member.
     pub evict: Name,
-    /// What it wrote, and whom it admitted.
+/// The records that the stolen member wrote, including the members that it admitted.
     pub findings: Vec<Finding>,
-    /// The data of services on that member.
+/// Descriptions of the service data that is stored on the stolen member.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<String>,
+/// Whether the stolen member is a worker, which has certificates but none of the cluster's keys.
     #[serde(skip)]
     pub is_worker: bool,
-    /// True if the member has already been evicted as stolen.
+/// Whether the member has already been evicted as stolen.
     #[serde(skip)]
     pub is_repeated: bool,
+/// Whether the operator accepts the listed writes instead of removing them.
     pub acknowledge: bool,
 }
 
 impl LockoutPlan {
+/// Describes the plan for the user: the main action, followed by one indented line for each finding.
     pub fn lines(&self) -> Vec<String> {
         let keys = if self.is_worker {
             "the certificates that it has"
@@ -48,12 +54,13 @@ impl LockoutPlan {
                 format!("evict {} from {} as stolen, and replace {keys}", self.evict, self.cluster);
             with_lost_data(eviction, &self.data)
         };
-        let offers = self.findings.iter().map(|finding| format!("  {}", finding.describe()));
-        std::iter::once(first).chain(offers).collect()
+        let findings = self.findings.iter().map(|finding| format!("  {}", finding.describe()));
+        std::iter::once(first).chain(findings).collect()
     }
 }
 
-/// Plans to lock out the member `node`. What it wrote more than `since` ago counts as the owner's work.
+/// Plans to lock out the stolen member `node`. If `since` is given, the member's writes from longer ago count
+/// as those of its rightful owner.
 ///
 /// # Errors
 ///
@@ -74,11 +81,12 @@ pub async fn lock_out<'g>(
         is_repeated: lockout.member.stolen,
         acknowledge,
     };
+
     let lines = plan.lines();
     Ok(PlannedChange::new(plan, async move {
         warn_if_cut_off(session, lockout.connection());
-        for offer in &lines[1..] {
-            session.remark(offer);
+        for finding in &lines[1..] {
+            session.remark(finding);
         }
         if lockout.has_done_owners_work() && !acknowledge && lines.len() > 1 {
             session.note(
@@ -87,9 +95,10 @@ pub async fn lock_out<'g>(
             );
         }
         confirm(session, &lines[0]).await?;
+
         let client = lockout.connection().client.clone();
         let locked_out = Box::pin(lockout.perform()).await?;
-        // The report must not be lost over a hint that `raptor status` gives as well.
+// Ignore a failure here. It must not lose the report, and `raptor status` lists the orphans too.
         for orphan in current_orphans(&client).await.iter().flatten() {
             session.note(&orphan.to_string());
         }

@@ -31,7 +31,7 @@ use crate::confirm::confirm;
 use crate::connect::agent::{self, Connection};
 use crate::connect::contexts::read_contexts;
 use crate::display;
-use crate::error::{CommandError, ErrorKind, ExitStatus, with_causes};
+use crate::error::{CommandError, ErrorKind, ExitStatus, user, with_causes};
 use crate::interrupt::Interrupt;
 use crate::machines::RunReport;
 use crate::machines::addition::{Addition, lock_folder};
@@ -41,73 +41,89 @@ use crate::recovery::survivors;
 use crate::session::Session;
 use crate::volumes::offsite::{Recoveries, groups, recover_all, volume_targets};
 
+/// The options of `raptor restore`.
 #[derive(Debug, Clone)]
 #[allow(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct RestoreOptions {
-    /// Folder or URL with backups, of which the latest is used, or a single backup.
+/// The path or URL of a single backup, or of a directory whose latest backup is used.
     pub target: String,
 
-    /// Recovery key. Default: the one in this home.
+/// The path of the recovery key, or `None` to try the keys in the home directory.
     pub key: Option<PathBuf>,
 
-    /// Compute type of the first machine. Default: from the backup; with --drill `local`, on a Mac `docker`.
+/// The compute type of the first machine. The default comes from the backup. For a drill it is `local`, or
+/// `docker` on macOS.
     pub compute_type: Option<String>,
 
-    /// File with the credentials for TARGET, mode 0600.
+/// The path of a file with the credentials for `target`, which only its owner may be able to read.
     pub credentials_file: Option<PathBuf>,
 
-    /// Private SSH key for sftp.
+/// The path of the private SSH key for an SFTP target.
     pub identity: Option<PathBuf>,
 
-    /// Restore a backup even if nothing proves that a member of the cluster made it.
+/// Whether to restore a backup even if nothing proves that a member of the cluster made it.
     pub allow_unverified: bool,
 
-    /// Restore even if the old cluster still exists; changes after the backup are lost.
+/// Whether to restore even if the old cluster still exists. Changes made after the backup are lost.
     pub force: bool,
 
-    /// Destroy the old machines that the compute types still list, after the new cluster is created.
+/// Whether to destroy the old machines that the compute types still list, once the new cluster is created.
     pub destroy_old: bool,
 
-    /// Test the backup: create a separate cluster named CLUSTER-drill that does nothing by itself.
+/// Whether to only test the backup, in a separate cluster named `CLUSTER-drill` that does nothing by itself.
     pub drill: bool,
 }
 
-/// Receives the result for the first machine of a new cluster, long before the restore has finished.
+/// A callback that shows the result of creating the new cluster's first machine, long before the restore
+/// finishes.
 pub type ShowMachine = dyn Fn(&RunReport) -> Result<(), CommandError>;
 
+/// The result of performing a restore.
 #[derive(Debug)]
 pub enum RestoreOutcome {
+/// The backup was restored.
     Restored(Restored),
     /// The first machine was not created. [`ShowMachine`] has received the reason.
     NoMachine(ExitStatus),
 }
 
+/// The plan of `raptor restore`: which backup is restored, and how.
 #[derive(Debug, Serialize)]
 pub struct RestorePlan {
     cluster: Name,
     document_updates: u64,
+/// The file name of the backup.
     from: String,
     made_at: Timestamp,
+/// Whether the backup goes into the running cluster or into a new cluster.
     pub restore: RestoreKind,
+/// The id of the cluster that made the backup.
     restored_from: ClusterId,
+/// A one-line description of the backup for the user.
     #[serde(skip)]
     pub summary: String,
 }
 
+/// The way in which a backup is restored.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestoreKind {
+/// The backup's document is written into the running cluster.
     WriteDocument,
+/// A new cluster is created from the backup.
     CreateCluster,
 }
 
+/// The state of the cluster after a successful restore.
 #[derive(Debug, Serialize)]
 pub struct Restored {
+/// The members of the restored cluster.
     pub members: Vec<Member>,
-    /// Machines of the old cluster that could not be destroyed.
+/// The number of machines of the old cluster that could not be destroyed.
     pub left: usize,
-    /// What to do next with a drill.
+/// Instructions for inspecting and removing the drill's cluster, or `None` if this was not a drill.
     pub drill: Option<String>,
+/// The results of recovering the apps' volumes from a backup target.
     pub apps: Recoveries,
 }
 
@@ -127,15 +143,17 @@ pub async fn plan_restore(
     let cluster = if options.drill { drill_name(&head.cluster) } else { head.cluster.clone() };
     let mut session = session.clone();
     session.cluster = Some(cluster.clone());
-    // A second restore in the same home must see the cluster of the first.
+
+// A second restore in the same home directory must see the cluster that the first has created.
     let lock = if session.dry_run { None } else { Some(RestoreLock::take(&session).await?) };
-    let place = find_destination(&session, &backup, &options).await?;
+    let destination = find_destination(&session, &backup, &options).await?;
+
     let plan = RestorePlan {
         cluster,
         document_updates: content.document_updates,
         from: backup.name.clone(),
         made_at: head.created_at,
-        restore: if place.living.is_some() {
+        restore: if destination.living.is_some() {
             RestoreKind::WriteDocument
         } else {
             RestoreKind::CreateCluster
@@ -145,24 +163,26 @@ pub async fn plan_restore(
     };
     Ok(PlannedChange::new(plan, async move {
         let _lock = lock;
-        Box::pin(perform(session, &options, backup, place, &*show_machine, interrupt)).await
+        Box::pin(perform(session, &options, backup, destination, &*show_machine, interrupt)).await
     }))
 }
 
+/// Restores `backup` into `destination`. Creates the cluster first if it is not running.
 async fn perform(
     mut session: Session,
     options: &RestoreOptions,
     mut backup: Backup,
-    place: RestoreDestination,
+    destination: RestoreDestination,
     show_machine: &ShowMachine,
     interrupt: Interrupt,
 ) -> Result<RestoreOutcome, CommandError> {
     if options.drill {
         disable_automation(&session, &mut backup.archive.content.document)?;
     }
-    confirm_backup(&session, &backup.archive, place.living.is_none()).await?;
-    place.give_up_old(&session, &backup.archive.head.cluster, options.destroy_old).await?;
-    if let Some(unfinished) = &place.unfinished {
+    confirm_backup(&session, &backup.archive, destination.living.is_none()).await?;
+    destination.give_up_old(&session, &backup.archive.head.cluster, options.destroy_old).await?;
+
+    if let Some(unfinished) = &destination.unfinished {
         session.note(&format!(
             "continuing the interrupted restore of {}",
             display::printable(&unfinished.backup)
@@ -177,8 +197,9 @@ async fn perform(
     }
     install_modules(&backup.archive.content.modules, &Home::new(&session.home))
         .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-    let is_founded = place.living.is_none() || place.unfinished.is_some();
-    let connection = match place.living {
+
+    let is_new_cluster = destination.living.is_none() || destination.unfinished.is_some();
+    let connection = match destination.living {
         Some(connection) => connection,
         None => {
             match create_cluster(&mut session, options, &backup, show_machine, interrupt.clone())
@@ -189,28 +210,27 @@ async fn perform(
             }
         }
     };
+
     // Writing the document again would undo the recoveries that have finished.
-    if place.unfinished.is_none_or(|unfinished| !unfinished.has_document) {
-        write(&session, &connection, &backup, is_founded).await?;
+    if destination.unfinished.is_none_or(|unfinished| !unfinished.has_document) {
+        write(&session, &connection, &backup, is_new_cluster).await?;
     }
+
     let left =
-        if options.destroy_old { destroy_old_machines(&session, place.old).await } else { 0 };
+        if options.destroy_old { destroy_old_machines(&session, destination.old).await } else { 0 };
     let mut apps = Recoveries::default();
-    if is_founded && !options.drill {
+    if is_new_cluster && !options.drill {
         let document = &backup.archive.content.document;
         apps = recover_apps(&session, &connection.client, document, options, &interrupt).await?;
     }
     mark_finished(&connection.client).await?;
 
-    let members = connection.client.members().await?;
-    Ok(RestoreOutcome::Restored(Restored {
-        members,
-        left,
-        apps,
-        drill: options.drill.then(|| drill_next_steps(&session)),
-    }))
+let members = connection.client.members().await?;
+let drill = if options.drill { Some(drill_next_steps(&session)) } else { None };
+Ok(RestoreOutcome::Restored(Restored { members, left, drill, apps }))
 }
 
+/// Removes the marker of an unfinished restore from the document, if there is one.
 async fn mark_finished(client: &ApiClient) -> Result<(), CommandError> {
     if UnfinishedRestore::of(&client.sections(&[RESTORING]).await?).is_some() {
         let changes = vec![fields::restoring().unset()];
@@ -241,10 +261,11 @@ async fn find_unfinished(
         let has_new_apps = records(&document).keys().any(|app| !backed_up.contains_key(app));
         is_same_backup && !has_data && !has_new_apps
     };
-    Ok(can_continue.then_some(unfinished))
+Ok(if can_continue { Some(unfinished) } else { None })
 }
 
-/// Uses the target from which the archive came, if that has volumes.
+/// Recovers the volumes of all apps from a backup target. Prefers the target that the backup came from, if
+/// that target stores volumes.
 async fn recover_apps(
     session: &Session,
     client: &ApiClient,
@@ -260,6 +281,7 @@ async fn recover_apps(
         }
         return Ok(Recoveries::default());
     };
+
     let hint = format!(
         "the cluster is restored; `raptor volume recover --from {}` tries the apps again",
         hint_argument(&target)
@@ -273,27 +295,30 @@ async fn recover_apps(
     Ok(recovered)
 }
 
-/// Any full member can make a backup, so it is trusted no more than the document.
+/// Asks the user to trust the settings and module files in the backup. Any full member can make a backup, so
+/// it is trusted no more than the document.
 async fn confirm_backup(
     session: &Session,
     Archive { content, .. }: &Archive,
     adds_machine: bool,
 ) -> Result<(), CommandError> {
-    trust::confirmed(session, Some(&content.document), |it| {
-        adds_machine && trust::is_for_adding(it)
-    })
-    .await?;
-    let folder = Home::new(&session.home).modules_folder();
-    let new = content.modules.iter().filter(|(name, _)| !folder.join(name).exists());
-    let files = new.map(|(name, encoded)| {
-        let text = BASE64.decode(encoded.as_bytes()).ok().and_then(|it| String::from_utf8(it).ok());
-        let value = text.map_or_else(|| json!({"base64": encoded}), Value::from);
-        Setting::new(&["module_files", name], value)
-    });
-    trust::ask(session, files.collect()).await
+let is_used = |setting: &Setting| adds_machine && trust::is_for_adding(setting);
+trust::confirmed(session, Some(&content.document), is_used).await?;
+
+let directory = Home::new(&session.home).modules_folder();
+let mut new_files = Vec::new();
+for (name, encoded) in &content.modules {
+if directory.join(name).exists() {
+continue;
+}
+let text = BASE64.decode(encoded.as_bytes()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+let value = text.map_or_else(|| json!({"base64": encoded}), Value::from);
+new_files.push(Setting::new(&["module_files", name], value));
+}
+trust::ask(session, new_files).await
 }
 
-/// Lock of a home: one restore at a time.
+/// A lock that allows only one restore at a time in a home directory.
 struct RestoreLock {
     _lock: FileLock,
     home: Home,
@@ -308,14 +333,15 @@ impl RestoreLock {
 }
 
 impl Drop for RestoreLock {
-    /// A refused restore leaves nothing behind. Folders with files stay.
+/// Removes the directories of the lock if they are empty, so that a rejected restore leaves nothing behind.
     fn drop(&mut self) {
         let _ = std::fs::remove_dir(self.home.recovery_folder());
         let _ = std::fs::remove_dir(self.home.root());
     }
 }
 
-/// Creates the first machine of the new cluster, which gets a new id.
+/// Creates the first machine of the new cluster, which gets a new id. The inner error is the exit status if
+/// the machine could not be created.
 async fn create_cluster(
     session: &mut Session,
     options: &RestoreOptions,
@@ -325,11 +351,12 @@ async fn create_cluster(
 ) -> Result<Result<Connection, ExitStatus>, CommandError> {
     let document = &backup.archive.content.document;
     session.assumed_document = Some(Arc::new(document.clone()));
-    // Check the configuration before anything is created: it may need what this computer lacks.
+// Check the configuration before anything is created, because it may need something that this host lacks.
     configuration::loaded(session, Some(document))?;
+
     let home = Home::new(&session.home);
     let name = session.cluster.clone().unwrap_or_else(|| backup.archive.head.cluster.clone());
-    // Continue an interrupted restore: it may have created its machine.
+// Continue an interrupted restore, which may already have created its machine.
     let earlier = PendingCluster::load(&home, &name)?;
     let mut founding = match earlier {
         Some(earlier) => earlier,
@@ -339,7 +366,8 @@ async fn create_cluster(
     founding.save(&home)?;
     recovery_key::keep(&home, founding.cluster_id(), &name, &backup.key)
         .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-    let for_drill = options.drill.then(|| DRILL_COMPUTE_TYPE.to_owned());
+
+let for_drill = if options.drill { Some(DRILL_COMPUTE_TYPE.to_owned()) } else { None };
     let mut addition = Addition::for_spawn(session).await?;
     let unfinished = UnfinishedRestore { backup: backup.name.clone(), has_document: false };
     addition.first_write = Some(WriteRequest {
@@ -350,6 +378,7 @@ async fn create_cluster(
     let plan = addition.plan_spawn(session, &request)?;
     let report = addition.perform(session, &plan, false, interrupt).await?;
     show_machine(&report)?;
+
     let status = report.overall_status();
     if status == ExitStatus::DONE {
         return agent::open(session).await.map(Ok);
@@ -360,36 +389,45 @@ async fn create_cluster(
     Ok(Err(status))
 }
 
-/// Writes the backup's document. The parts that create machines come last.
+/// Writes the backup's document into the connected cluster. The parts that create machines are written last.
+///
+/// # Errors
+///
+/// Fails if the secrets in the backup cannot be encrypted for the members, or if the agent rejects a write.
 pub async fn write(
     session: &Session,
     connection: &Connection,
     backup: &Backup,
-    is_founded: bool,
+    is_new_cluster: bool,
 ) -> Result<(), CommandError> {
-    let (head, now) = (&backup.archive.head, wall_clock());
+let head = &backup.archive.head;
+let now = wall_clock();
     let writer = connection.status.node;
     let members = connection.client.members().await?;
-    let ancestors = is_founded.then(|| {
-        let mut ancestors = head.ancestors.clone();
-        ancestors.insert(head.cluster_id, now);
-        ancestors
-    });
+let ancestors = if is_new_cluster {
+let mut ancestors = head.ancestors.clone();
+ancestors.insert(head.cluster_id, now);
+Some(ancestors)
+} else {
+None
+};
     let members = members.into_iter().map(|member| member.id).chain([writer]).collect();
-    let place = backups::RestoreTarget { writer, members, ancestors };
+    let target = backups::RestoreTarget { writer, members, ancestors };
+
     let saved = &backup.archive.content.document;
-    let document = if is_founded {
+    let document = if is_new_cluster {
         with_quarantined_pool(session, saved)
     } else {
         with_current_pool(saved, &connection.client.document().await?)
     };
-    let mut restored = backups::restored(&document, &backup.key, &place, now)
+    let mut restored = backups::restored(&document, &backup.key, &target, now)
         .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-    if is_founded && let Some(last) = restored.batches.last_mut() {
+    if is_new_cluster && let Some(last) = restored.batches.last_mut() {
         last.push(
             UnfinishedRestore { backup: backup.name.clone(), has_document: true }.to_change(),
         );
     }
+
     for changes in restored.batches {
         let note = format!("restore the backup of {}", head.created_at);
         connection.client.write(&WriteRequest { note, changes }).await?;
@@ -404,25 +442,28 @@ const DRILL_COMPUTE_TYPE: &str = raptor_model::Platform::OWN.default_compute_typ
 
 const DRILL_SUFFIX: &str = "-drill";
 
-/// Longest part of the original name that leaves room for the suffix.
-const STEM_LENGTH_MAX: usize = 57;
+/// The length at which the cluster's name is truncated, so that the name with [`DRILL_SUFFIX`] is still
+/// valid.
+const MAX_STEM_LENGTH: usize = 57;
 
+/// Returns the name of the cluster that a drill of `cluster` creates.
 fn drill_name(cluster: &Name) -> Name {
-    let stem: String = cluster.as_str().chars().take(STEM_LENGTH_MAX).collect();
+    let stem: String = cluster.as_str().chars().take(MAX_STEM_LENGTH).collect();
     Name::from_hostname(&format!("{stem}{DRILL_SUFFIX}"))
 }
 
 /// Turns off in `document` everything that members do by themselves: pauses the rules, removes hooks,
 /// backup targets and notification targets, and orders no certificates from others.
 fn disable_automation(session: &Session, document: &mut Value) -> Result<(), CommandError> {
-    // Hooks in this home's own file would run, too.
+// Hooks in the user's own configuration file would run too.
     let own = configuration::loaded(session, None)?.config.hooks;
     disable_in_document(document, own.keys());
     Ok(())
 }
 
+/// Makes the changes of [`disable_automation`]. `own_hooks` are the names of local hooks, which it overrides.
 fn disable_in_document<'h>(document: &mut Value, own_hooks: impl Iterator<Item = &'h String>) {
-    let config = object(document, CONFIG);
+    let config = ensure_object(document, CONFIG);
     if let Some(config) = config.as_object_mut() {
         config.remove("backup");
         // A drill must not wake anybody, and its heartbeat must not hide the death of the real cluster.
@@ -433,13 +474,13 @@ fn disable_in_document<'h>(document: &mut Value, own_hooks: impl Iterator<Item =
         compute_types.remove(POOL);
     }
     // The real cluster orders the certificates of public names.
-    object(config, "certificates")["issuer"] = json!("internal");
+    ensure_object(config, "certificates")["issuer"] = json!("internal");
     config["hooks"] = own_hooks.map(|name| (name.clone(), Value::Null)).collect();
-    object(config, "fleet")["paused"] = json!(true);
+    ensure_object(config, "fleet")["paused"] = json!(true);
 }
 
-/// The object at `key`; replaces any other value there.
-fn object<'v>(value: &'v mut Value, key: &str) -> &'v mut Value {
+/// Returns the object at `key`, after replacing any other value there with an empty object.
+fn ensure_object<'v>(value: &'v mut Value, key: &str) -> &'v mut Value {
     let slot = &mut value[key];
     if !slot.is_object() {
         *slot = json!({});
@@ -447,54 +488,56 @@ fn object<'v>(value: &'v mut Value, key: &str) -> &'v mut Value {
     slot
 }
 
-/// Explains the drill, and how to remove it.
+/// Returns the message that explains the drill, and how to remove it.
 fn drill_next_steps(session: &Session) -> String {
     let command = drill_command(session);
     format!(
         "this is a drill: its rules are paused, its hooks, notifications and scheduled backups are off\n\
          `{command} status` shows its status\n`{}` removes it",
-        drill_removal(session)
+        drill_removal_command(session)
     )
 }
 
-fn drill_removal(session: &Session) -> String {
+/// Returns the command that removes the drill's cluster.
+fn drill_removal_command(session: &Session) -> String {
     format!("{} destroy --all --yes", drill_command(session))
 }
 
-/// Start of a command for the drill.
+/// Returns `raptor` with the options that select the drill's cluster.
 fn drill_command(session: &Session) -> String {
     let home = quote(&session.home.display().to_string());
     let cluster = session.cluster.as_ref().map(Name::as_str).unwrap_or_default();
     format!("raptor --home {home} -c {cluster}")
 }
 
-/// Maximum number of lines to print of each kind.
-const LINES_MAX: usize = 10;
+/// The maximum number of machines that one message lists.
+const MAX_LISTED_LINES: usize = 10;
 
-/// Old machines destroyed in parallel.
-const DESTROYED_AT_ONCE: usize = 8;
+/// The maximum number of old machines that are destroyed at the same time.
+const MAX_CONCURRENT_DESTROYS: usize = 8;
 
+/// Where a backup is restored to, and what remains of the old cluster.
 #[derive(Default)]
 struct RestoreDestination {
-    /// A member of the running cluster; none if a new cluster is to be created.
+/// A connection to the running cluster, or `None` if a new cluster must be created.
     living: Option<Connection>,
-    /// Set if this command continues the restore that has created the running cluster.
+/// The interrupted restore that created the running cluster, if this command continues it.
     unfinished: Option<UnfinishedRestore>,
-    /// Machines of the old cluster that compute types still list.
+/// The machines of the old cluster that drivers still list, each with its driver.
     old: Vec<(Arc<dyn Driver>, Machine)>,
-    /// True if this home knows the old cluster, and must forget it.
+/// Whether `contexts.json` lists the old cluster, which must then be forgotten.
     is_known: bool,
 }
 
 impl RestoreDestination {
-    /// Gives the old cluster up, after a confirmation if its machines are to be destroyed.
+/// Forgets the old cluster. Asks for confirmation first if its machines are going to be destroyed.
     async fn give_up_old(
         &self,
         session: &Session,
         cluster: &Name,
-        destroys: bool,
+        destroy_old: bool,
     ) -> Result<(), CommandError> {
-        if destroys && !self.old.is_empty() {
+        if destroy_old && !self.old.is_empty() {
             confirm(session, &format!("destroy {} machines of the old cluster", self.old.len()))
                 .await?;
         }
@@ -507,7 +550,8 @@ impl RestoreDestination {
     }
 }
 
-/// Looks for the old cluster. Refuses if anything is left of it, unless the user gives it up.
+/// Decides where to restore the backup. Fails if anything remains of the old cluster, unless `--force` is
+/// given.
 async fn find_destination(
     session: &Session,
     backup: &Backup,
@@ -528,26 +572,29 @@ async fn find_destination(
         return match known {
             Ok(None) => Ok(RestoreDestination::default()),
             _ => Err(CommandError::user("there is a drill of this cluster already")
-                .with_hint(format!("`{}` removes it", drill_removal(session)))),
+                .with_hint(format!("`{}` removes it", drill_removal_command(session)))),
         };
     }
     if let Ok(Some(connection)) = known {
         let updates = backup.archive.content.document_updates;
-        check_living(&connection, head, updates, options.force).await?;
+        check_may_overwrite(&connection, head, updates, options.force).await?;
         return Ok(RestoreDestination {
             living: Some(connection),
             ..RestoreDestination::default()
         });
     }
+
     let document = Some(&backup.archive.content.document);
-    trust::confirmed(session, document, |it| trust::is_for_drivers(it) || it.section() == "ssh")
+    trust::confirmed(session, document, |setting| trust::is_for_drivers(setting) || setting.section() == "ssh")
         .await?;
     session.detail("looking for machines of the old cluster");
     let survivors = survivors::find(session, &backup.archive, &backup.key).await;
-    let (cluster, made_at) = (&head.cluster, head.created_at);
+
+let cluster = &head.cluster;
+let made_at = head.created_at;
     if !options.force {
-        for why in shortened(&survivors.unchecked) {
-            session.note(&format!("could not check {why}"));
+        for reason in truncate_list(&survivors.unchecked) {
+            session.note(&format!("could not check {reason}"));
         }
         if !survivors.found.is_empty() {
             let count = survivors.found.len();
@@ -555,7 +602,7 @@ async fn find_destination(
                 CommandError::user(format!("cluster {cluster} still exists: {count} found"));
             let found: Vec<String> =
                 survivors.found.iter().map(|machine| machine.description.clone()).collect();
-            let found = shortened(&found);
+            let found = truncate_list(&found);
             let is_stopped = survivors.found.iter().any(|machine| machine.is_stopped);
             let start = if is_stopped { "`raptor agent start` may start it; " } else { "" };
             return Err(found.into_iter().fold(error, CommandError::with_detail).with_hint(format!(
@@ -573,6 +620,7 @@ async fn find_destination(
         }
         return Ok(RestoreDestination::default());
     }
+
     if known.is_err() || !survivors.found.is_empty() || !survivors.unchecked.is_empty() {
         session.note(&format!("lost: what cluster {cluster} wrote after {made_at}"));
     }
@@ -584,8 +632,8 @@ async fn find_destination(
         };
         session.note(&format!("old machine, {fate}: {}", machine.description));
     }
-    for why in shortened(&survivors.unchecked) {
-        session.note(&format!("ignored, because it could not be checked: {why}"));
+    for reason in truncate_list(&survivors.unchecked) {
+        session.note(&format!("ignored, because it could not be checked: {reason}"));
     }
     Ok(RestoreDestination {
         living: None,
@@ -595,17 +643,19 @@ async fn find_destination(
     })
 }
 
-fn shortened(lines: &[String]) -> Vec<String> {
-    let mut shown: Vec<String> = lines.iter().take(LINES_MAX).cloned().collect();
-    let more = lines.len().saturating_sub(LINES_MAX);
+/// Returns the first [`MAX_LISTED_LINES`] of `lines`, followed by a count of the rest.
+fn truncate_list(lines: &[String]) -> Vec<String> {
+    let mut shown: Vec<String> = lines.iter().take(MAX_LISTED_LINES).cloned().collect();
+    let more = lines.len().saturating_sub(MAX_LISTED_LINES);
     if more > 0 {
         shown.push(format!("{more} more"));
     }
     shown
 }
 
-/// Refuses to overwrite a running cluster without --force.
-async fn check_living(
+/// Checks that the running cluster may be overwritten: it must be related to the backup, and `force` must be
+/// set.
+async fn check_may_overwrite(
     connection: &Connection,
     head: &ArchiveHeader,
     updates: u64,
@@ -627,6 +677,7 @@ async fn check_living(
     if force {
         return Ok(());
     }
+
     let members = connection.client.members().await?;
     let alive = members.iter().filter(|member| member.status == Status::Alive).count();
     Err(CommandError::user(format!(
@@ -649,59 +700,64 @@ async fn destroy_old_machines(session: &Session, old: Vec<(Arc<dyn Driver>, Mach
         Some(format!("cannot destroy {}: {}", machine.name, with_causes(&failed)))
     });
     let left: Vec<_> =
-        futures_util::stream::iter(destroying).buffer_unordered(DESTROYED_AT_ONCE).collect().await;
+        futures_util::stream::iter(destroying).buffer_unordered(MAX_CONCURRENT_DESTROYS).collect().await;
     let left: Vec<String> = left.into_iter().flatten().collect();
-    for why in &left {
-        session.alert(why);
+    for message in &left {
+        session.alert(message);
     }
     session.note(&format!("destroyed {} old machines", old.len() - left.len()));
     left.len()
 }
 
+/// A backup that has been read and decrypted.
 pub struct Backup {
+/// The file name of the backup.
     name: String,
     archive: Archive,
+/// The recovery key that decrypted the backup.
     key: AgeIdentity,
 }
 
+/// Reads the backup that `options` names, decrypts it, and checks that a member of the cluster made it.
 async fn read_backup(session: &Session, options: &RestoreOptions) -> Result<Backup, CommandError> {
     let credentials = credentials(options.credentials_file.as_ref())?;
     let mut access = access(session, &Config::default(), credentials);
     access.identity_file.clone_from(&options.identity);
-    let user = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
     let target = store::open(&options.target, access).map_err(|error| user(&error))?;
     let found = catalog::read(&target, session.cluster.as_ref()).await;
     let FoundArchive { name, bytes, older, passed_over } = found.map_err(|error| user(&error))?;
     for other in passed_over {
-        let other = hint_argument(within(&options.target, &other));
+        let other = hint_argument(backup_url(&options.target, &other));
         session.note(&format!(
             "restoring the backup {name} of the cluster that was restored before. The original cluster went \
              on with backups: `raptor restore {other}` takes its newest one"
         ));
     }
-    let refuse = |error: &ArchiveError| {
-        let refused = CommandError::user(format!("{name}: {}", with_causes(error)));
+
+    let reject = |error: &ArchiveError| {
+        let rejected = CommandError::user(format!("{name}: {}", with_causes(error)));
         match older.first() {
             Some(older) if *error != ArchiveError::WrongKey => {
-                let older = hint_argument(within(&options.target, older));
-                refused.with_hint(format!("`raptor restore {older}` uses the one before it"))
+                let older = hint_argument(backup_url(&options.target, older));
+                rejected.with_hint(format!("`raptor restore {older}` uses the one before it"))
             }
-            _ => refused,
+            _ => rejected,
         }
     };
-    let head = ArchiveHeader::read(&bytes).map_err(|error| refuse(&error))?;
-    let keys = keys(session, options, &head)?;
+    let head = ArchiveHeader::read(&bytes).map_err(|error| reject(&error))?;
+
+    let keys = recovery_keys(session, options, &head)?;
     let mut opened = Err(ArchiveError::WrongKey);
-    let mut fitting = None;
+    let mut matching_key = None;
     for key in keys {
         opened = Archive::open(&bytes, &key);
-        fitting = Some(key);
+        matching_key = Some(key);
         if opened != Err(ArchiveError::WrongKey) {
             break;
         }
     }
-    let (archive, is_proven) = opened.map_err(|error| refuse(&error))?;
-    let Some(key) = fitting else { return Err(refuse(&ArchiveError::WrongKey)) };
+    let (archive, is_proven) = opened.map_err(|error| reject(&error))?;
+    let Some(key) = matching_key else { return Err(reject(&ArchiveError::WrongKey)) };
     if !is_proven && !options.allow_unverified {
         let error = format!(
             "{name}: nothing proves that a member of {} made it: anybody who knows the public half \
@@ -713,22 +769,22 @@ async fn read_backup(session: &Session, options: &RestoreOptions) -> Result<Back
     Ok(Backup { name, archive, key })
 }
 
-/// The URL of a backup in a folder.
-fn within(place: &str, name: &str) -> String {
-    let (place, query) = match place.split_once('?') {
-        Some((folder, query)) if place.contains("://") => (folder, format!("?{query}")),
-        _ => (place, String::new()),
+/// Returns the path or URL of the backup `name` in the directory `target`.
+fn backup_url(target: &str, name: &str) -> String {
+    let (target, query) = match target.split_once('?') {
+        Some((directory, query)) if target.contains("://") => (directory, format!("?{query}")),
+        _ => (target, String::new()),
     };
-    format!("{}/{name}{query}", place.trim_end_matches('/'))
+    format!("{}/{name}{query}", target.trim_end_matches('/'))
 }
 
-/// The key that the user named. Otherwise the keys of this home, the cluster's own first.
-fn keys(
+/// Returns the recovery keys to try: the key that the user named, or else the keys in the home directory,
+/// starting with the cluster's own key.
+fn recovery_keys(
     session: &Session,
     options: &RestoreOptions,
     head: &ArchiveHeader,
 ) -> Result<Vec<AgeIdentity>, CommandError> {
-    let user = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
     let home = Home::new(&session.home);
     let path = options.key.clone().unwrap_or_else(|| home.recovery_file(head.cluster_id));
     let mut keys: Vec<_> =
@@ -743,6 +799,7 @@ fn keys(
     Ok(keys)
 }
 
+/// Describes a backup in one line: its cluster, its age and the member that made it.
 fn summary(backup: &Backup) -> String {
     let Archive { head, content } = &backup.archive;
     let age = display::format_duration(wall_clock().since(head.created_at));
@@ -785,7 +842,7 @@ mod tests {
 
     #[test]
     fn backup_name_is_inserted_before_the_query_of_the_address() {
-        assert_eq!(within("/mnt/b/", "x.raptor"), "/mnt/b/x.raptor");
-        assert_eq!(within("s3://b/f?region=r", "x.raptor"), "s3://b/f/x.raptor?region=r");
+        assert_eq!(backup_url("/mnt/b/", "x.raptor"), "/mnt/b/x.raptor");
+        assert_eq!(backup_url("s3://b/f?region=r", "x.raptor"), "s3://b/f/x.raptor?region=r");
     }
 }

@@ -1,5 +1,7 @@
-//! Finds what is left of a cluster, before it is restored. It reads the compute types, machines and members
-//! from the backup, and checks them in parallel: at the drivers, over SSH, and at their UDP ports.
+//! Finds what remains of a cluster before it is restored.
+//!
+//! The compute types, machines and members in the backup are checked in parallel: through the drivers, over
+//! SSH, and at their UDP ports.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -39,16 +41,20 @@ use crate::error::CommandError;
 use crate::session::Session;
 use crate::{input_file, secrets};
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Machines checked in parallel, and in total.
-const CONCURRENT: usize = 64;
-const ASKED_MAX: usize = 256;
+/// The maximum number of machines that are checked at the same time.
+const MAX_CONCURRENT_CHECKS: usize = 64;
 
-/// What is left of a cluster.
+/// The maximum number of machines, and of members without a machine, that are checked in total.
+const MAX_CHECKS: usize = 256;
+
+/// The machines that remain of a cluster.
 #[derive(Default)]
 pub struct Survivors {
+/// The machines that still exist.
     pub found: Vec<Survivor>,
+/// One message for each machine or compute type that could not be checked.
     pub unchecked: Vec<String>,
     /// The machines that a driver still lists, with that driver.
     pub machines: Vec<(Arc<dyn Driver>, Machine)>,
@@ -56,6 +62,7 @@ pub struct Survivors {
 
 /// A machine of the old cluster that still exists.
 pub struct Survivor {
+/// The name and state of the machine, for the user.
     pub description: String,
     /// Whether the machine is known to be switched off.
     pub is_stopped: bool,
@@ -63,6 +70,7 @@ pub struct Survivor {
     pub is_listed: bool,
 }
 
+/// The result of checking whether one machine still exists. The strings are messages for the user.
 enum SurvivorCheck {
     Found(String),
     Stopped(String),
@@ -70,54 +78,58 @@ enum SurvivorCheck {
     Unchecked(String),
 }
 
-/// Looks for everything that may be left of the cluster of `archive`. `key` opens the secrets that are
-/// needed.
+/// Looks for all machines that remain of the cluster that made `archive`. `key` decrypts the secrets that
+/// drivers and SSH logins need.
 pub async fn find(session: &Session, archive: &Archive, key: &AgeIdentity) -> Survivors {
-    let (document, cluster) = (&archive.content.document, archive.head.cluster_id);
+let document = &archive.content.document;
+let cluster = archive.head.cluster_id;
     let mut survivors = Survivors::default();
     let config = configuration::loaded(session, Some(document)).map(|loaded| loaded.config);
     let config = config.unwrap_or_else(|error| {
-        let why = error.render(false);
-        survivors.unchecked.push(format!("the compute types: {}", why.trim_end()));
+        let reason = error.render(false);
+        survivors.unchecked.push(format!("the compute types: {}", reason.trim_end()));
         Config::default()
     });
+
     let vault = Arc::new(Vault::new(vec![Decryptor::Recovery(key.clone())]));
     vault.replace(Arc::new(secrets::records(document)));
     let records = trust::machine_records(session, document);
     let secrets = vault.source();
-    let asked = ask_drivers(session, &config, &secrets, cluster).await;
+    let listings = list_with_all_drivers(session, &config, &secrets, cluster).await;
     let login = BackupLogin::new(session, &config, secrets, cluster);
-    let is_open = |(request_id, record): &(&RequestId, &MachineRecord)| {
-        !is_listed(&asked, **request_id) && !is_gone(&asked, record)
+    let needs_check = |(request_id, record): &(&RequestId, &MachineRecord)| {
+        !is_listed(&listings, **request_id) && !is_gone(&listings, record)
     };
-    let open: Vec<_> = records.iter().filter(is_open).collect();
-    let strangers = strangers(document, &records);
-    let asking = open.iter().take(ASKED_MAX).map(|(request_id, record)| async {
-        let trace = timeout(ANSWER_TIMEOUT, ask(login.as_ref(), **request_id, record)).await;
-        trace.unwrap_or_else(|_| {
+    let undecided: Vec<_> = records.iter().filter(needs_check).collect();
+let other_members = members_without_access(document, &records);
+
+    let checks = undecided.iter().take(MAX_CHECKS).map(|(request_id, record)| async {
+        let check = timeout(CHECK_TIMEOUT, check_machine(login.as_ref(), **request_id, record)).await;
+        check.unwrap_or_else(|_| {
             SurvivorCheck::Unchecked(format!("{}: no answer in time", record.name))
         })
     });
-    let machines = futures_util::stream::iter(asking).buffered(CONCURRENT).collect::<Vec<_>>();
-    let asking = strangers.iter().take(ASKED_MAX).map(ask_mesh_address);
-    let members = futures_util::stream::iter(asking).buffered(CONCURRENT).collect::<Vec<_>>();
+    let machines = futures_util::stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect::<Vec<_>>();
+let checks = other_members.iter().take(MAX_CHECKS).map(check_mesh_address);
+    let members = futures_util::stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect::<Vec<_>>();
     let (machines, members) = tokio::join!(machines, members);
-    let left_out = open.len().saturating_sub(ASKED_MAX) + strangers.len().saturating_sub(ASKED_MAX);
+let skipped = undecided.len().saturating_sub(MAX_CHECKS) + other_members.len().saturating_sub(MAX_CHECKS);
+
     // Ignore errors of compute types that the backup does not mention.
     let is_named = |compute_type: &str| {
         fields::setting(&settings::compute_type(compute_type)).exists(document)
             || records.values().any(|record| record.compute_type == compute_type)
     };
-    for DriverAnswer { compute_type, answer } in asked {
-        match answer {
-            Ok(answer) => survivors.take_listed(&compute_type, answer),
+    for DriverResult { compute_type, listing } in listings {
+        match listing {
+            Ok(listing) => survivors.add_listed(&compute_type, listing),
             Err(error) if is_named(&compute_type) => {
                 survivors.unchecked.push(format!("{compute_type}: {error:#}"));
             }
             Err(_) => {}
         }
     }
-    survivors.take(machines.into_iter().chain(members));
+survivors.add_checks(machines.into_iter().chain(members));
     if left_out > 0 {
         survivors.unchecked.push(format!("{left_out} more machines: too many to check"));
     }
@@ -125,36 +137,40 @@ pub async fn find(session: &Session, archive: &Archive, key: &AgeIdentity) -> Su
 }
 
 impl Survivors {
-    fn take_listed(&mut self, compute_type: &str, answer: InstanceAnswer) {
-        for machine in answer.machines {
+/// Adds the machines that a driver lists.
+    fn add_listed(&mut self, compute_type: &str, listing: DriverListing) {
+        for machine in listing.machines {
             let state = if machine.running { "is running" } else { "is stopped" };
-            let (name, id) = (&machine.name, &machine.id);
+let name = &machine.name;
+let id = &machine.id;
             self.found.push(Survivor {
                 description: format!("{name} {state} ({compute_type}, {id})"),
                 is_stopped: !machine.running,
                 is_listed: true,
             });
-            self.machines.push((Arc::clone(&answer.driver), machine));
+self.machines.push((Arc::clone(&listing.driver), machine));
         }
     }
 
-    fn take(&mut self, traces: impl Iterator<Item = SurvivorCheck>) {
-        for trace in traces {
-            match trace {
+/// Adds the results of checking single machines.
+fn add_checks(&mut self, checks: impl Iterator<Item = SurvivorCheck>) {
+        for check in checks {
+            match check {
                 SurvivorCheck::Found(description) => {
                     self.found.push(Survivor { description, is_stopped: false, is_listed: false });
                 }
                 SurvivorCheck::Stopped(description) => {
                     self.found.push(Survivor { description, is_stopped: true, is_listed: false });
                 }
-                SurvivorCheck::Unchecked(why) => self.unchecked.push(why),
+                SurvivorCheck::Unchecked(reason) => self.unchecked.push(reason),
                 SurvivorCheck::Gone => {}
             }
         }
     }
 }
 
-async fn ask(
+/// Checks whether the machine of `record` still exists.
+async fn check_machine(
     login: Result<&BackupLogin, &CommandError>,
     request_id: RequestId,
     record: &MachineRecord,
@@ -164,37 +180,37 @@ async fn ask(
         (Some(MachineAccess::Local { home }), _) => {
             let scope =
                 record.lifecycle.driver_scope.as_deref().and_then(|scope| scope.split_once(':'));
-            ask_local(name.as_str(), home, scope.map(|(host, _)| host))
+            check_local(name.as_str(), home, scope.map(|(host, _)| host))
         }
-        (Some(MachineAccess::Ssh { .. }), Ok(login)) => login.ask(request_id, record).await,
-        (Some(MachineAccess::Ssh { .. }), Err(why)) => {
-            SurvivorCheck::Unchecked(format!("{name}: {why}"))
+(Some(MachineAccess::Ssh { .. }), Ok(login)) => login.check(request_id, record).await,
+        (Some(MachineAccess::Ssh { .. }), Err(error)) => {
+            SurvivorCheck::Unchecked(format!("{name}: {error}"))
         }
-        // It was only requested, or its member is checked at its address.
+// The machine was only requested, or its member is checked at its mesh address.
         (None, _) => SurvivorCheck::Gone,
     }
 }
 
-/// Checks a `local` machine: a folder and processes on the computer `host`.
-fn ask_local(name: &str, home: &Path, host: Option<&str>) -> SurvivorCheck {
+/// Checks a `local` machine, which consists of the directory `home` and some processes on `host`.
+fn check_local(name: &str, home: &Path, host: Option<&str>) -> SurvivorCheck {
     let here = rustix::system::uname().nodename().to_string_lossy().into_owned();
     if let Some(host) = host.filter(|host| *host != here) {
         return SurvivorCheck::Unchecked(format!("{name}: it is a process on the computer {host}"));
     }
-    let place = home.display();
+    let path = home.display();
     // Of another user's machines, only the processes are visible.
     if local::is_running(home) || runs_with_argument(home) {
-        return SurvivorCheck::Found(format!("{name} is running (local, {place})"));
+        return SurvivorCheck::Found(format!("{name} is running (local, {path})"));
     }
     match home.try_exists() {
-        Ok(true) => SurvivorCheck::Stopped(format!("{name} is stopped (local, {place})")),
+        Ok(true) => SurvivorCheck::Stopped(format!("{name} is stopped (local, {path})")),
         Ok(false) => SurvivorCheck::Gone,
-        Err(error) => SurvivorCheck::Unchecked(format!("{name}: {place}: {error}")),
+        Err(error) => SurvivorCheck::Unchecked(format!("{name}: {path}: {error}")),
     }
 }
 
-/// Members without a machine record that says how to reach them.
-fn strangers(document: &Value, records: &MachineRecords) -> Vec<MemberRecord> {
+/// Returns the members that have no machine record which says how to log in to them.
+fn members_without_access(document: &Value, records: &MachineRecords) -> Vec<MemberRecord> {
     let reached = records.values().filter(|record| record.access.is_some());
     let reached: BTreeSet<NodeId> = reached.filter_map(|machine| machine.node).collect();
     let mut members = fields::members().entries(document);
@@ -204,70 +220,75 @@ fn strangers(document: &Value, records: &MachineRecords) -> Vec<MemberRecord> {
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
-struct DriverAnswer {
+/// The result of asking the driver of one compute type for its machines.
+struct DriverResult {
     compute_type: String,
-    answer: anyhow::Result<InstanceAnswer>,
+listing: anyhow::Result<DriverListing>,
 }
 
-struct InstanceAnswer {
+/// The machines of the cluster that one driver lists.
+struct DriverListing {
     driver: Arc<dyn Driver>,
-    /// The part of the world that the driver sees, such as one computer.
+/// Identifies the set of machines that the driver can see, such as those of one host. `None` if unknown.
     scope: Option<String>,
     machines: Vec<Machine>,
 }
 
 /// Asks every driver for the machines of `cluster`, including those created after the backup.
-async fn ask_drivers(
+async fn list_with_all_drivers(
     session: &Session,
     config: &Config,
     secrets: &SecretLookup,
     cluster: ClusterId,
-) -> Vec<DriverAnswer> {
-    let asking = config.compute_types.keys().map(|compute_type| async {
-        let asked = ask_driver(session, config, compute_type, Arc::clone(secrets), cluster);
-        let answer = timeout(LIST_TIMEOUT, asked).await;
-        let late = |_| Err(anyhow!("no answer within {} s", LIST_TIMEOUT.as_secs()));
-        DriverAnswer { compute_type: compute_type.clone(), answer: answer.unwrap_or_else(late) }
-    });
-    futures_util::future::join_all(asking).await
+) -> Vec<DriverResult> {
+let requests = config.compute_types.keys().map(|compute_type| async {
+let request = list_with_driver(session, config, compute_type, Arc::clone(secrets), cluster);
+let listing = timeout(LIST_TIMEOUT, request).await;
+let timed_out = |_| Err(anyhow!("no answer within {} s", LIST_TIMEOUT.as_secs()));
+DriverResult { compute_type: compute_type.clone(), listing: listing.unwrap_or_else(timed_out) }
+});
+futures_util::future::join_all(requests).await
 }
 
-async fn ask_driver(
+async fn list_with_driver(
     session: &Session,
     config: &Config,
     compute_type: &str,
     secrets: SecretLookup,
     cluster: ClusterId,
-) -> anyhow::Result<InstanceAnswer> {
+) -> anyhow::Result<DriverListing> {
     let driver = configuration::open_driver(session, config, compute_type, secrets)?;
     let machines = driver.list(cluster).await?;
     let scope = driver.scope().await.ok();
-    Ok(InstanceAnswer { driver, scope, machines })
+    Ok(DriverListing { driver, scope, machines })
 }
 
-fn is_listed(asked: &[DriverAnswer], request_id: RequestId) -> bool {
-    let mut machines =
-        asked.iter().flat_map(|asked| &asked.answer).flat_map(|answer| &answer.machines);
-    machines.any(|machine| machine.request_id == request_id)
+/// Returns whether some driver lists the machine that was created for `request_id`.
+fn is_listed(results: &[DriverResult], request_id: RequestId) -> bool {
+let mut machines =
+results.iter().flat_map(|result| &result.listing).flat_map(|listing| &listing.machines);
+machines.any(|machine| machine.request_id == request_id)
 }
 
-/// True if a machine that no driver lists is certainly gone. Otherwise the machine itself must be checked.
-fn is_gone(asked: &[DriverAnswer], record: &MachineRecord) -> bool {
-    // If the driver here sees other machines, its list says nothing about this one.
-    asked.iter().any(|asked| {
-        let scope = asked.answer.as_ref().ok().and_then(|answer| answer.scope.as_ref());
-        asked.compute_type == record.compute_type
-            && scope.is_some()
-            && scope == record.lifecycle.driver_scope.as_ref()
-    })
+/// Returns whether a machine that no driver lists is certainly gone. If not, the machine itself must be
+/// checked.
+fn is_gone(results: &[DriverResult], record: &MachineRecord) -> bool {
+// A driver with another scope sees other machines, so its list says nothing about this machine.
+results.iter().any(|result| {
+let scope = result.listing.as_ref().ok().and_then(|listing| listing.scope.as_ref());
+result.compute_type == record.compute_type
+&& scope.is_some()
+&& scope == record.lifecycle.driver_scope.as_ref()
+})
 }
 
-/// Logs in like the cluster's members, with the keys in its backup.
+/// Logs in to the old machines as the cluster's members would, with the SSH keys in the backup.
 struct BackupLogin {
     executor: MachineExecutor,
+/// The path of this host's own key for spawned machines.
     own_key: PathBuf,
     cluster: ClusterId,
-    /// A folder for host keys, so that the check leaves nothing in the home.
+/// A temporary directory for host keys, so that the check leaves nothing in the home directory.
     _host_keys: TempDir,
 }
 
@@ -279,7 +300,7 @@ impl BackupLogin {
         cluster: ClusterId,
     ) -> Result<Self, CommandError> {
         let parent = std::env::temp_dir();
-        let folder = input_file::private_folder(&parent)
+        let directory = input_file::private_folder(&parent)
             .map_err(|error| CommandError::file("create a folder in", &parent, &error))?;
         let settings = ExecutorSettings {
             concurrent: 1,
@@ -291,7 +312,7 @@ impl BackupLogin {
         };
         let executor = MachineExecutor::new(ExecutorContext {
             infrastructure: Arc::clone(&session.infrastructure),
-            home: Home::new(folder.path()),
+            home: Home::new(directory.path()),
             cluster: config.cluster.name.clone(),
             config: config.clone(),
             modules: Modules::default(),
@@ -301,17 +322,17 @@ impl BackupLogin {
             interrupt: watch::channel(false).1,
         });
         let own_key = spawned_key_file(&Home::new(&session.home));
-        Ok(Self { executor, own_key, cluster, _host_keys: folder })
+        Ok(Self { executor, own_key, cluster, _host_keys: directory })
     }
 
     /// Checks whether the machine of `record` still belongs to the cluster.
-    async fn ask(&self, request_id: RequestId, record: &MachineRecord) -> SurvivorCheck {
+async fn check(&self, request_id: RequestId, record: &MachineRecord) -> SurvivorCheck {
         let Some(MachineAccess::Ssh { destination, via, identity_file, host_keys }) =
             &record.access
         else {
             return SurvivorCheck::Gone;
         };
-        // The path is from the computer that created or added the machine.
+// The path is from the host that created or added the machine, so it may not exist here.
         let identity_file = identity_file.clone().filter(|path| path.exists());
         let title = record.name.to_string();
         let mut target = if is_existing_host(&record.compute_type) {
@@ -319,19 +340,21 @@ impl BackupLogin {
             self.executor.adopted_login(title, request_id, destination, via, host_keys)
         } else {
             let own = identity_file.clone().or_else(|| Some(self.own_key.clone()));
-            let (destination, host_keys) = (destination.clone(), host_keys.clone());
-            self.executor.spawned_login(title, request_id, destination, own, host_keys)
+self.executor.spawned_login(title, request_id, destination.clone(), own, host_keys.clone())
         };
         target.identity_file = identity_file.or(target.identity_file);
-        self.ask_at(target).await
+        self.check_target(target).await
     }
 
-    async fn ask_at(&self, target: SshTarget) -> SurvivorCheck {
-        let (name, destination) = (target.name.clone(), target.destination.clone());
+/// Logs in to `target`, and checks whether it runs or has an agent of the cluster.
+    async fn check_target(&self, target: SshTarget) -> SurvivorCheck {
+let name = target.name.clone();
+let destination = target.destination.clone();
         let host: Arc<dyn Host> = match OpenSshHost::connect(target).await {
             Ok(host) => Arc::new(host),
-            Err(error) => return judge(&name, &destination, &error.cause),
+            Err(error) => return classify_login_failure(&name, &destination, &error.cause),
         };
+
         let sudo = !destination.is_root();
         let status = async {
             let tunnel = SshTunnel::open(Arc::clone(&host), sudo).await.ok()?;
@@ -341,10 +364,11 @@ impl BackupLogin {
             Some(status) if status.cluster_id == self.cluster => {
                 return SurvivorCheck::Found(format!("{name} is running ({destination})"));
             }
-            // It was added to another cluster.
+// The machine has been added to another cluster.
             Some(_) => return SurvivorCheck::Gone,
             None => {}
         }
+
         let file = Home::new(InstallPaths::default().home()).machine_file();
         let mut test_file =
             Command::new(["test".to_owned(), "-e".to_owned(), file.display().to_string()]);
@@ -364,41 +388,43 @@ impl BackupLogin {
     }
 }
 
-/// What a failed login says about a machine.
-fn judge(name: &str, destination: &SshDestination, cause: &SshCause) -> SurvivorCheck {
+/// Decides what a failed login says about whether the machine still exists.
+fn classify_login_failure(name: &str, destination: &SshDestination, cause: &SshCause) -> SurvivorCheck {
     match cause {
         SshCause::LoginRefused { .. } => {
             SurvivorCheck::Found(format!("{name} answers, but refuses the login ({destination})"))
         }
-        // Another machine has its address.
+// Another machine now has this address.
         SshCause::HostKeyNotRecorded => SurvivorCheck::Gone,
         _ => SurvivorCheck::Unchecked(format!("{name} ({destination}): {}", chain(cause))),
     }
 }
 
-/// Time limit for another computer to report that nothing listens.
+/// How long to wait for another host to report that nothing listens on a UDP port.
 const UDP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of addresses to try per member.
-const TRIED_MAX: usize = 4;
+const MAX_ADDRESSES: usize = 4;
 
-/// Checks whether something listens where `member` was first reached. Members do not answer strangers, but
-/// the system may report that nothing listens there; on this computer it always does.
-async fn ask_mesh_address(member: &MemberRecord) -> SurvivorCheck {
+/// Checks whether something listens at the addresses where `member` was first reached.
+///
+/// Members do not respond to unknown senders, but the operating system may report that nothing listens on the
+/// port. On this host it always does.
+async fn check_mesh_address(member: &MemberRecord) -> SurvivorCheck {
     let name = &member.name;
-    let mut silent = None;
-    for address in member.endpoints.iter().take(TRIED_MAX) {
-        match listens(*address).await {
+    let mut unresponsive = None;
+    for address in member.endpoints.iter().take(MAX_ADDRESSES) {
+        match is_listening(*address).await {
             Some(true) => {
                 return SurvivorCheck::Found(format!(
                     "{name} is running (its port {address} is in use)"
                 ));
             }
             Some(false) => {}
-            None => silent = Some(address),
+            None => unresponsive = Some(address),
         }
     }
-    SurvivorCheck::Unchecked(match silent {
+    SurvivorCheck::Unchecked(match unresponsive {
         Some(address) => {
             format!("{name}: {address} does not answer, but members never answer strangers")
         }
@@ -406,8 +432,8 @@ async fn ask_mesh_address(member: &MemberRecord) -> SurvivorCheck {
     })
 }
 
-/// True if something listens at a UDP address; none if that is unknown.
-async fn listens(address: SocketAddr) -> Option<bool> {
+/// Returns whether something listens at a UDP address, or `None` if that cannot be determined.
+async fn is_listening(address: SocketAddr) -> Option<bool> {
     let any: SocketAddr = match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -420,7 +446,9 @@ async fn listens(address: SocketAddr) -> Option<bool> {
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Some(false),
         Ok(Err(_)) => None,
         Ok(Ok(_)) => Some(true),
-        Err(_) => is_here.then_some(true),
+// This host would have reported a closed port.
+Err(_) if is_here => Some(true),
+Err(_) => None,
     }
 }
 
@@ -431,7 +459,7 @@ mod tests {
     #[test]
     fn refused_login_proves_a_machine_exists_and_another_host_key_does_not() {
         let destination: SshDestination = "root@10.0.0.7".parse().unwrap();
-        let judged = |cause| judge("web-1", &destination, &cause);
+        let judged = |cause| classify_login_failure("web-1", &destination, &cause);
         let refused = SshCause::LoginRefused { methods: "publickey".to_owned() };
         assert!(matches!(judged(refused), SurvivorCheck::Found(_)));
         assert!(matches!(judged(SshCause::HostKeyNotRecorded), SurvivorCheck::Gone));
@@ -443,8 +471,8 @@ mod tests {
     async fn used_and_free_local_udp_ports_are_distinguished() {
         let taken = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = taken.local_addr().unwrap();
-        assert_eq!(listens(address).await, Some(true));
+        assert_eq!(is_listening(address).await, Some(true));
         drop(taken);
-        assert_eq!(listens(address).await, Some(false));
+        assert_eq!(is_listening(address).await, Some(false));
     }
 }

@@ -1,5 +1,7 @@
-//! `evict --stolen`: locks a thief out (decision 36). Each step goes by the document, so the command can be
-//! repeated; until all is done, `status` asks for that.
+//! Locks out the thief of a member, for `raptor evict --stolen` (decision 36).
+//!
+//! Each step decides from the document what remains to be done, so the command can be repeated. `raptor
+//! status` asks for that until all steps are done.
 
 pub mod review;
 
@@ -41,68 +43,82 @@ use crate::recovery::theft::review::{Finding, Remedy, Review, reviewed};
 use crate::secrets;
 use crate::session::Session;
 
+/// An eviction of a stolen member in progress, with the cluster state that it is based on.
 pub struct Lockout<'g> {
     session: &'g Session,
     connection: Connection,
     document: Value,
+/// Which member wrote each part of `document`.
     authorship: Authorship,
+/// The id of the member that the operator has reported stolen.
     node: NodeId,
+/// The record of the member that the operator has reported stolen.
     pub member: MemberRecord,
-    /// The named member, and those that it admitted and the person has evicted too.
+/// The reported member, and those of the members it admitted that the operator has evicted too.
     stolen: BTreeSet<NodeId>,
+/// The time of the theft, or `None` if the operator did not give it.
     since: Option<Timestamp>,
-    /// True if the operator accepts all remaining writes.
+/// Whether the operator accepts all remaining writes of the stolen members.
     acknowledges: bool,
 }
 
+/// The report of evicting a stolen member.
 #[derive(Debug, Default, Serialize)]
 pub struct LockedOut {
+/// The name of the stolen member.
     pub evicted: String,
-    /// The members that were evicted too, and the records that were removed.
+/// Descriptions of the other members that were evicted, and of the records that were removed.
     pub removed: Vec<String>,
-    /// The writes that remain a problem.
+/// Descriptions of the stolen members' writes that remain in effect and still need the operator's review.
     pub unacknowledged: Vec<String>,
+/// The document paths of the stolen members' writes that the operator has accepted.
     pub acknowledged: Vec<String>,
+/// The keys, tickets and certificates that were revoked or replaced.
     pub replaced: Vec<String>,
     /// The spare hosts that are not used until they are added again.
     pub quarantined: BTreeSet<String>,
-    /// The new one, if it was replaced.
+/// The path of the new recovery key, or `None` if the key was not replaced.
     pub recovery_key: Option<PathBuf>,
-    /// All that remain.
+/// The names of the members that remain in the cluster.
     pub members: Vec<Name>,
-    /// Whether the thief could run programs on them.
+/// Whether a full member was stolen, so that the thief could run commands as root on all members.
     pub had_root: bool,
 }
 
-/// Also those whose record is damaged or gone: a thief can do that to hide a key, which then counts as full.
-fn admissions(document: &Value, authorship: &Authorship) -> BTreeMap<NodeId, MemberRecord> {
+/// Returns the record of every member that was ever admitted, by id.
+///
+/// A thief can damage or remove a record to hide a key. Such a member gets a placeholder record, and counts
+/// as a full member.
+fn admitted_members(document: &Value, authorship: &Authorship) -> BTreeMap<NodeId, MemberRecord> {
     let recorded = fields::members().keys(document).into_iter();
     let nodes: BTreeSet<NodeId> =
-        recorded.chain(authorship.changes.iter().map(|it| it.author)).collect();
+        recorded.chain(authorship.changes.iter().map(|change| change.author)).collect();
     let read = |node: NodeId| {
         let record = &document[MEMBERS][node.to_string()];
         let name = Name::from_hostname(record["name"].as_str().unwrap_or(&node.short()));
-        let stand_in = json!({"name": name, "added_at": wall_clock()});
+        let placeholder = json!({"name": name, "added_at": wall_clock()});
         let record =
-            serde_json::from_value(record.clone()).or_else(|_| serde_json::from_value(stand_in));
+            serde_json::from_value(record.clone()).or_else(|_| serde_json::from_value(placeholder));
         Some((node, record.ok()?))
     };
     nodes.into_iter().filter_map(read).collect()
 }
 
-/// A member that is evicted already can be named, too. Else the latest of that name counts.
-fn find(
+/// Finds a member by its name or a unique prefix of its id, including members that are already evicted.
+///
+/// Among members of the same name, a current member wins, and otherwise the latest.
+fn find_member(
     all: &BTreeMap<NodeId, MemberRecord>,
-    word: &str,
+    name_or_id: &str,
 ) -> Result<(NodeId, MemberRecord), CommandError> {
-    let named = all.iter().filter(|(_, member)| member.name.as_str() == word);
-    let by_id: Vec<_> = all.iter().filter(|(node, _)| node.to_string().starts_with(word)).collect();
+    let named = all.iter().filter(|(_, member)| member.name.as_str() == name_or_id);
+    let by_id: Vec<_> = all.iter().filter(|(node, _)| node.to_string().starts_with(name_or_id)).collect();
     let found = named.clone().max_by_key(|(_, member)| (!member.evicted, member.added_at));
     if let Some((new, _)) = found.filter(|(_, member)| !member.evicted)
         && let Some((old, _)) = named.clone().find(|(_, member)| member.stolen)
     {
         let error = CommandError::user(format!(
-            "{word} is the name of a stolen member, and of a later one"
+            "{name_or_id} is the name of a stolen member, and of a later one"
         ));
         return Err(error.with_hint(format!(
             "name the first as {}, or the later one as {}",
@@ -110,14 +126,20 @@ fn find(
             new.short()
         )));
     }
-    let found = found.or((by_id.len() == 1).then(|| by_id[0]));
-    let known = all.values().map(|member| member.name.as_str());
-    let unknown =
-        || CommandError::unknown("member", word, known, "`raptor members` lists all members");
-    found.map(|(node, member)| (*node, member.clone())).ok_or_else(unknown)
+
+if let Some((node, member)) = found {
+return Ok((*node, member.clone()));
+}
+if let [(node, member)] = by_id[..] {
+return Ok((*node, member.clone()));
 }
 
-async fn read(Connection { client, .. }: &Connection) -> Result<(Value, Authorship), CommandError> {
+let known = all.values().map(|member| member.name.as_str());
+Err(CommandError::unknown("member", name_or_id, known, "`raptor members` lists all members"))
+}
+
+/// Reads the document, and which member wrote each part of it.
+async fn read_state(Connection { client, .. }: &Connection) -> Result<(Value, Authorship), CommandError> {
     Ok((client.document().await?, client.call(&GetAuthorship).await?))
 }
 
@@ -135,15 +157,22 @@ fn may_plant_key(change: &AuthoredChange) -> bool {
 }
 
 impl<'g> Lockout<'g> {
+/// Finds the stolen member and reads the cluster's state through another member. `since` is how long ago the
+/// theft happened.
+///
+/// # Errors
+///
+/// Fails if the member is unknown, if no other member is reachable, or if `acknowledges` is set before the
+/// member has been evicted as stolen.
     pub async fn prepare(
         session: &'g Session,
-        word: &str,
+        name_or_id: &str,
         since: Option<Duration>,
         acknowledges: bool,
     ) -> Result<Self, CommandError> {
         let mut connection = agent::open(session).await?;
-        let (mut document, mut authorship) = read(&connection).await?;
-        let (node, member) = find(&admissions(&document, &authorship), word)?;
+        let (mut document, mut authorship) = read_state(&connection).await?;
+        let (node, member) = find_member(&admitted_members(&document, &authorship), name_or_id)?;
         if node == connection.status.node {
             connection = agent::prefer_another(session, &connection).await.ok_or_else(|| {
                 CommandError::user(format!(
@@ -152,10 +181,10 @@ impl<'g> Lockout<'g> {
                 ))
                 .with_hint("run this on another full member, or name one with --connect")
             })?;
-            (document, authorship) = read(&connection).await?;
+            (document, authorship) = read_state(&connection).await?;
         }
 
-        let all = admissions(&document, &authorship);
+        let all = admitted_members(&document, &authorship);
         let is_marked = |node: &NodeId| all.get(node).is_some_and(|member| member.stolen);
         if acknowledges && !is_marked(&node) {
             return Err(CommandError::user(format!(
@@ -168,12 +197,10 @@ impl<'g> Lockout<'g> {
         let mut stolen = authorship.descendants(node);
         stolen.retain(|other| *other == node || is_marked(other));
 
-        let ago = |time: Duration| {
-            wall_clock()
-                .as_millis()
-                .saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
-        };
-        let since = since.map(|time| Timestamp::from_millis(ago(time)));
+let since = since.map(|elapsed| {
+let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+Timestamp::from_millis(wall_clock().as_millis().saturating_sub(elapsed_ms))
+});
         Ok(Self {
             session,
             connection,
@@ -187,13 +214,14 @@ impl<'g> Lockout<'g> {
         })
     }
 
-    /// The data of services that the member has, for people.
+/// Describes the service data that is stored on the stolen member.
     pub fn data(&self) -> Vec<String> {
         let mut data =
             data_by_member(&records_with_removed(&self.document), &machines(&self.document));
         data.remove(&self.node).into_iter().collect()
     }
 
+/// Returns the connection that the lockout uses, which never leads to the reported member.
     pub fn connection(&self) -> &Connection {
         &self.connection
     }
@@ -206,7 +234,8 @@ impl<'g> Lockout<'g> {
         Review { document, authorship, stolen, since: since.unwrap_or_default(), reviewed }
     }
 
-    /// The member that answers is not evicted.
+/// Returns the writes of the stolen members, each with what to do about it. The connected member is never
+/// proposed for eviction.
     pub fn findings(&self) -> Vec<Finding> {
         let mut findings = self.review().findings();
         for finding in &mut findings {
@@ -222,28 +251,38 @@ impl<'g> Lockout<'g> {
                 finding.remedy = Remedy::Check;
             }
         }
-        let untrusted = trust::untrusted(self.session, &self.document[CONFIG]).unwrap_or_default();
+
+// A write to a setting that this host does not trust could let the thief back in.
+let untrusted = trust::untrusted(self.session, &self.document[CONFIG]).unwrap_or_default();
         for finding in &mut findings {
             let Ok(record) = finding.path.parse::<FieldPath>() else { continue };
-            let mut settings =
-                untrusted.iter().map(|it| it.path.under(&FieldPath::root().join(CONFIG)));
-            finding.is_way_in |=
-                settings.any(|it| it.relative_to(&record).or(record.relative_to(&it)).is_some());
+let mut paths = untrusted.iter().map(|setting| setting.path.under(&FieldPath::root().join(CONFIG)));
+finding.is_way_in |=
+paths.any(|path| path.relative_to(&record).or(record.relative_to(&path)).is_some());
         }
         findings
     }
 
-    /// True if the stolen member has founded the cluster or admitted the member in use, and the owner has not
-    /// said when it was stolen. Evicting all that it admitted could end the cluster.
+/// Returns whether the stolen member's writes probably include its rightful owner's work.
+///
+/// That is the case if it founded the cluster or admitted the connected member, and the operator has not said
+/// when it was stolen. Evicting every member that it admitted could then destroy the cluster.
     pub fn has_done_owners_work(&self) -> bool {
-        let (status, stolen) = (&self.connection.status, json!(self.node));
+let status = &self.connection.status;
+let stolen = json!(self.node);
         let admitter = &self.document[MEMBERS][status.node.to_string()]["added_by"];
         self.since.is_none() && (status.genesis.founder == self.node || *admitter == stolen)
     }
 
+/// Evicts the stolen member, removes the writes that the operator agrees to remove, and replaces the keys
+/// that the thief knows.
+///
+/// # Errors
+///
+/// Fails if a write to the document fails, or if the operator presses Ctrl-C.
     pub async fn perform(mut self) -> Result<LockedOut, CommandError> {
-        let mut done = LockedOut { evicted: self.member.name.to_string(), ..LockedOut::default() };
-        let mut is_new = self.evict(self.node).await?;
+let mut report = LockedOut { evicted: self.member.name.to_string(), ..LockedOut::default() };
+        let mut is_new_theft = self.evict(self.node).await?;
 
         let mut asked = BTreeSet::new();
         // Members come first, because evicting a member adds its own writes to the findings.
@@ -255,7 +294,7 @@ impl<'g> Lockout<'g> {
             }
 
             if let Remedy::Evict(node) = finding.remedy {
-                is_new |= self.evict(node).await?;
+                is_new_theft |= self.evict(node).await?;
             } else {
                 let note = format!("remove {}", finding.path);
                 let path = finding
@@ -263,26 +302,27 @@ impl<'g> Lockout<'g> {
                     .parse::<FieldPath>()
                     .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
                 self.write(&note, vec![FieldChange::Unset { path }]).await?;
-                (self.document, self.authorship) = read(&self.connection).await?;
+                (self.document, self.authorship) = read_state(&self.connection).await?;
             }
-            done.removed.push(finding.summary);
+            report.removed.push(finding.summary);
         }
 
         let mut unreviewed = BTreeSet::new();
         for finding in self.findings() {
             if self.acknowledges {
-                done.acknowledged.push(finding.path);
+                report.acknowledged.push(finding.path);
             } else {
                 unreviewed.extend(finding.writes);
-                done.unacknowledged.push(finding.summary);
+                report.unacknowledged.push(finding.summary);
             }
         }
 
-        let members = admissions(&self.document, &self.authorship);
-        done.had_root =
-            self.stolen.iter().any(|node| members.get(node).is_some_and(|it| !it.role.is_worker()));
-        done.members = members.into_values().filter(|it| !it.evicted).map(|it| it.name).collect();
-        self.take_back(is_new, &mut done).await?;
+        let members = admitted_members(&self.document, &self.authorship);
+        report.had_root =
+            self.stolen.iter().any(|node| members.get(node).is_some_and(|member| !member.role.is_worker()));
+        report.members = members.into_values().filter(|member| !member.evicted).map(|member| member.name).collect();
+        self.revoke_access(is_new_theft, &mut report).await?;
+
         let mut marks = Vec::new();
         for node in &self.stolen {
             let own = self.authorship.changes.iter().filter(|change| change.author == *node);
@@ -297,6 +337,8 @@ impl<'g> Lockout<'g> {
         Ok(done)
     }
 
+/// Returns the next finding to offer for eviction or removal, skipping the paths in `asked`. Evictions come
+/// first.
     fn next_removal(&self, asked: &BTreeSet<String>) -> Option<Finding> {
         self.findings()
             .into_iter()
@@ -304,28 +346,32 @@ impl<'g> Lockout<'g> {
             .min_by_key(|finding| finding.remedy == Remedy::Remove)
     }
 
-    /// Returns true for a full member whose theft was not known.
+/// Evicts `node` as stolen. Returns `true` if it is a full member that was not marked as stolen before.
     async fn evict(&mut self, node: NodeId) -> Result<bool, CommandError> {
         self.stolen.insert(node);
         agent::forget_stolen(self.session, &self.connection.status.cluster, node);
         let Some(member) =
-            admissions(&self.document, &self.authorship).remove(&node).filter(|it| !it.stolen)
+            admitted_members(&self.document, &self.authorship).remove(&node).filter(|member| !member.stolen)
         else {
             return Ok(false);
         };
+
         let record =
             MemberRecord { evicted: true, stolen: true, reviewed: [].into(), ..member.clone() };
         let marks = [fields::member(node).set(&record)];
-        let (name, client) = (member.name.as_str(), &self.connection.client);
+let name = member.name.as_str();
+let client = &self.connection.client;
         let request =
             WriteRequest { note: format!("evict {name} as stolen"), changes: marks.into() };
         let event = AuditEvent::new(EventKind::Machine, name, &format!("evicted {name} as stolen"));
         journal::write_document(self.session, client, &request, Some(event)).await?;
-        // It may have written more while the person was reading.
-        (self.document, self.authorship) = read(&self.connection).await?;
+
+// The stolen member may have written more while the operator was reading.
+        (self.document, self.authorship) = read_state(&self.connection).await?;
         Ok(!member.role.is_worker())
     }
 
+/// Writes `changes` to the document, if there are any, and reads the document again.
     async fn write(&mut self, note: &str, changes: Vec<FieldChange>) -> Result<(), CommandError> {
         if !changes.is_empty() {
             let request = WriteRequest { note: note.to_owned(), changes };
@@ -335,8 +381,9 @@ impl<'g> Lockout<'g> {
         Ok(())
     }
 
+/// Returns the cluster's secrets, with those that a stolen member knows marked as stolen.
     fn secrets(&self) -> SecretRecords {
-        let stolen = admissions(&self.document, &self.authorship)
+        let stolen = admitted_members(&self.document, &self.authorship)
             .into_iter()
             .filter(|(_, member)| member.stolen);
         let mut records = secrets::records(&self.document);
@@ -344,61 +391,70 @@ impl<'g> Lockout<'g> {
         records
     }
 
-    /// Revokes and replaces what the thief has, or has written. After `is_new` that is everything.
-    async fn take_back(&mut self, is_new: bool, done: &mut LockedOut) -> Result<(), CommandError> {
+/// Revokes or replaces the tickets, keys and secrets that the thief knows or has written. If `is_new_theft`
+/// is true, all of them count as compromised.
+    async fn revoke_access(&mut self, is_new_theft: bool, report: &mut LockedOut) -> Result<(), CommandError> {
         let written: Vec<Vec<String>> = self
             .review()
             .changes()
             .filter(|change| may_plant_key(change))
             .map(|change| change.path.clone())
             .collect();
-        let is_new = is_new || (done.had_root && is_stolen(&self.secrets(), PROOF_SECRET));
-        let is_taken = |keys: &[&str]| {
-            is_new || written.iter().any(|path| path.iter().zip(keys).all(|(a, b)| a == b))
+        let is_new_theft = is_new_theft || (report.had_root && is_stolen(&self.secrets(), PROOF_SECRET));
+        let is_compromised = |keys: &[&str]| {
+is_new_theft || written.iter().any(|path| path.iter().zip(keys).all(|(key, other)| key == other))
         };
+
         let entries = |section| self.document[section].as_object().cloned().unwrap_or_default();
-        let (tickets, keys) = (entries(TICKETS), entries(SSH_KEYS));
-        let tickets = tickets.keys().filter(|id| is_taken(&[TICKETS, id]));
+let tickets = entries(TICKETS);
+let keys = entries(SSH_KEYS);
+        let tickets = tickets.keys().filter(|id| is_compromised(&[TICKETS, id]));
         let mut changes: Vec<_> = tickets.map(|id| fields::ticket(id).unset()).collect();
-        done.replaced.extend((!changes.is_empty()).then(|| "all tickets".to_owned()));
+if !changes.is_empty() {
+report.replaced.push("all tickets".to_owned());
+}
+
         let home = Home::new(&self.session.home);
-        let own = std::fs::read_to_string(spawned_key_file(&home).with_extension("pub"))
+        let own_key = std::fs::read_to_string(spawned_key_file(&home).with_extension("pub"))
             .unwrap_or_default();
         for (owner, line) in &keys {
-            let Some(line) = line.as_str().filter(|line| *line != own.trim()) else { continue };
+            let Some(line) = line.as_str().filter(|line| *line != own_key.trim()) else { continue };
             let is_thiefs = self.stolen.iter().any(|node| node.to_string() == *owner);
-            let is_open = if owner.starts_with(USER) {
-                is_taken(&[SSH_KEYS, owner])
+            let may_be_stolen = if owner.starts_with(USER) {
+                is_compromised(&[SSH_KEYS, owner])
             } else {
                 written.contains(&vec![SSH_KEYS.to_owned(), owner.clone()])
             };
             let question =
                 format!("revoke the SSH key of a computer that may be the stolen one: {line}");
-            if is_thiefs || (is_open && agrees(self.session, &question).await?) {
+            if is_thiefs || (may_be_stolen && agrees(self.session, &question).await?) {
                 changes.extend(revocation(owner, line));
-                done.replaced.push(format!("the SSH key {owner}"));
+                report.replaced.push(format!("the SSH key {owner}"));
             }
         }
         self.write("revoke tickets and SSH keys", changes).await?;
-        let exposures = self.exposures(|name| name != PROOF_SECRET && is_taken(&[SECRETS, name]));
+
+        let exposures = self.exposures(|name| name != PROOF_SECRET && is_compromised(&[SECRETS, name]));
         self.write("note which secrets the thief knows", exposures).await?;
         let secrets = self.secrets();
-        if is_taken(&[RECOVERY]) || is_taken(&[SECRETS, PROOF_SECRET]) {
-            // The members wait for this, so that no new key is encrypted for the old one.
+
+        if is_compromised(&[RECOVERY]) || is_compromised(&[SECRETS, PROOF_SECRET]) {
+// The members wait for the new recovery key, so that they encrypt no new secret for the old key.
             secrets::replace_recovery_key(self.session, &self.connection, &self.document).await?;
-            done.recovery_key = Some(home.recovery_file(self.connection.status.cluster_id));
-            done.replaced.push("the recovery key".to_owned());
+            report.recovery_key = Some(home.recovery_file(self.connection.status.cluster_id));
+            report.replaced.push("the recovery key".to_owned());
             self.document = self.connection.client.document().await?;
         }
         let stolen = secrets.iter().filter(|(name, record)| {
             record.is_managed(name.as_str()) && record.stolen_by.is_some()
         });
-        done.replaced.extend(stolen.map(|(name, _)| name.to_string()));
+        report.replaced.extend(stolen.map(|(name, _)| name.to_string()));
+
         if fields::secret(CLUSTER_KEY).exists(&self.document)
-            && (is_taken(&[SECRETS, CLUSTER_KEY])
-                || done.replaced.iter().any(|it| it == CLUSTER_KEY))
+            && (is_compromised(&[SECRETS, CLUSTER_KEY])
+                || report.replaced.iter().any(|replaced| replaced == CLUSTER_KEY))
         {
-            // A value that is dated ahead would stay the current one.
+// Remove the secret first, because a value with a future date would stay the current value.
             let removal = fields::secret(CLUSTER_KEY).unset();
             if let Some(secrets) = self.document[SECRETS].as_object_mut() {
                 secrets.remove(CLUSTER_KEY);
@@ -409,14 +465,15 @@ impl<'g> Lockout<'g> {
         }
 
         let mut pool = Pool::read(self.session, &self.connection.client).await?;
-        done.quarantined = pool.quarantine_hosts_of(&self.stolen).await?;
-        if is_taken(&[SECRETS, POOL_KEY]) || is_stolen(&secrets, POOL_KEY) {
-            done.quarantined.extend(self.replace_pool_key(pool, &written).await?);
+        report.quarantined = pool.quarantine_hosts_of(&self.stolen).await?;
+        if is_compromised(&[SECRETS, POOL_KEY]) || is_stolen(&secrets, POOL_KEY) {
+            report.quarantined.extend(self.replace_pool_key(pool, &written).await?);
         }
         Ok(())
     }
 
-    /// Returns the spare hosts that stay quarantined. `written` are the paths that stolen members have changed.
+/// Replaces the SSH key of the spare hosts, and returns the hosts that stay quarantined. `written` are the
+/// paths that stolen members have changed.
     async fn replace_pool_key(
         &self,
         mut pool: Pool<'_>,
@@ -427,7 +484,7 @@ impl<'g> Lockout<'g> {
         }
 
         // A host that the thief has listed would become a full member. But the owner may have added hosts
-        // through the stolen member too, and then this computer knows the list.
+// through the stolen member too, and then this host trusts the list.
         let untrusted = trust::untrusted(self.session, &self.document[CONFIG])?;
         let is_known =
             untrusted.iter().all(|setting| setting.path.keys() != ["compute_types", POOL]);
@@ -442,8 +499,10 @@ impl<'g> Lockout<'g> {
         pool.lock_out(|host| may_hide_host || is_suspect(host)).await
     }
 
-    /// Whether the thief has written the field that ties a stolen member to its spare host. Any host may then be
-    /// the stolen one. The founder writes its own record, but never comes from the pool.
+/// Returns whether the thief has written the field that ties a stolen member to its spare host, so that any
+/// spare host may be the stolen one.
+///
+/// The founder is exempt: it writes its own record, but never comes from the pool.
     fn has_forged_origin(&self) -> bool {
         let founder = self.connection.status.genesis.founder;
         self.stolen.iter().filter(|node| **node != founder).any(|node| {
@@ -455,35 +514,44 @@ impl<'g> Lockout<'g> {
         })
     }
 
-    /// A full member had root on those who hold the secrets that it does not. The members replace their own
-    /// keys when they see this.
-    fn exposures(&self, is_known: impl Fn(&str) -> bool) -> Vec<FieldChange> {
-        let (now, mut changes) = (wall_clock(), Vec::new());
-        for (name, record) in
-            secrets::records(&self.document).iter().filter(|it| is_known(it.0.as_str()))
-        {
-            let Some((id, value)) = record.current() else { continue };
-            let (name, reason) = (name.as_str(), STOLEN_REASON.to_owned());
-            changes.push(if record.is_managed(name) && value.set_at > now.after(CLOCK_SKEW_MAX) {
-                fields::secret(name).unset()
-            } else {
-                let exposure = SecretExposure {
-                    name: self.member.name.clone(),
-                    value: id.to_owned(),
-                    reason,
-                    at: now,
-                };
-                fields::secret(name).values().entry(id).exposed().entry(&self.node).set(&exposure)
-            });
-        }
+/// Returns the changes that mark the secrets selected by `is_known` as known to the thief. The members
+/// replace their own keys when they see these marks.
+///
+/// A full member also knows the secrets of which it is not a recipient, because it had root on their
+/// recipients.
+fn exposures(&self, is_known: impl Fn(&str) -> bool) -> Vec<FieldChange> {
+let now = wall_clock();
+let mut changes = Vec::new();
+for (name, record) in &secrets::records(&self.document) {
+let name = name.as_str();
+if !is_known(name) {
+continue;
+}
+let Some((id, value)) = record.current() else { continue };
+
+if record.is_managed(name) && value.set_at > now.after(MAX_CLOCK_SKEW) {
+changes.push(fields::secret(name).unset());
+} else {
+let exposure = SecretExposure {
+name: self.member.name.clone(),
+value: id.to_owned(),
+reason: STOLEN_REASON.to_owned(),
+at: now,
+};
+let field = fields::secret(name).values().entry(id).exposed().entry(&self.node);
+changes.push(field.set(&exposure));
+}
+}
         changes
     }
 }
 
-/// A key that is dated further ahead is the thief's: no new one would count before that time.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
+/// How far in the future a key may be dated. A key with a later date is the thief's and must be removed,
+/// because no new key would take effect before that date.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 impl Finding {
+/// Describes the finding in one line, with the note and the age of its last write.
     pub fn describe(&self) -> String {
         format!(
             "{} ({:?}, {} ago)",

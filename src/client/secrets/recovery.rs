@@ -19,37 +19,44 @@ use crate::secrets::values::SecretChanged;
 use crate::secrets::{self, recipients};
 use crate::session::Session;
 
+/// A cluster's recovery key, and where it is stored on this host.
 #[derive(Debug, Serialize)]
 pub struct RecoveryKey {
-    /// Null if the key is not in this home.
+/// The path of the private key, or `None` if it is not in the home directory.
     pub path: Option<PathBuf>,
-    /// Null if the cluster has none.
+/// The public key, or `None` if the cluster has no recovery key.
     pub public: Option<String>,
-    /// Further recovery keys of the cluster, which are not in this home.
+/// The public keys of the cluster's other recovery keys, which are not in the home directory.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<String>,
 }
 
-/// The recovery keys of this home. Programs get the first.
+/// The recovery keys in the home directory. The JSON output only describes the first.
 #[derive(Debug, Serialize)]
 pub struct KeptKeys {
+/// The first of the keys.
     #[serde(flatten)]
     pub first: RecoveryKey,
+/// The paths of all the keys.
     #[serde(skip)]
     pub paths: Vec<PathBuf>,
 }
 
+/// The plan for replacing the recovery key.
 #[derive(Debug, Serialize)]
 pub struct NewKeyPlan {
+/// A description of the change.
     pub note: &'static str,
+/// The path at which the new private key will be stored.
     pub path: PathBuf,
 }
 
-/// Returns the recovery keys in this home, after the search for a member has failed with `error`.
+/// Returns the recovery keys in the home directory, for use after connecting to a member has failed with
+/// `error`.
 ///
 /// # Errors
 ///
-/// Returns `error` if this home has no key.
+/// Returns `error` if the home directory has no recovery key.
 pub fn kept_recovery_keys(
     session: &Session,
     error: CommandError,
@@ -59,13 +66,14 @@ pub fn kept_recovery_keys(
     let name = session.cluster.as_ref().or(contexts.current.as_ref());
     let genesis = name.and_then(|name| contexts.contexts.get(name)?.genesis.as_ref());
     let own = genesis.map(|genesis| home.recovery_file(genesis.cluster_id()));
+
     let mut kept = recovery_key::kept(&home);
     if kept.iter().any(|kept| Some(&kept.path) == own.as_ref()) {
         kept.retain(|kept| Some(&kept.path) == own.as_ref());
     }
     let Some(first) = kept.first() else {
-        let folder = home.recovery_folder();
-        return Err(error.with_detail(format!("there is no recovery key in {}", folder.display())));
+        let directory = home.recovery_folder();
+        return Err(error.with_detail(format!("there is no recovery key in {}", directory.display())));
     };
     let first = RecoveryKey {
         others: Vec::new(),
@@ -75,7 +83,7 @@ pub fn kept_recovery_keys(
     Ok(KeptKeys { first, paths: kept.into_iter().map(|kept| kept.path).collect() })
 }
 
-/// Returns the cluster's recovery key, with its path if this home has it.
+/// Returns the cluster's recovery key, with its path if the home directory has it.
 ///
 /// # Errors
 ///
@@ -91,7 +99,7 @@ pub async fn find_recovery_key(
     let own = ours.map(|key| key.recipient()).filter(|key| known.contains(key));
     let public = own.as_ref().or(known.first());
     Ok(RecoveryKey {
-        path: own.is_some().then_some(path),
+path: if own.is_some() { Some(path) } else { None },
         public: public.map(ToString::to_string),
         others: known.iter().filter(|key| Some(*key) != public).map(ToString::to_string).collect(),
     })
@@ -118,7 +126,7 @@ pub async fn confirm_saved(
     }))
 }
 
-/// Plans to create a new recovery key in this home.
+/// Plans to create a new recovery key in the home directory.
 ///
 /// # Errors
 ///
@@ -131,8 +139,8 @@ pub async fn replace_recovery_key(
     let home = Home::new(&session.home);
     let path = home.recovery_file(connection.status.cluster_id);
     let secrets = secrets::records(&document);
-    let openers = secrets::openers(&home)?;
-    refuse_loss(&connection, &secrets, &openers).await?;
+    let decryptors = secrets::openers(&home)?;
+    check_no_secret_is_lost(&connection, &secrets, &decryptors).await?;
     let plan = NewKeyPlan { note: "create a new recovery key", path: path.clone() };
     Ok(PlannedChange::new(plan, async move {
         let public = secrets::replace_recovery_key(session, &connection, &document).await?;
@@ -140,16 +148,16 @@ pub async fn replace_recovery_key(
     }))
 }
 
-/// Refuses to replace the recovery key if nobody could read some secrets afterwards.
-async fn refuse_loss(
+/// Fails if some secret could not be decrypted any more after the recovery key is replaced.
+async fn check_no_secret_is_lost(
     connection: &Connection,
     secrets: &SecretRecords,
-    openers: &[Decryptor],
+    decryptors: &[Decryptor],
 ) -> Result<(), CommandError> {
     let members = connection.client.members().await?;
     let running = members.iter().filter(|member| member.status == Status::Alive);
     let running = running.map(|member| member.id).collect();
-    let lost = unreadable(secrets, openers, &running);
+    let lost = unreadable(secrets, decryptors, &running);
     if lost.is_empty() {
         return Ok(());
     }

@@ -27,51 +27,70 @@ use crate::session::Session;
 /// The sections of the document that say who may read a secret, and what needs it.
 const SECTIONS: [&str; 6] = [APPS, CONFIG, MEMBERS, RECOVERY, SECRETS, VOLUMES];
 
-/// Asks the user for the value of the named secret. A dry run does not call it.
+/// A callback that asks the user for the value of the named secret. A dry run does not call it.
 pub type AskValue = fn(&Name) -> Result<Zeroizing<String>, CommandError>;
 
+/// One row of `raptor secret ls`, which describes a secret without its value.
 #[derive(Debug, Serialize)]
 pub struct SecretRow {
+/// The name of the secret.
     pub name: Name,
+/// The selector of the members that may read the secret.
     pub select: String,
+/// The description that the user gave the secret.
     pub note: String,
+/// When the current value was set, or `None` if the secret has no value.
     pub set_at: Option<Timestamp>,
-    /// Names of the members that can read it.
+/// The names of the members that can decrypt the current value.
     pub holders: Vec<String>,
+/// Whether a recovery key can decrypt the current value.
     pub recoverable: bool,
-    /// Members that know the value but may not read it any more. The value should be replaced.
+/// The members that know the value but may no longer read it. If there are any, the secret should be rotated.
     pub rotate: Vec<FormerHolder>,
 }
 
+/// A member that knows the current value of a secret, but is no longer one of its recipients.
 #[derive(Debug, Serialize)]
 pub struct FormerHolder {
+/// When the member lost its access.
     pub at: Timestamp,
+/// The id of the member.
     pub id: NodeId,
+/// The name of the member.
     pub node: String,
+/// The reason why the member lost its access.
     pub reason: String,
 }
 
+/// The plan for storing a new value of a secret.
 #[derive(Debug, Serialize)]
 pub struct SetPlan {
+/// A description of the change, such as "rotate secret db".
     pub note: String,
+/// The name of the secret.
     pub secret: Name,
+/// The selector of the members that may read the new value.
     pub select: String,
 }
 
+/// The plan for decrypting a secret.
 #[derive(Debug, Serialize)]
 pub struct ReadPlan {
+/// The name of the secret.
     pub read: Name,
 }
 
+/// The result of a change to a secret.
 #[derive(Debug, Serialize)]
 pub struct SecretChanged {
-    /// The note in the log.
+/// A description of the change, as the document's log records it.
     pub done: String,
-    /// The secret, if it has a new value from the user.
+/// The name of the secret if the user gave it a new value, and `None` for other changes.
     #[serde(skip)]
     pub set: Option<Name>,
 }
 
+/// A planned rotation of a secret.
 pub enum Rotation<'a> {
     /// The user provides the new value.
     Asked(PlannedChange<'a, SetPlan, SecretChanged>),
@@ -93,7 +112,7 @@ pub async fn list(client: &ApiClient) -> Result<Vec<SecretRow>, CommandError> {
 ///
 /// # Errors
 ///
-/// Fails if there is no such secret. The change fails if no key in this home can decrypt the secret.
+/// Fails if there is no such secret. The change fails if no key in the home directory can decrypt it.
 pub async fn get(
     session: &Session,
     connection: Connection,
@@ -102,12 +121,12 @@ pub async fn get(
     let document = connection.client.sections(&[SECRETS]).await?;
     let records = secrets::records(&document);
     if !records.contains_key(&name) {
-        return Err(unknown(&name, &records));
+        return Err(unknown_secret(&name, &records));
     }
 
     Ok(PlannedChange::new(ReadPlan { read: name.clone() }, async move {
-        let unreadable = |why: &str| {
-            CommandError::user(format!("the secret {name} cannot be read here: {why}")).with_hint(
+        let unreadable = |reason: &str| {
+            CommandError::user(format!("the secret {name} cannot be read here: {reason}")).with_hint(
                 "run it as root on a member that can read the secret: `raptor secret ls -o json` lists \
                  these members",
             )
@@ -192,7 +211,7 @@ pub async fn rotate(
         return Err(error.with_hint("`raptor secret recovery --new` replaces both"));
     }
     let records = secrets::records(&document);
-    let known = records.get(&name).ok_or_else(|| unknown(&name, &records))?;
+    let known = records.get(&name).ok_or_else(|| unknown_secret(&name, &records))?;
     check_unmanaged(&name, known)?;
     if known.is_orphaned(name.as_str()) {
         let refusal = SecretRefusal::UnknownOwner { name: name.to_string() };
@@ -214,7 +233,8 @@ pub async fn rotate(
     )))
 }
 
-/// For the values of a revision, which only a deploy can change. It ends the request to rotate them.
+/// Plans to encrypt the values of a revision again, which clears the warning to rotate them. Only a deploy
+/// can change these values.
 async fn encrypt_again(
     session: &Session,
     connection: Connection,
@@ -253,7 +273,7 @@ pub async fn remove<'a>(
     let document = connection.client.sections(&SECTIONS).await?;
     let records = secrets::records(&document);
     if !records.contains_key(name) {
-        return Err(unknown(name, &records));
+        return Err(unknown_secret(name, &records));
     }
 
     let users = users_of(&document, name).join(", ");
@@ -271,7 +291,7 @@ pub async fn remove<'a>(
     }))
 }
 
-/// Refuses the secrets that raptor creates itself.
+/// Rejects the names of the secrets that raptor creates itself.
 fn check_settable(name: &Name) -> Result<(), CommandError> {
     let hint = match name.as_str() {
         CLUSTER_KEY => "`raptor secret rotate cluster-ssh` replaces it",
@@ -309,6 +329,7 @@ impl Update {
         }
     }
 
+/// Returns the change that writes `record`. A rotation only writes the values.
     fn change(self, name: &Name, record: &SecretRecord) -> FieldChange {
         match self {
             Self::Create | Self::Replace => secrets::change(name, record),
@@ -319,7 +340,7 @@ impl Update {
     }
 }
 
-/// Asks for a new value, encrypts it, and replaces the old ones with it.
+/// Plans to ask the user for a new value, encrypt it, and replace the secret's old values with it.
 fn replace_value(
     session: &Session,
     connection: Connection,
@@ -333,11 +354,12 @@ fn replace_value(
     let plan =
         SetPlan { note: note.clone(), secret: name.clone(), select: record.select.to_string() };
     PlannedChange::new(plan, async move {
-        // A stolen member is cut off, and does not know why.
+// The connected member may be a stolen one, which is cut off and does not know why.
         warn_if_cut_off(session, &connection);
         let old = secrets::open(session, &document, connection.status.cluster_id)
             .ok()
             .and_then(|open| open(name.as_str()).ok());
+
         let mut is_same = false;
         let ask = || {
             let text = ask(&name)?;
@@ -349,15 +371,17 @@ fn replace_value(
         };
         let mut record =
             secrets::with_value(session, &connection, &document, &name, record, ask).await?;
-        if let Some(old) = secrets::records(&document).get(&name).filter(|_| is_same) {
+if is_same && let Some(old) = secrets::records(&document).get(&name) {
             keep_exposures(session, old, &mut record);
         }
+
         let changes = vec![update.change(&name, &record)];
         write(session, connection, WriteRequest { note, changes }, Some(name)).await
     })
 }
 
-/// Whoever knew a value still knows it when it is stored again.
+/// Copies the list of former recipients from `old` to `new`, because they still know a value that is stored
+/// again.
 fn keep_exposures(session: &Session, old: &SecretRecord, new: &mut SecretRecord) {
     for (node, exposure) in old.to_rotate() {
         session
@@ -378,11 +402,12 @@ async fn write(
     Ok(SecretChanged { done: request.note, set })
 }
 
-fn unknown(name: &Name, records: &SecretRecords) -> CommandError {
+fn unknown_secret(name: &Name, records: &SecretRecords) -> CommandError {
     let known = records.keys().map(Name::as_str);
     CommandError::unknown("secret", name.as_str(), known, "`raptor secret ls` lists them")
 }
 
+/// Builds the rows of `raptor secret ls`.
 fn rows(records: &SecretRecords, document: &Value) -> Vec<SecretRow> {
     let mut rows = Vec::new();
     for (name, record) in records {
@@ -393,6 +418,7 @@ fn rows(records: &SecretRecords, document: &Value) -> Vec<SecretRow> {
             holders.push(name.map_or_else(|| node.short(), |name| name.to_string()));
         }
         holders.sort();
+
         let mut rotate = Vec::new();
         for (id, exposure) in record.to_rotate() {
             let node = exposure.name.to_string();
@@ -403,6 +429,7 @@ fn rows(records: &SecretRecords, document: &Value) -> Vec<SecretRow> {
                 reason: exposure.reason.clone(),
             });
         }
+
         rows.push(SecretRow {
             name: name.clone(),
             select: record.select.to_string(),

@@ -31,28 +31,39 @@ use crate::{configuration, journal, secrets};
 
 /// A file to add, and the options of `raptor artefact add`.
 pub struct NewArtefact {
-    /// `-` stands for the piped input.
+/// The path of the file to add, where `-` means standard input.
     pub file: PathBuf,
+/// The name of the artefact, or `None` to derive it from the file name or the binary's architecture.
     pub name: Option<Name>,
-    /// The architecture for which the file must be raptor's binary.
+/// If set, the file must be a raptor binary for this architecture.
     pub target: Option<String>,
-    /// The secret to encrypt the file with.
+/// The name of the secret with which to encrypt the file, or `None` to store it unencrypted.
     pub seal: Option<Name>,
 }
 
+/// One row of `raptor artefact ls`.
 #[derive(Debug, Serialize)]
 pub struct ArtefactRow {
+/// The size of the stored file.
     pub bytes: u64,
+/// The name of the artefact.
     pub name: String,
+/// The name of the secret with which the file is encrypted, or `None` if it is not encrypted.
     pub sealed_with: Option<String>,
+/// The SHA-256 digest of the stored file, in hexadecimal.
     pub sha256: String,
+/// The architecture if the file is a raptor binary, and `None` otherwise.
     pub target: Option<String>,
+/// The version if the file is a raptor binary, and `None` otherwise.
     pub version: Option<String>,
 }
 
+/// The plan for adding an artefact.
 #[derive(Debug, Serialize)]
 pub struct AddPlan {
+/// The name that the artefact gets.
     pub artefact: Name,
+/// The path of the file to add.
     pub file: PathBuf,
 }
 
@@ -81,13 +92,10 @@ pub fn remove<'a>(
     source: ConfigSource,
     name: &Name,
 ) -> Result<ConfigWrite<'a>, CommandError> {
-    known(&artefacts(session, &source)?, name)?;
+    find_artefact(&artefacts(session, &source)?, name)?;
     let change = FieldChange::Unset { path: settings::artefacts().join(name.as_str()) };
-    write::plan_with(
-        session,
-        source,
-        ConfigEdit::new(vec![change], Some(format!("remove artefact {name}"))),
-    )
+let edit = ConfigEdit::new(vec![change], Some(format!("remove artefact {name}")));
+write::plan_with(session, source, edit)
 }
 
 fn artefacts(
@@ -97,7 +105,8 @@ fn artefacts(
     Ok(configuration::as_written(session, source.document.as_ref())?.config.artefacts)
 }
 
-fn known<'a>(
+/// Looks up the artefact `name`. The error lists the existing artefacts.
+fn find_artefact<'a>(
     artefacts: &'a BTreeMap<String, Artefact>,
     name: &Name,
 ) -> Result<&'a Artefact, CommandError> {
@@ -121,22 +130,23 @@ pub fn add(
     source: ConfigSource,
     artefact: NewArtefact,
 ) -> Result<PlannedChange<'_, AddPlan, Written>, CommandError> {
-    let NewArtefact { file, name, target, seal } = artefact;
-    let bytes = files::read_bounded(InputFile::open(session, &file)?.path(), ARTEFACT_BYTES_MAX)
-        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-    let (bytes, target, version) =
-        if target.is_some() || (seal.is_none() && program::is_raptor(&bytes)) {
-            let Program { bytes, architecture, version } =
-                read_program(&file, bytes, target.as_deref())?;
-            if version != BUILD {
-                session.note(&format!(
-                    "this is raptor {version}: raptor {BUILD} will not install it on machines"
-                ));
-            }
-            (bytes, Some(architecture.to_owned()), Some(version))
-        } else {
-            (bytes, None, None)
-        };
+let NewArtefact { file, name, mut target, seal } = artefact;
+let mut bytes = files::read_bounded(InputFile::open(session, &file)?.path(), ARTEFACT_BYTES_MAX)
+.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+
+let mut version = None;
+if target.is_some() || (seal.is_none() && program::is_raptor(&bytes)) {
+let binary = read_binary(&file, bytes, target.as_deref())?;
+if binary.version != BUILD {
+session.note(&format!(
+"this is raptor {}: raptor {BUILD} will not install it on machines", binary.version
+));
+}
+bytes = binary.bytes;
+target = Some(binary.architecture.to_owned());
+version = Some(binary.version);
+}
+
     let name = match (name, &target) {
         (Some(name), _) => name,
         (None, Some(target)) => program::artefact_name(target),
@@ -147,9 +157,10 @@ pub fn add(
             Name::from_hostname(&file.file_name().unwrap_or_default().to_string_lossy())
         }
     };
+
     Ok(PlannedChange::new(AddPlan { artefact: name.clone(), file }, async move {
         let bytes = match &seal {
-            Some(secret) => sealed(session, &source, secret, &bytes).await?,
+            Some(secret) => encrypt(session, &source, secret, &bytes).await?,
             None => bytes,
         };
         let artefact = Artefact {
@@ -159,6 +170,7 @@ pub fn add(
             version,
             sealed_with: seal.map(|secret| secret.to_string()),
         };
+
         match &source.connection {
             Some(connection) => {
                 let request = PutBlob::new(BlobKind::Artefact, artefact.sha256.clone());
@@ -170,12 +182,14 @@ pub fn add(
                     .show(session, (name.as_str(), "sending"), Some(artefact.bytes), sending)
                     .await?;
             }
-            // Members get a program when a machine needs it, and another file when it is added again.
+// Without a cluster, keep the file on this host. Members get a raptor binary when a machine needs it, and
+// any other file when it is added again.
             None => ArtefactStore::new(&Home::new(&session.home))
                 .keep(&bytes)
                 .map(drop)
                 .map_err(|error| CommandError::caused(ErrorKind::User, &error))?,
         }
+
         let note = format!("add artefact {name}");
         let change = FieldChange::Set {
             path: settings::artefacts().join(name.as_str()),
@@ -187,21 +201,23 @@ pub fn add(
     }))
 }
 
-fn read_program(
+/// Parses the content of `file` as a raptor binary or release archive, for the architecture `target` if
+/// given.
+fn read_binary(
     file: &Path,
     bytes: Vec<u8>,
     target: Option<&str>,
 ) -> Result<Program, CommandError> {
-    Program::read(bytes, target).map_err(|why| {
-        CommandError::user(format!("{}: {why}", file.display())).with_hint(
+    Program::read(bytes, target).map_err(|error| {
+        CommandError::user(format!("{}: {error}", file.display())).with_hint(
             "add raptor-ARCHITECTURE-linux.tar.gz of a release, or what `cargo build --release --target TARGET` \
              makes in raptor's source: that is static, unless RUSTFLAGS is set",
         )
     })
 }
 
-/// Encrypts `bytes` with the key in the secret, which is created if it is missing.
-async fn sealed(
+/// Encrypts `bytes` with the key in the secret `name`. Creates that secret if it does not exist.
+async fn encrypt(
     session: &Session,
     source: &ConfigSource,
     name: &Name,
@@ -212,11 +228,11 @@ async fn sealed(
         return Err(CommandError::user("there is no cluster to store a secret in"));
     };
     let document = &connection.client.sections(&[RECOVERY, SECRETS]).await?;
-    let draw = || clock::random::<32>().map(Zeroizing::new).map_err(|error| failed(&error));
+    let random_seed = || clock::random::<32>().map(Zeroizing::new).map_err(|error| failed(&error));
     let identity = if secrets::records(document).contains_key(name) {
-        key(session, connection, document, name.as_str()).await?
+        read_key(session, connection, document, name.as_str()).await?
     } else {
-        let identity = AgeIdentity::from_seed(&*draw()?);
+        let identity = AgeIdentity::from_seed(&*random_seed()?);
         let record =
             SecretRecord { note: "encrypts artefacts".to_owned(), ..SecretRecord::default() };
         let text = || Ok(identity.to_text());
@@ -226,17 +242,17 @@ async fn sealed(
         journal::write_document(session, &connection.client, &request, None).await?;
         identity
     };
-    age::seal(bytes, &[identity.recipient()], &*draw()?).map_err(|error| failed(&error))
+    age::seal(bytes, &[identity.recipient()], &*random_seed()?).map_err(|error| failed(&error))
 }
 
-/// The key in the secret `name`.
-async fn key(
+/// Decrypts the secret `name`, and parses it as the key with which artefacts are encrypted.
+async fn read_key(
     session: &Session,
     connection: &Connection,
     document: &serde_json::Value,
     name: &str,
 ) -> Result<AgeIdentity, CommandError> {
-    let unreadable = |why: &str| CommandError::user(format!("the secret {name:?}: {why}"));
+    let unreadable = |reason: &str| CommandError::user(format!("the secret {name:?}: {reason}"));
     let text = secrets::read(session, connection, document, name, unreadable).await?;
     AgeIdentity::from_file(&text).map_err(|_| {
         CommandError::user(format!("the secret {name:?} is not a key for artefacts"))
@@ -248,7 +264,7 @@ async fn key(
 ///
 /// # Errors
 ///
-/// Fails if the artefact is unknown or damaged, or if this home cannot decrypt it.
+/// Fails if the artefact is unknown or damaged, or if no key in the home directory can decrypt it.
 pub async fn get(
     session: &Session,
     source: &ConfigSource,
@@ -257,10 +273,11 @@ pub async fn get(
 ) -> Result<usize, CommandError> {
     let failed = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
     let all = artefacts(session, source)?;
-    let artefact = known(&all, name)?;
+    let artefact = find_artefact(&all, name)?;
     let Some(connection) = &source.connection else {
         return Err(CommandError::user("there is no cluster to get it from"));
     };
+
     let bytes = Zeroizing::new(
         connection
             .client
@@ -270,14 +287,15 @@ pub async fn get(
     if digest_of(&bytes) != artefact.sha256 {
         return Err(CommandError::user(format!("the artefact {name} arrived damaged")));
     }
-    let open = match &artefact.sealed_with {
+
+    let plaintext = match &artefact.sealed_with {
         None => bytes,
         Some(secret) => {
             let document = connection.client.sections(&[SECRETS]).await?;
-            let key = key(session, connection, &document, secret).await?;
+            let key = read_key(session, connection, &document, secret).await?;
             age::open(&bytes, &[key]).map_err(|error| failed(&error))?
         }
     };
-    files::write_atomic(file, &open).map_err(|error| failed(&error))?;
-    Ok(open.len())
+    files::write_atomic(file, &plaintext).map_err(|error| failed(&error))?;
+    Ok(plaintext.len())
 }

@@ -15,10 +15,11 @@ use crate::session::Session;
 use crate::settings::source::ConfigSource;
 use crate::settings::write::{self, ConfigEdit, ConfigWrite};
 
-/// The layer that changes are written to, as a text that the user edits.
+/// The writable layer of the configuration, as a text for the user to edit.
 pub struct EditableConfig {
+/// The values of the layer when editing started.
     before: Value,
-    /// The text at the start. Only a file has comments.
+/// The text to open in the editor. It only has comments if the layer is the user's file.
     pub text: String,
 }
 
@@ -56,7 +57,7 @@ impl EditableConfig {
         source: &ConfigSource,
         file: &Path,
     ) -> Result<Edited, CommandError> {
-        let edited = read(file, &self.before)?;
+let edited = read_edited(file, &self.before)?;
         // Without a cluster, the write itself validates before it replaces the file.
         if let Some(document) = &source.document {
             let known = configuration::problems(session, document)?;
@@ -76,7 +77,7 @@ impl EditableConfig {
         source: &ConfigSource,
         edited: &Edited,
     ) -> Result<Option<CommandError>, CommandError> {
-        Ok(overtaken(&self.before, &source.own_layer(session)?, &edited.changes))
+Ok(conflict_error(&self.before, &source.own_layer(session)?, &edited.changes))
     }
 
     /// Plans to write what the user has edited.
@@ -120,23 +121,26 @@ pub async fn merge_file<'a>(
 ) -> Result<ConfigWrite<'a>, CommandError> {
     let values = configuration::read_patch(InputFile::open(session, file)?.path())?;
     let note = note.unwrap_or_else(|| format!("apply {}", file.display()));
-    write::plan(session, patch(&values), Some(note)).await
+    write::plan(session, patch_changes(&values), Some(note)).await
 }
 
-/// An error if somebody else changed, between `before` and `found`, a value that `changes` would change.
-fn overtaken(before: &Value, found: &Value, changes: &[FieldChange]) -> Option<CommandError> {
+/// Returns an error if somebody else has changed, between `before` and `current`, a value that `changes`
+/// would overwrite.
+fn conflict_error(before: &Value, current: &Value, changes: &[FieldChange]) -> Option<CommandError> {
     let mut error: Option<CommandError> = None;
     for change in changes {
         let path = change.path();
-        let (old, new) = (path.find(before), path.find(found));
+let old = path.find(before);
+let new = path.find(current);
         let wanted = match change {
             FieldChange::Set { value, .. } => Some(value),
             FieldChange::SetExact { .. } | FieldChange::Unset { .. } => None,
         };
-        // Nothing is lost if the other person has set the same value.
+// Nothing is lost if the other user has set the same value.
         if old == new || new == wanted {
             continue;
         }
+
         let [old, new] =
             [old, new].map(|value| value.map_or("not set".to_owned(), Value::to_string));
         let so_far = error.unwrap_or_else(|| {
@@ -147,8 +151,8 @@ fn overtaken(before: &Value, found: &Value, changes: &[FieldChange]) -> Option<C
     error
 }
 
-/// The edited text, and how its values differ from `before`.
-fn read(file: &Path, before: &Value) -> Result<Edited, CommandError> {
+/// Parses the edited text in `file`, and computes how its values differ from `before`.
+fn read_edited(file: &Path, before: &Value) -> Result<Edited, CommandError> {
     let bytes = std::fs::read(file).map_err(|error| CommandError::file("read", file, &error))?;
     let text = decode(&bytes).map_err(|error| {
         CommandError::config(format!("the configuration cannot be read: {error}"))
@@ -156,16 +160,16 @@ fn read(file: &Path, before: &Value) -> Result<Edited, CommandError> {
     let mut after: Value = serde_json::from_str(&jsonc::to_json(&text)).map_err(|error| {
         CommandError::config(format!("the configuration is not valid JSON: {error}"))
     })?;
-    exact(&text)?;
+    check_numbers_are_exact(&text)?;
     if !after.is_object() {
         return Err(CommandError::config("the configuration must be a JSON object"));
     }
     convert_durations(&FieldPath::root(), &mut after);
-    Ok(Edited { text: text.into_owned(), changes: between(before, &after) })
+    Ok(Edited { text: text.into_owned(), changes: diff(before, &after) })
 }
 
-/// Refuses a number that would be stored as another one.
-fn exact(text: &str) -> Result<(), CommandError> {
+/// Rejects a text that contains a number with too many digits to be stored exactly.
+fn check_numbers_are_exact(text: &str) -> Result<(), CommandError> {
     let Some((_, number)) = inexact(text) else { return Ok(()) };
     let error = CommandError::usage(format!(
         "the number {number} has too many digits to be stored exactly"
@@ -173,53 +177,55 @@ fn exact(text: &str) -> Result<(), CommandError> {
     Err(error.with_hint("`raptor config set` keeps all digits"))
 }
 
-/// The smallest set of changes that turns `before` into `after`. It leaves alone what others change at
-/// the same time.
-fn between(before: &Value, after: &Value) -> Vec<FieldChange> {
+/// Returns the smallest set of changes that turns `before` into `after`, so that concurrent changes to other
+/// values are preserved.
+fn diff(before: &Value, after: &Value) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     if let (Value::Object(before), Value::Object(after)) = (before, after) {
-        compare(&FieldPath::root(), before, after, &mut changes);
+        diff_objects(&FieldPath::root(), before, after, &mut changes);
     }
     changes
 }
 
-fn compare(
-    here: &FieldPath,
+/// Adds the differences between two objects at the path `parent` to `changes`.
+fn diff_objects(
+    parent: &FieldPath,
     before: &Map<String, Value>,
     after: &Map<String, Value>,
     changes: &mut Vec<FieldChange>,
 ) {
     for key in before.keys().filter(|key| !after.contains_key(*key)) {
-        changes.push(FieldChange::Unset { path: here.join(key) });
+        changes.push(FieldChange::Unset { path: parent.join(key) });
     }
     for (key, value) in after {
-        let path = here.join(key);
+        let path = parent.join(key);
         match (before.get(key), value) {
             (Some(same), value) if same == value => {}
-            // An object goes with its last key, unless it is set to be empty.
+// Removing its last key would remove the object too, so an empty object is set as a whole.
             (Some(Value::Object(before)), Value::Object(after)) if !after.is_empty() => {
-                compare(&path, before, after, changes);
+                diff_objects(&path, before, after, changes);
             }
             (_, value) => changes.push(FieldChange::Set { path, value: value.clone() }),
         }
     }
 }
 
-/// The changes that merge `patch` into the configuration; null deletes a value.
-fn patch(patch: &Value) -> Vec<FieldChange> {
+/// Returns the changes that merge `patch` into the configuration. A null deletes a value.
+fn patch_changes(patch: &Value) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     if let Value::Object(layer) = patch {
-        descend(&FieldPath::root(), layer, &mut changes);
+        collect_patch_changes(&FieldPath::root(), layer, &mut changes);
     }
     changes
 }
 
-fn descend(here: &FieldPath, layer: &Map<String, Value>, changes: &mut Vec<FieldChange>) {
+/// Adds the changes for the part of a patch at the path `parent` to `changes`.
+fn collect_patch_changes(parent: &FieldPath, layer: &Map<String, Value>, changes: &mut Vec<FieldChange>) {
     for (key, value) in layer {
-        let path = here.join(key);
+        let path = parent.join(key);
         match value {
             Value::Null => changes.push(FieldChange::Unset { path }),
-            Value::Object(inner) if !inner.is_empty() => descend(&path, inner, changes),
+            Value::Object(inner) if !inner.is_empty() => collect_patch_changes(&path, inner, changes),
             // An empty object removes nothing.
             Value::Object(_) => {}
             value => changes.push(FieldChange::Set { path, value: value.clone() }),
@@ -238,8 +244,8 @@ mod tests {
     fn config_edit_reports_concurrent_changes_and_does_not_overwrite_them() {
         let before = json!({"mesh": {"rings": 4}, "user": {"a": 1, "b": 1}});
         let mine = json!({"mesh": {"rings": 5}, "user": {"b": 1, "c": 2}});
-        let changes = between(&before, &mine);
-        let overtaken = |found: Value| overtaken(&before, &found, &changes);
+        let changes = diff(&before, &mine);
+let overtaken = |found: Value| conflict_error(&before, &found, &changes);
         assert!(overtaken(before.clone()).is_none());
         // Changes of other values, or to the same value.
         let found = json!({"mesh": {"rings": 5, "port_mapping": true}, "user": {"a": 1, "b": 9}});
@@ -261,7 +267,7 @@ mod tests {
     #[test]
     fn patch_changes_only_the_keys_that_it_names() {
         let before = json!({"a": {"b": 1, "c": 2}, "d": 3});
-        let changes = patch(&json!({"a": {"b": null, "e": 4}, "d": {}}));
+        let changes = patch_changes(&json!({"a": {"b": null, "e": 4}, "d": {}}));
         assert_eq!(apply(&before, &changes), json!({"a": {"c": 2, "e": 4}, "d": 3}));
     }
 
@@ -278,7 +284,7 @@ mod tests {
     proptest! {
         #[test]
         fn applying_the_difference_of_two_values_turns_one_into_the_other(before in tree(), after in tree()) {
-            prop_assert_eq!(apply(&before, &between(&before, &after)), after);
+            prop_assert_eq!(apply(&before, &diff(&before, &after)), after);
         }
     }
 }

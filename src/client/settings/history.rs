@@ -42,18 +42,20 @@ pub async fn revert<'a>(
     let source = ConfigSource::of_cluster(session).await?;
     let entry = entry(&source.client()?, Some(id.to_owned())).await?;
     let changes = entry.revert().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+
     let config = FieldPath::root().join(CONFIG);
-    let inside = |change: FieldChange| {
+    let relative_to_config = |change: FieldChange| {
         let path = change.path().relative_to(&config).filter(|path| !path.is_root())?;
         Some(change.with_path(path))
     };
-    let changes: Option<Vec<FieldChange>> = changes.into_iter().map(inside).collect();
+    let changes: Option<Vec<FieldChange>> = changes.into_iter().map(relative_to_config).collect();
     let changes = changes.ok_or_else(|| {
         CommandError::user(format!("{id} does not only change the configuration"))
             .with_hint(format!("`raptor config diff {id}` shows what it changed"))
     })?;
+
     let note = note.unwrap_or_else(|| format!("revert {id}: {}", entry.note));
-    // The earlier values come from a member, so this computer does not trust them.
+// The earlier values come from a member, so this host does not trust them.
     let edit = ConfigEdit { is_own: false, ..ConfigEdit::new(changes, Some(note)) };
     write::plan_with(session, source, edit)
 }

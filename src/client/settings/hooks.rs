@@ -1,4 +1,4 @@
-//! Runs hooks on this computer, at the user's request.
+//! Runs hooks on this host, at the user's request.
 
 use raptor_agent::process::hooks::{self, HookRun};
 use raptor_machines::config::Home;
@@ -13,11 +13,16 @@ use crate::error::CommandError;
 use crate::session::Session;
 use crate::settings::source::ConfigSource;
 
+/// A hook that `raptor` is about to run at the user's request.
 #[derive(Debug, Serialize)]
 pub struct PlannedHook {
+/// The shell command that the hook runs.
     pub command: String,
+/// The event that normally triggers the hook.
     pub event: HookEvent,
+/// The name of the hook.
     pub hook: String,
+/// The shell command that decides whether the hook runs for an event.
     pub predicate: String,
 }
 
@@ -49,10 +54,12 @@ pub async fn plan<'a>(
         });
     }
     chosen.retain(|key, hook| key == name || Some(hook.event) == event);
+
     let mut plan = Vec::new();
     for (hook, Hook { command, event, predicate, .. }) in chosen.clone() {
         plan.push(PlannedHook { command, event, hook, predicate });
     }
+
     Ok(PlannedChange::new(plan, async move {
         let given = payload()?;
         let home = Home::new(&session.home);

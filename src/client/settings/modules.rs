@@ -18,13 +18,15 @@ use crate::session::Session;
 use crate::settings::source::ConfigSource;
 use crate::settings::write::{self, ConfigEdit, ConfigWrite};
 
+/// The location from which modules are installed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ModuleSource {
-    Folder(PathBuf),
+Directory(PathBuf),
     Git { url: String, revision: Option<String> },
 }
 
-/// Plans to install the modules at `module`: a directory, a name in the home, or a Git repository.
+/// Plans to install the modules at `module`, which is a directory, the name of a module in the home
+/// directory, or a Git repository.
 ///
 /// # Errors
 ///
@@ -33,16 +35,17 @@ pub async fn install<'a>(
     session: &'a Session,
     module: &str,
 ) -> Result<ConfigWrite<'a>, CommandError> {
-    let origin = origin(module, &Home::new(&session.home))?;
+    let origin = resolve_source(module, &Home::new(&session.home))?;
     let modules = spawn_blocking(move || fetch(&origin)).await.map_err(|error| {
         CommandError::bug(format!("reading modules was interrupted: {error}"))
     })??;
     let source = ConfigSource::open(session).await?;
-    let lines = plan(&modules, &installed(session, &source)?);
+    let lines = plan_lines(&modules, &installed(session, &source)?);
+
     let mut names = Vec::new();
     let mut changes = Vec::new();
     for (name, inline) in &modules {
-        // The plan says the same.
+// A dry run prints the plan, which has the same information.
         if !session.dry_run {
             session.note(&format!("{name}: {}", describe(inline)));
         }
@@ -78,13 +81,11 @@ pub async fn remove<'a>(
     let note = format!("remove module {module}");
     let change = FieldChange::Unset { path: settings::modules().join(module) };
     let lines = vec![format!("{note}\n")];
-    write::plan_with(
-        session,
-        source,
-        ConfigEdit { lines, ..ConfigEdit::new(vec![change], Some(note)) },
-    )
+let edit = ConfigEdit { lines, ..ConfigEdit::new(vec![change], Some(note)) };
+write::plan_with(session, source, edit)
 }
 
+/// Describes a packed module by its number of files, its digest and its Git revision.
 fn describe(inline: &InlineModule) -> String {
     let files = match inline.files.len() {
         1 => "1 file".to_owned(),
@@ -94,19 +95,20 @@ fn describe(inline: &InlineModule) -> String {
     format!("{files}, sha256 {}{}", inline.sha256, revision.unwrap_or_default())
 }
 
-/// The planned changes, one per line, without modules that stay the same.
-fn plan(
+/// Returns one line of the plan for each module that is new or differs from the installed module.
+fn plan_lines(
     modules: &[(String, InlineModule)],
     installed: &serde_json::Map<String, Value>,
 ) -> Vec<String> {
     let line = |(name, inline): &(String, InlineModule)| match installed.get(name) {
-        Some(there) if *there == json!(inline) => None,
+        Some(current) if *current == json!(inline) => None,
         Some(_) => Some(format!("replace {name}: {}\n", describe(inline))),
         None => Some(format!("install {name}: {}\n", describe(inline))),
     };
     modules.iter().filter_map(line).collect()
 }
 
+/// Returns the installed modules as JSON, by name.
 fn installed(
     session: &Session,
     source: &ConfigSource,
@@ -118,12 +120,18 @@ fn installed(
     Ok(modules)
 }
 
+/// One installed module, as it is listed for the user.
 #[derive(Debug, Serialize)]
 pub struct ModuleRow {
+/// The kind of the module, such as `provisioning`.
     pub kind: Option<String>,
+/// The name of the module.
     pub name: String,
+/// The Git commit from which the module was installed, or `None` if it came from a directory.
     pub revision: Option<String>,
+/// The SHA-256 digest of the module's files.
     pub sha256: Option<String>,
+/// The directory or Git URL from which the module was installed.
     pub source: Option<String>,
 }
 
@@ -142,21 +150,22 @@ pub async fn list(session: &Session) -> Result<Vec<ModuleRow>, CommandError> {
     Ok(rows)
 }
 
-/// Finds out what `module` is: an existing folder, a module in the home, or a git repository.
-fn origin(module: &str, home: &Home) -> Result<ModuleSource, CommandError> {
-    let is_address = module.contains("://") || module.starts_with("git@");
-    let folder = Path::new(module);
-    if !is_address && folder.is_dir() {
-        return Ok(ModuleSource::Folder(folder.to_owned()));
+/// Resolves `module` to an existing directory, a module in the home directory, or a Git repository.
+fn resolve_source(module: &str, home: &Home) -> Result<ModuleSource, CommandError> {
+    let is_url = module.contains("://") || module.starts_with("git@");
+    let directory = Path::new(module);
+    if !is_url && directory.is_dir() {
+        return Ok(ModuleSource::Directory(directory.to_owned()));
     }
     for kind in ["provisioning", "compute_types"] {
-        let folder = home.modules_folder().join(kind).join(module);
-        if !module.contains('/') && !module.starts_with('.') && folder.is_dir() {
-            return Ok(ModuleSource::Folder(folder));
+        let directory = home.modules_folder().join(kind).join(module);
+        if !module.contains('/') && !module.starts_with('.') && directory.is_dir() {
+            return Ok(ModuleSource::Directory(directory));
         }
     }
-    // Look for the revision after the last slash: `git@host:path` has another @.
-    let (place, name) = module.rsplit_once('/').unwrap_or(("", module));
+
+// Look for the revision after the last slash, because `git@host:path` has another `@`.
+    let (prefix, name) = module.rsplit_once('/').unwrap_or(("", module));
     let (name, revision) = match name.split_once('@') {
         Some((name, revision)) => (name, Some(revision.to_owned())),
         None => (name, None),
@@ -168,29 +177,35 @@ fn origin(module: &str, home: &Home) -> Result<ModuleSource, CommandError> {
     {
         return Err(CommandError::usage(format!("{module:?} is not a module name")));
     }
-    if is_address {
-        return Ok(ModuleSource::Git { url: format!("{place}/{name}"), revision });
+
+    if is_url {
+        return Ok(ModuleSource::Git { url: format!("{prefix}/{name}"), revision });
     }
-    if place.is_empty() || place.contains(['/', '.']) {
-        let folder = home.modules_folder();
+    if prefix.is_empty() || prefix.contains(['/', '.']) {
+        let directory = home.modules_folder();
         return Err(CommandError::user(format!("there is no module {module:?}")).with_hint(
-            format!("use a folder, a name in {}, OWNER/REPOSITORY, or a git URL", folder.display()),
+            format!("use a folder, a name in {}, OWNER/REPOSITORY, or a git URL", directory.display()),
         ));
     }
-    Ok(ModuleSource::Git { url: format!("https://github.com/{place}/{name}.git"), revision })
+    Ok(ModuleSource::Git { url: format!("https://github.com/{prefix}/{name}.git"), revision })
 }
 
 /// Fetches and packs the modules at `origin`.
 fn fetch(origin: &ModuleSource) -> Result<Vec<(String, InlineModule)>, CommandError> {
-    let (folder, source, revision, _clone) = match origin {
-        ModuleSource::Folder(folder) => (folder.clone(), folder.display().to_string(), None, None),
-        ModuleSource::Git { url, revision } => {
-            let (clone, commit) = cloned(url, revision.as_deref())?;
-            (clone.path().to_owned(), without_login(url), Some(commit), Some(clone))
-        }
-    };
+match origin {
+ModuleSource::Directory(directory) => pack_modules(directory, &directory.display().to_string(), None),
+ModuleSource::Git { url, revision } => {
+let (clone, commit) = clone_repository(url, revision.as_deref())?;
+pack_modules(clone.path(), &without_credentials(url), Some(&commit))
+}
+}
+}
+
+/// Packs the modules in `directory`, and returns each with its name. `source` and `revision` record where
+/// they came from.
+fn pack_modules(directory: &Path, source: &str, revision: Option<&str>) -> Result<Vec<(String, InlineModule)>, CommandError> {
     let found =
-        found_in(&folder).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
+        found_in(directory).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
     if found.is_empty() {
         return Err(CommandError::user(format!("there is no module in {source}")).with_hint(
             "a module is a folder with module.toml; a repository may have several in \
@@ -198,15 +213,15 @@ fn fetch(origin: &ModuleSource) -> Result<Vec<(String, InlineModule)>, CommandEr
         ));
     }
     let pack = |(name, kind, files)| {
-        let packed = InlineModule::pack(kind, &source, revision.clone(), &files);
+        let packed = InlineModule::pack(kind, source, revision.map(str::to_owned), &files);
         let packed = packed.map_err(|error| CommandError::user(format!("{name}: {error}")))?;
         Ok((name, packed))
     };
     found.into_iter().map(pack).collect()
 }
 
-/// The URL without its password, for messages.
-fn without_login(url: &str) -> String {
+/// Removes the user name and password from `url`, so that it can be shown and stored.
+fn without_credentials(url: &str) -> String {
     match url.split_once("://") {
         Some((scheme, rest)) => {
             let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -217,31 +232,34 @@ fn without_login(url: &str) -> String {
     }
 }
 
-/// Clones a repository. Returns the folder and the commit.
-fn cloned(url: &str, revision: Option<&str>) -> Result<(TempDir, String), CommandError> {
-    let folder = tempfile::tempdir()
+/// Clones a repository into a temporary directory and checks out `revision`. Returns the directory and the
+/// commit.
+fn clone_repository(url: &str, revision: Option<&str>) -> Result<(TempDir, String), CommandError> {
+    let directory = tempfile::tempdir()
         .map_err(|error| CommandError::file("create", Path::new("a temporary folder"), &error))?;
-    let place = folder.path().display().to_string();
+    let path = directory.path().display().to_string();
     // Run no hooks, neither the repository's nor the user's.
-    let quiet = ["-c", "core.hooksPath=/dev/null", "-c", "protocol.ext.allow=never"];
-    git(&[&quiet[..], &["clone", "--quiet", "--no-checkout", "--", url, &place]].concat(), url)?;
+    let no_hooks = ["-c", "core.hooksPath=/dev/null", "-c", "protocol.ext.allow=never"];
+    git(&[&no_hooks[..], &["clone", "--quiet", "--no-checkout", "--", url, &path]].concat(), url)?;
+
     let wanted = revision.unwrap_or("HEAD");
     let commit = [format!("refs/remotes/origin/{wanted}"), wanted.to_owned()]
         .iter()
         .find_map(|name| {
             let name = format!("{name}^{{commit}}");
-            git(&["-C", &place, "rev-parse", "--quiet", "--verify", "--end-of-options", &name], url)
+            git(&["-C", &path, "rev-parse", "--quiet", "--verify", "--end-of-options", &name], url)
                 .ok()
         })
-        .ok_or_else(|| CommandError::user(format!("{} has no {wanted:?}", without_login(url))))?;
+        .ok_or_else(|| CommandError::user(format!("{} has no {wanted:?}", without_credentials(url))))?;
     let commit = commit.lines().last().unwrap_or_default().to_owned();
-    git(&[&quiet[..], &["-C", &place, "checkout", "--quiet", "--detach", &commit]].concat(), url)?;
-    Ok((folder, commit))
+
+    git(&[&no_hooks[..], &["-C", &path, "checkout", "--quiet", "--detach", &commit]].concat(), url)?;
+    Ok((directory, commit))
 }
 
-/// Runs git and returns its output.
+/// Runs Git and returns its standard output. `url` is only used in error messages.
 fn git(arguments: &[&str], url: &str) -> Result<String, CommandError> {
-    let failed = |why: &str| CommandError::user(format!("git, {}: {why}", without_login(url)));
+    let failed = |reason: &str| CommandError::user(format!("git, {}: {reason}", without_credentials(url)));
     let mut command = Command::new("git");
     command.args(arguments).env("GIT_TERMINAL_PROMPT", "0");
     let output = command
@@ -260,27 +278,27 @@ mod tests {
 
     #[test]
     fn module_argument_is_recognised_as_a_folder_or_git_repository() {
-        let folder = tempfile::tempdir().unwrap();
-        let home = Home::new(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let home = Home::new(directory.path());
         let own = home.modules_folder().join("provisioning/web");
         std::fs::create_dir_all(&own).unwrap();
         let git = |url: &str, revision: Option<&str>| ModuleSource::Git {
             url: url.to_owned(),
             revision: revision.map(str::to_owned),
         };
-        for (module, meant) in [
-            ("web", ModuleSource::Folder(own.clone())),
-            ("/tmp", ModuleSource::Folder("/tmp".into())),
+        for (module, expected) in [
+            ("web", ModuleSource::Directory(own.clone())),
+            ("/tmp", ModuleSource::Directory("/tmp".into())),
             ("a/b", git("https://github.com/a/b.git", None)),
             ("a/b@v1.2", git("https://github.com/a/b.git", Some("v1.2"))),
             ("https://u:p@h/x/y.git@4f2", git("https://u:p@h/x/y.git", Some("4f2"))),
             ("git@h:x/y.git@main", git("git@h:x/y.git", Some("main"))),
             ("file:///srv/y", git("file:///srv/y", None)),
         ] {
-            assert_eq!(origin(module, &home).ok(), Some(meant), "{module}");
+            assert_eq!(resolve_source(module, &home).ok(), Some(expected), "{module}");
         }
         for module in ["nothing", "./nothing", "a/b/c", "a/", "a/b@", "a/--upload-pack=x", "-a/b"] {
-            assert!(origin(module, &home).is_err(), "{module}");
+            assert!(resolve_source(module, &home).is_err(), "{module}");
         }
     }
 
@@ -292,17 +310,17 @@ mod tests {
         };
         let new = [("web".to_owned(), pack("1"))];
         let none = serde_json::Map::new();
-        assert!(plan(&new, &none)[0].starts_with("install web: 1 file, sha256 "));
+        assert!(plan_lines(&new, &none)[0].starts_with("install web: 1 file, sha256 "));
         let mut there = none;
         there.insert("web".to_owned(), json!(pack("1")));
-        assert!(plan(&new, &there).is_empty());
+        assert!(plan_lines(&new, &there).is_empty());
         there.insert("web".to_owned(), json!(pack("2")));
-        assert!(plan(&new, &there)[0].starts_with("replace web: "));
+        assert!(plan_lines(&new, &there)[0].starts_with("replace web: "));
     }
 
     #[test]
     fn passwords_are_removed_from_git_addresses() {
-        assert_eq!(without_login("https://u:p@h/x.git"), "https://h/x.git");
-        assert_eq!(without_login("git@h:x.git"), "git@h:x.git");
+        assert_eq!(without_credentials("https://u:p@h/x.git"), "https://h/x.git");
+        assert_eq!(without_credentials("git@h:x.git"), "git@h:x.git");
     }
 }

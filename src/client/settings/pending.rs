@@ -1,4 +1,4 @@
-//! Applies the pending edits of this computer's `mutable_config.json` to the cluster.
+//! Applies the pending edits of this host's `mutable_config.json` to the cluster.
 
 use raptor_machines::config::pending::PendingEdit;
 use raptor_model::display::abridged_list;
@@ -12,9 +12,9 @@ use crate::session::Session;
 use crate::settings::source::ConfigSource;
 use crate::settings::write::{self, ConfigEdit, ConfigWrite};
 
-const KEYS_SHOWN: usize = 5;
+const MAX_SHOWN_KEYS: usize = 5;
 
-/// The edits that the cluster lacks.
+/// The edits in the user's configuration file that have not been applied to the cluster yet.
 pub struct Pending {
     source: ConfigSource,
     edits: Vec<PendingEdit>,
@@ -102,7 +102,7 @@ pub async fn remind(session: &Session, may_offer: bool) -> Result<Option<Pending
     let heading = format!("{} has pending edits", session.mutable_config().display());
     let can_ask = !session.yes && !session.dry_run && session.ui.is_interactive();
     if !may_offer || !can_ask || pending.has_conflicts() {
-        let keys = abridged_list(pending.edits.iter().map(|edit| &edit.path), KEYS_SHOWN);
+        let keys = abridged_list(pending.edits.iter().map(|edit| &edit.path), MAX_SHOWN_KEYS);
         session.note(&format!(
             "warning: {heading} ({keys}); `raptor config apply` applies them to the cluster"
         ));

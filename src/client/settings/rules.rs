@@ -45,17 +45,14 @@ pub async fn add<'a>(
 ) -> Result<ConfigWrite<'a>, CommandError> {
     let loaded = configuration::as_written(session, source.document.as_ref())?;
     rule.compute_types = stored_list(rule.compute_types);
-    check_sources(session, &loaded, &rule).await?;
+    check_compute_types(session, &loaded, &rule).await?;
     warn_of_unusable_clouds(session, &loaded.config, &rule).await;
     rule.privileged = ask_for_privileges(session, &source.client()?, &loaded, &rule).await?;
 
     let change =
         FieldChange::Set { path: settings::rule(name.as_str()), value: without_nulls(json!(rule)) };
-    write::plan_with(
-        session,
-        source,
-        ConfigEdit::new(vec![change], Some(format!("add rule {name}"))),
-    )
+let edit = ConfigEdit::new(vec![change], Some(format!("add rule {name}")));
+write::plan_with(session, source, edit)
 }
 
 /// Plans to remove the rule `name`. Its machines stay.
@@ -111,7 +108,7 @@ pub async fn scale<'a>(
     let mut changes = vec![set("min", json!(count)), set("max", json!(count))];
     if !compute_types.is_empty() {
         rule.compute_types = stored_list(compute_types);
-        check_sources(session, &loaded, &rule).await?;
+        check_compute_types(session, &loaded, &rule).await?;
         changes.push(set("compute_types", json!(rule.compute_types)));
     }
     warn_of_unusable_clouds(session, &loaded.config, &rule).await;
@@ -126,17 +123,19 @@ pub async fn scale<'a>(
     if has_ended {
         changes.push(FieldChange::Unset { path: settings::rule(name.as_str()).join("expires_at") });
     }
+
     let records = source.client()?.machines().await?;
     let all_expire =
         !records.is_empty() && records.values().all(|record| record.lifecycle.expires_at.is_some());
-    match rule.expires_at.filter(|_| !has_ended) {
-        Some(end) => session.note(&format!("rule {name} and the machines that it creates end at {end}")),
-        None if all_expire => session.note(&format!(
-            "warning: all machines have a lifetime, but rule {name} has none: it replaces them, and the cluster \
+if !has_ended && let Some(end) = rule.expires_at {
+session.note(&format!("rule {name} and the machines that it creates end at {end}"));
+} else if all_expire {
+session.note(&format!(
+"warning: all machines have a lifetime, but rule {name} has none: it replaces them, and the cluster \
              runs on. `raptor spawn --keep {count} --ttl TIME` adds a rule that ends"
-        )),
-        None => {}
-    }
+));
+}
+
     write::plan_with(session, source, ConfigEdit::new(changes, Some(note)))
 }
 
@@ -174,13 +173,14 @@ fn pause_change(is_paused: bool) -> FieldChange {
     FieldChange::Set { path: settings::fleet_paused(), value: json!(is_paused) }
 }
 
-/// An empty list means `auto` too, and also fits a rule that selects one compute type.
+/// Returns the list of compute types to store in a rule. `auto` becomes an empty list, which means the same
+/// and also suits a rule that selects one compute type.
 fn stored_list(compute_types: Vec<String>) -> Vec<String> {
     if compute_types == [AUTO] { Vec::new() } else { compute_types }
 }
 
-/// Rejects a compute type that the rule names, and that cannot provide the rule's machines.
-async fn check_sources(
+/// Fails if the rule names a compute type that cannot provide its machines.
+async fn check_compute_types(
     session: &Session,
     loaded: &LoadedConfig,
     rule: &ScalingRule,
@@ -199,8 +199,10 @@ async fn check_sources(
     Ok(())
 }
 
-/// It is only a warning, because the members create the machines, and may have a token that this computer
-/// lacks. One that cannot use a compute type requests no machine of it.
+/// Warns about the rule's cloud providers that this host cannot use.
+///
+/// This is only a warning, because the members create the machines, and may have a token that this host
+/// lacks. A member that cannot use a compute type requests no machines from it.
 async fn warn_of_unusable_clouds(session: &Session, config: &Config, rule: &ScalingRule) {
     for name in rule.sources(&config.default_compute_type) {
         if config
@@ -209,15 +211,15 @@ async fn warn_of_unusable_clouds(session: &Session, config: &Config, rule: &Scal
             .is_some_and(|entry| CLOUDS.contains(&entry.driver.as_str()))
             && let Err(error) = check_available(session, Some(name.to_owned())).await
         {
-            let why = error.on_one_line();
+            let reason = error.on_one_line();
             session.note(&format!(
-                "the rule gets no {name} machines unless a member can create them; here: {why}"
+                "the rule gets no {name} machines unless a member can create them; here: {reason}"
             ));
         }
     }
 }
 
-/// Removes nulls: in the configuration, null deletes a key.
+/// Removes the null fields of an object, because null deletes a key in the configuration.
 fn without_nulls(value: serde_json::Value) -> serde_json::Value {
     match value {
         serde_json::Value::Object(map) => {

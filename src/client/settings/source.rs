@@ -18,10 +18,12 @@ use crate::session::Session;
 /// The sections of the document that loading the configuration needs.
 pub(crate) const CONFIG_SECTIONS: [&str; 2] = [CLUSTER, CONFIG];
 
-/// The place where the configuration is stored: the cluster's document, or this computer's file if there is no cluster.
+/// The place where the configuration is stored: the cluster's document, or this host's file if there is no
+/// cluster.
 pub struct ConfigSource {
+/// The connection to a member, or `None` if there is no cluster.
     pub(crate) connection: Option<Connection>,
-    /// Contains only [`CONFIG_SECTIONS`].
+/// The [`CONFIG_SECTIONS`] of the document, or `None` if there is no cluster.
     pub(crate) document: Option<Value>,
 }
 
@@ -109,7 +111,7 @@ pub async fn export(session: &Session) -> Result<Value, CommandError> {
     Ok(layer)
 }
 
-/// Validates `file`, or this computer's own file.
+/// Validates `file`, or the user's own configuration file if `file` is `None`.
 ///
 /// # Errors
 ///
@@ -127,7 +129,7 @@ pub fn check(session: &Session, file: Option<&Path>) -> Result<(), CommandError>
     }
 }
 
-/// Returns whether `file` is this computer's `mutable_config.json`.
+/// Returns whether `file` is this host's `mutable_config.json`.
 pub fn is_own_file(session: &Session, file: &Path) -> bool {
     let own = session.mutable_config().canonicalize();
     own.is_ok_and(|own| file.canonicalize().is_ok_and(|file| file == own))

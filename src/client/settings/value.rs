@@ -24,6 +24,7 @@ pub fn set(path: FieldPath, text: &str) -> Result<FieldChange, CommandError> {
     Ok(FieldChange::Set { path, value })
 }
 
+/// Parses `text` as the value of the setting at `path`, using the schema to tell strings from other types.
 fn parse(path: &FieldPath, text: &str) -> Result<Json, CommandError> {
     let json = Json::parse(text);
     if text.trim_start().starts_with(['{', '[', '"']) || text == "null" {
@@ -48,7 +49,8 @@ fn parse(path: &FieldPath, text: &str) -> Result<Json, CommandError> {
         .with_hint("`raptor config schema` prints all valid settings"))
 }
 
-/// The JSON type of a setting. None if any value is allowed there, or one of some words.
+/// Returns the JSON type of the setting at `path`. Returns `None` if the schema has no single type for it, as
+/// for free-form values and enumerations.
 fn type_at<'s>(schema: &'s Value, path: &FieldPath) -> Option<&'s str> {
     let resolve = |node: &'s Value| match node["$ref"].as_str() {
         Some(reference) => schema.pointer(reference.trim_start_matches('#')),

@@ -1,5 +1,5 @@
 //! Validates changes of the configuration, and writes them through an agent. Without a cluster, it writes them into
-//! this computer's file.
+//! this host's file.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -25,45 +25,53 @@ use crate::journal::{self, AuditEvent};
 use crate::session::Session;
 use crate::settings::source::ConfigSource;
 
-/// Number of problems in the document that a write reports; `raptor status` lists all.
-const FAULTS_SHOWN: usize = 5;
+/// The maximum number of the document's problems that a write reports. `raptor status` lists all of them.
+const MAX_SHOWN_PROBLEMS: usize = 5;
 
+/// A planned write to the configuration, or its result if nothing would change.
 pub type ConfigWrite<'a> = Prepared<'a, WritePlan, Written>;
 
 /// Changes of the configuration that have not been validated yet.
 pub(crate) struct ConfigEdit {
     pub(crate) changes: Vec<FieldChange>,
-    /// The note for the log.
+/// The description of the changes for the document's log.
     pub(crate) note: String,
-    /// The plan for people. Each line ends with a line break.
+/// The plan as it is shown to the user. Each line ends with a line break.
     pub(crate) lines: Vec<String>,
-    /// Whether this user has chosen the values, so that this computer trusts them.
+/// Whether this user has chosen the values, so that this host trusts them.
     pub(crate) is_own: bool,
 }
 
 impl ConfigEdit {
+/// Creates an edit with values that the user has chosen. Without a `note`, the changes are summarised.
     pub(crate) fn new(changes: Vec<FieldChange>, note: Option<String>) -> Self {
         let note = note.unwrap_or_else(|| summary(&changes));
         Self { lines: describe(&changes), changes, note, is_own: true }
     }
 }
 
+/// The plan for a write to the configuration.
 #[derive(Debug, Serialize)]
 pub struct WritePlan {
+/// The changes, and their note for the log.
     #[serde(flatten)]
     pub request: WriteRequest,
+/// The plan as it is shown to the user. Each line ends with a line break.
     #[serde(skip)]
     pub lines: Vec<String>,
 }
 
+/// The result of a write to the configuration.
 #[derive(Debug, Serialize)]
 pub struct Written {
-    /// The note in the log; null if nothing had to be changed.
+/// The note that describes the write, or `None` if nothing had to be changed.
     pub written: Option<String>,
+/// The message that tells the user where the change was saved.
     #[serde(skip)]
     pub message: String,
 }
 
+/// Returns the result for a write that would change nothing.
 pub(crate) fn unchanged<'a>() -> ConfigWrite<'a> {
     Prepared::Unneeded(Written { written: None, message: "no changes".to_owned() })
 }
@@ -89,7 +97,7 @@ pub async fn plan(
     plan_with(session, ConfigSource::open(session).await?, edit)
 }
 
-/// Whether `change` sets a value that this computer needs before it can read the cluster's document.
+/// Returns whether `change` sets a value that this host needs before it can read the cluster's document.
 fn is_needed_to_connect(change: &FieldChange) -> bool {
     match change {
         FieldChange::Set { path, .. } | FieldChange::SetExact { path, .. } => {
@@ -112,7 +120,7 @@ pub(crate) fn plan_with(
 
     let layer = &document[CONFIG];
     let known = configuration::problems(session, &document)?;
-    let changes = unblocked(requested.clone(), layer, &known);
+    let changes = with_obstacles_removed(requested.clone(), layer, &known);
     let after = validate_document(session, &document, &known, &changes)?;
     if is_own {
         trust::remember_changes(session, layer, &changes)?;
@@ -129,11 +137,11 @@ pub(crate) fn plan_with(
             warn_if_cut_off(session, &connection);
             let event = AuditEvent::config_change(&request.note);
             journal::write_document(session, &connection.client, &request, Some(event)).await?;
-            for problem in configuration::problems(session, &after)?.iter().take(FAULTS_SHOWN) {
+            for problem in configuration::problems(session, &after)?.iter().take(MAX_SHOWN_PROBLEMS) {
                 session
                     .note(&format!("still invalid: {}", configuration_problems::to_text(problem)));
             }
-            remind(session, &requested)?;
+            warn_if_still_in_file(session, &requested)?;
 
             let message = format!("saved for the whole cluster: {}", request.note);
             Ok(Written { written: Some(request.note), message })
@@ -141,8 +149,8 @@ pub(crate) fn plan_with(
     )))
 }
 
-/// Warns if a removed setting is also in this computer's file.
-fn remind(session: &Session, changes: &[FieldChange]) -> Result<(), CommandError> {
+/// Warns about each setting that `changes` remove but that this host's file still has.
+fn warn_if_still_in_file(session: &Session, changes: &[FieldChange]) -> Result<(), CommandError> {
     let file = configuration::layer(session, LayerName::File, None)?;
     let removed = changes.iter().filter(|change| matches!(change, FieldChange::Unset { .. }));
     for path in removed.map(FieldChange::path).filter(|path| path.find(&file).is_some()) {
@@ -153,14 +161,14 @@ fn remind(session: &Session, changes: &[FieldChange]) -> Result<(), CommandError
     Ok(())
 }
 
-/// Removes an invalid value first if a change needs an object in its place.
-fn unblocked(changes: Vec<FieldChange>, layer: &Value, known: &[Problem]) -> Vec<FieldChange> {
+/// Returns `changes`, preceded by the removal of each invalid value that is where a change needs an object.
+fn with_obstacles_removed(changes: Vec<FieldChange>, layer: &Value, known: &[Problem]) -> Vec<FieldChange> {
     let mut blocked = BTreeSet::new();
     for change in changes.iter().filter(|change| !matches!(change, FieldChange::Unset { .. })) {
-        let above = std::iter::successors(Some(change.path().parent()), |path| Some(path.parent()));
-        blocked.extend(above.take_while(|path| !path.is_root()).filter(|path| {
-            let stands = path.find(layer).is_some_and(|value| !value.is_object());
-            stands && known.iter().any(|problem| problem.path == *path)
+        let ancestors = std::iter::successors(Some(change.path().parent()), |path| Some(path.parent()));
+        blocked.extend(ancestors.take_while(|path| !path.is_root()).filter(|path| {
+            let is_in_the_way = path.find(layer).is_some_and(|value| !value.is_object());
+            is_in_the_way && known.iter().any(|problem| problem.path == *path)
         }));
     }
     let removals = blocked.into_iter().map(|path| FieldChange::Unset { path });
@@ -168,7 +176,7 @@ fn unblocked(changes: Vec<FieldChange>, layer: &Value, known: &[Problem]) -> Vec
 }
 
 /// Validates the configuration with `changes` in the document, and returns the changed document.
-/// Problems in `known` exist already and are no error.
+/// The problems in `known` already exist, so they are not errors.
 pub(crate) fn validate_document(
     session: &Session,
     document: &Value,
@@ -184,15 +192,15 @@ pub(crate) fn validate_document(
             return Err(CommandError::config(message)
                 .with_hint(format!("`raptor config unset {}` removes it", hint_argument(path))));
         }
-        let moved = fields::config_change(change);
+        let in_document = fields::config_change(change);
         change.check().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-        moved.apply(&mut after).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
+        in_document.apply(&mut after).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
     }
     configuration::check_document(session, document, known, &after)?;
     Ok(after)
 }
 
-/// The note for the log if the user gives none.
+/// Summarises `changes`, as the note for the log if the user gives none.
 fn summary(changes: &[FieldChange]) -> String {
     const SHOWN: usize = 3;
     let described = changes.iter().map(|change| match change {
@@ -202,6 +210,7 @@ fn summary(changes: &[FieldChange]) -> String {
     abridged_list(described, SHOWN)
 }
 
+/// Returns one line of the plan for each change.
 fn describe(changes: &[FieldChange]) -> Vec<String> {
     let line = |change: &FieldChange| match change {
         FieldChange::Set { path, value } => format!("set {path} to {value}\n"),
@@ -211,7 +220,8 @@ fn describe(changes: &[FieldChange]) -> Vec<String> {
     changes.iter().map(line).collect()
 }
 
-/// Plans to write to this computer's file. `text` is the file's current or new text, whose comments and layout stay.
+/// Plans to write to this host's file. `text` is the file's current or new text, whose comments and layout
+/// are kept.
 pub(crate) fn plan_file<'a>(
     session: &'a Session,
     text: &str,
@@ -237,6 +247,7 @@ pub(crate) fn plan_file<'a>(
     })))
 }
 
+/// Writes `text` to `draft`, validates it, and then renames it to `path`.
 fn replace_file(
     session: &Session,
     path: &Path,
@@ -256,8 +267,8 @@ fn replace_file(
 }
 
 fn write_draft(draft: &Path, text: &str) -> io::Result<()> {
-    if let Some(folder) = draft.parent() {
-        std::fs::create_dir_all(folder)?;
+    if let Some(directory) = draft.parent() {
+        std::fs::create_dir_all(directory)?;
     }
     let mut file =
         File::options().write(true).create(true).truncate(true).mode(0o600).open(draft)?;

@@ -1,4 +1,4 @@
-//! Finds and checks the programs that an upgrade installs.
+//! Finds and checks the binaries that an upgrade installs.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,24 +20,29 @@ use crate::error::{CommandError, ErrorKind};
 use crate::input_file::InputFile;
 use crate::session::Session;
 
+/// Where the binaries of an upgrade come from.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Source {
-    ThisProgram,
+pub enum BinarySource {
+/// The running binary, and binaries of the same version for other architectures.
+    ThisBinary,
     /// The signed release of this version.
     Release(String),
+/// The binaries or release archives that the user has named.
     Files(Vec<PathBuf>),
-    /// The programs of the last upgrade, which the members have.
+/// The binaries of the last upgrade, which the members already have.
     LastUpgrade,
 }
 
-impl Source {
-    /// From the values of `--to`. Without any it never goes back to an older version, and it does not turn an
-    /// interrupted upgrade around.
-    pub fn of(words: &[String], view: &UpgradeView) -> Result<Self, CommandError> {
-        fn version(word: &str) -> Option<&str> {
-            Some(word.strip_prefix('v').unwrap_or(word))
-                .filter(|it| is_version(it) && !Path::new(word).is_file())
-        }
+impl BinarySource {
+/// Chooses the source from the values of `--to`.
+///
+/// Without any value, this never downgrades a member, and never reverses an interrupted upgrade.
+pub fn of(words: &[String], view: &UpgradeView) -> Result<Self, CommandError> {
+fn version(word: &str) -> Option<&str> {
+let version = word.strip_prefix('v').unwrap_or(word);
+if is_version(version) && !Path::new(word).is_file() { Some(version) } else { None }
+}
+
         match words {
             [] => {}
             [word] if version(word).is_some() => {
@@ -50,17 +55,18 @@ impl Source {
             }
             _ => return Ok(Self::Files(words.iter().map(PathBuf::from).collect())),
         }
+
         let is_running = !view.pending().is_empty();
         let resumed = view.upgrade.as_ref().filter(|last| {
             is_newer(&last.version, BUILD)
                 || (is_running && (last.version == BUILD || last.is_downgrade))
         });
         let version = resumed.map_or(BUILD, |last| &last.version);
-        let is_agreed = resumed.is_some_and(|last| last.is_downgrade && is_running);
-        let ahead = |it: &&UpgradeMember| {
-            !it.role.is_worker() && is_newer(&it.build, version) && !is_agreed
+        let is_agreed_downgrade = resumed.is_some_and(|last| last.is_downgrade && is_running);
+        let is_ahead = |member: &&UpgradeMember| {
+            !member.role.is_worker() && is_newer(&member.build, version) && !is_agreed_downgrade
         };
-        if let Some(UpgradeMember { name, build, .. }) = view.members.iter().find(ahead) {
+        if let Some(UpgradeMember { name, build, .. }) = view.members.iter().find(is_ahead) {
             return Err(CommandError::user(format!(
                 "{name} runs raptor {build}, which is newer than {version}"
             ))
@@ -69,21 +75,22 @@ impl Source {
                 hint_argument(build)
             )));
         }
-        Ok(if resumed.is_some() { Self::LastUpgrade } else { Self::ThisProgram })
+        Ok(if resumed.is_some() { Self::LastUpgrade } else { Self::ThisBinary })
     }
 }
 
-/// Programs of one version.
+/// The binaries that an upgrade installs, which all have the same version.
 #[derive(Default)]
-pub struct Target {
+pub struct TargetBinaries {
     pub version: String,
-    /// By architecture.
+/// The digest and size of each binary, by architecture.
     pub programs: BTreeMap<String, ProgramFile>,
-    /// Those that the members do not have yet, by SHA-256.
+/// The binaries that the members do not have yet, by their SHA-256 digest.
     pub uploads: BTreeMap<String, Program>,
 }
 
-pub struct Search<'a> {
+/// The context for finding a binary for each architecture in the cluster.
+pub struct BinarySearch<'a> {
     pub session: &'a Session,
     pub client: &'a ApiClient,
     pub config: &'a Config,
@@ -91,84 +98,89 @@ pub struct Search<'a> {
     pub progress: &'a dyn Progress,
 }
 
-impl Search<'_> {
-    /// Fails unless there is a program for every full member that will follow, even if it is away.
-    pub async fn find(&self, source: &Source) -> Result<Target, CommandError> {
+impl BinarySearch<'_> {
+/// Finds a binary for each architecture. Fails unless there is one for every full member that will upgrade,
+/// even if that member is unreachable.
+    pub async fn find(&self, source: &BinarySource) -> Result<TargetBinaries, CommandError> {
         let mut target = match (source, &self.view.upgrade) {
-            (Source::Files(files), _) => read_files(self.session, files)?,
-            (Source::Release(version), _) => {
-                Target { version: version.clone(), ..Target::default() }
+            (BinarySource::Files(files), _) => read_files(self.session, files)?,
+            (BinarySource::Release(version), _) => {
+                TargetBinaries { version: version.clone(), ..TargetBinaries::default() }
             }
-            (Source::LastUpgrade, Some(Upgrade { version, programs, .. })) => {
-                Target { version: version.clone(), programs: programs.clone(), ..Target::default() }
+            (BinarySource::LastUpgrade, Some(Upgrade { version, programs, .. })) => {
+                TargetBinaries { version: version.clone(), programs: programs.clone(), ..TargetBinaries::default() }
             }
             _ if own_architecture().is_some() => read_files(self.session, &[OWN_PROGRAM.into()])?,
-            _ => Target { version: BUILD.to_owned(), ..Target::default() },
+            _ => TargetBinaries { version: BUILD.to_owned(), ..TargetBinaries::default() },
         };
+
         let mut needed = BTreeMap::<&str, Vec<&UpgradeMember>>::new();
         for member in
-            self.view.members.iter().filter(|it| !it.build.is_empty() && it.obstacle().is_none())
+            self.view.members.iter().filter(|member| !member.build.is_empty() && member.obstacle().is_none())
         {
             needed.entry(&member.architecture).or_default().push(member);
         }
         for (architecture, members) in needed {
             if !target.programs.contains_key(architecture) {
-                match self.find_one(source, &target.version, architecture).await {
+                match self.find_for_architecture(source, &target.version, architecture).await {
                     Ok(program) => target.add(program),
-                    // A worker could invent an architecture. Without a program, it reports that it is skipped.
+// A worker could invent an architecture. Without a binary, it reports that it is skipped.
                     Err(_) if members.iter().all(|member| member.role.is_worker()) => {}
-                    Err(why) => return Err(missing(&target.version, architecture, &members, &why)),
+                    Err(error) => return Err(missing_binary_error(&target.version, architecture, &members, &error)),
                 }
             }
         }
+
         for program in target.uploads.values() {
             check_protocols(program, self.view)?;
         }
         Ok(target)
     }
 
-    async fn find_one(
+/// Downloads the binary for one architecture, from the cluster's artefacts or from a release.
+    async fn find_for_architecture(
         &self,
-        source: &Source,
+        source: &BinarySource,
         version: &str,
         architecture: &str,
-    ) -> Result<Program, MissingProgram> {
+    ) -> Result<Program, MissingBinary> {
         // The architecture becomes a part of a URL.
         if !is_valid_name(architecture) {
-            return Err(MissingProgram::InvalidArchitecture);
+            return Err(MissingBinary::InvalidArchitecture);
         }
 
         let mut artefacts = self.config.artefacts.values();
-        let artefact = artefacts.find(|it| {
-            it.target.as_deref() == Some(architecture) && it.version.as_deref() == Some(version)
+        let artefact = artefacts.find(|artefact| {
+            artefact.target.as_deref() == Some(architecture) && artefact.version.as_deref() == Some(version)
         });
         let stored = match source {
-            Source::ThisProgram => artefact.map(|artefact| &artefact.sha256),
-            Source::Release(_) | Source::LastUpgrade => None,
-            Source::Files(_) => return Err(MissingProgram::NoFile),
+            BinarySource::ThisBinary => artefact.map(|artefact| &artefact.sha256),
+            BinarySource::Release(_) | BinarySource::LastUpgrade => None,
+            BinarySource::Files(_) => return Err(MissingBinary::NoFile),
         };
         if let Some(sha256) = stored {
             let bytes =
                 self.client.download(&GetBlob::new(BlobKind::Artefact, sha256.clone())).await?;
             if digest_of(&bytes) != *sha256 {
-                return Err(MissingProgram::DamagedCopy);
+                return Err(MissingBinary::DamagedCopy);
             }
-            return Program::read(bytes, Some(architecture)).map_err(MissingProgram::Unusable);
+            return Program::read(bytes, Some(architecture)).map_err(MissingBinary::Unusable);
         }
+
         let release =
-            Release::of(version, &self.config.release).ok_or(MissingProgram::NoRelease)?;
+            Release::of(version, &self.config.release).ok_or(MissingBinary::NoRelease)?;
         let fetched = release.fetch(architecture, self.progress, architecture).await;
         match &fetched {
             Ok(_) => self.progress.done(architecture, "downloaded; its signature is valid"),
             Err(_) => self.progress.failed(architecture, "not downloaded"),
         }
-        fetched.map_err(MissingProgram::Unusable)
+        fetched.map_err(MissingBinary::Unusable)
     }
 }
 
 /// Why there is no binary for an architecture.
 #[derive(Debug, thiserror::Error)]
-enum MissingProgram {
+enum MissingBinary {
     #[error("that is not the name of an architecture")]
     InvalidArchitecture,
     #[error("no file is for it")]
@@ -185,52 +197,57 @@ enum MissingProgram {
     Unusable(anyhow::Error),
 }
 
-impl Target {
+impl TargetBinaries {
     fn add(&mut self, program: Program) {
-        let (sha256, bytes) = (digest_of(&program.bytes), program.bytes.len() as u64);
+let sha256 = digest_of(&program.bytes);
+let bytes = program.bytes.len() as u64;
         self.programs
             .insert(program.architecture.to_owned(), ProgramFile { sha256: sha256.clone(), bytes });
         self.uploads.insert(sha256, program);
     }
 }
 
-fn missing(
+/// Builds the error for `members` whose architecture has no binary.
+fn missing_binary_error(
     version: &str,
     architecture: &str,
     members: &[&UpgradeMember],
-    why: &MissingProgram,
+    error: &MissingBinary,
 ) -> CommandError {
-    let of = names(members);
-    CommandError::user(format!("raptor {version} for {architecture} ({of}) is missing, so nothing was changed: {why}"))
+    let names = names(members);
+    CommandError::user(format!("raptor {version} for {architecture} ({names}) is missing, so nothing was changed: {error}"))
         .with_hint("`raptor upgrade --to FILE --to FILE` takes a program or a release's archive for each architecture")
 }
 
-fn read_files(session: &Session, files: &[PathBuf]) -> Result<Target, CommandError> {
-    let mut target = Target::default();
+/// Reads the binaries in `files`, which must have the same version and different architectures.
+fn read_files(session: &Session, files: &[PathBuf]) -> Result<TargetBinaries, CommandError> {
+    let mut target = TargetBinaries::default();
     for file in files {
         let bytes = read_bounded(InputFile::open(session, file)?.path(), ARTEFACT_BYTES_MAX)
             .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-        let refused = |why: String| {
-            CommandError::user(format!("cannot upgrade to {}: {why}", file.display()))
+        let rejected = |reason: String| {
+            CommandError::user(format!("cannot upgrade to {}: {reason}", file.display()))
         };
-        let program = Program::read(bytes, None).map_err(|error| refused(format!("{error:#}")))?;
+        let program = Program::read(bytes, None).map_err(|error| rejected(format!("{error:#}")))?;
         if !target.programs.is_empty() && program.version != target.version {
-            return Err(refused(format!(
+            return Err(rejected(format!(
                 "it is raptor {}, and the other is {}",
                 program.version, target.version
             )));
         }
         target.version.clone_from(&program.version);
         if target.programs.contains_key(program.architecture) {
-            return Err(refused(format!("another file is for {} too", program.architecture)));
+            return Err(rejected(format!("another file is for {} too", program.architecture)));
         }
         target.add(program);
     }
     Ok(target)
 }
 
-/// The new program must speak the protocol of every full member, and read all that they may have written.
-/// A worker could claim any protocol to prevent the upgrade.
+/// Checks that the new binary speaks the protocol of every full member, and can read all that they may have
+/// written.
+///
+/// Workers are ignored, because a worker could claim any protocol to prevent the upgrade.
 fn check_protocols(program: &Program, view: &UpgradeView) -> Result<(), CommandError> {
     let version = &program.version;
     let protocols = program.protocols().ok_or_else(|| {
@@ -238,6 +255,7 @@ fn check_protocols(program: &Program, view: &UpgradeView) -> Result<(), CommandE
             "this build of raptor {version} is too old for `raptor upgrade`"
         ))
     })?;
+
     let known =
         view.members.iter().filter(|member| !member.build.is_empty() && !member.role.is_worker());
     let Some(oldest) = known.min_by_key(|member| member.protocol) else { return Ok(()) };
@@ -288,20 +306,21 @@ mod tests {
     #[test]
     fn without_a_target_an_upgrade_is_resumed_and_no_member_is_downgraded() {
         let mut view = view(BUILD, "x86_64", 1);
-        let words = |words: &[&str]| words.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>();
+        let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
         assert_eq!(
-            Source::of(&words(&["v1.2.0"]), &view).unwrap(),
-            Source::Release("1.2.0".to_owned())
+            BinarySource::of(&words(&["v1.2.0"]), &view).unwrap(),
+            BinarySource::Release("1.2.0".to_owned())
         );
-        assert!(Source::of(&words(&["1.2.0", "./raptor"]), &view).is_err());
-        assert_eq!(Source::of(&[], &view).unwrap(), Source::ThisProgram);
-        let (version, batches) = (BUILD.to_owned(), vec![vec![key(1).node_id()]]);
+        assert!(BinarySource::of(&words(&["1.2.0", "./raptor"]), &view).is_err());
+        assert_eq!(BinarySource::of(&[], &view).unwrap(), BinarySource::ThisBinary);
+let version = BUILD.to_owned();
+let batches = vec![vec![key(1).node_id()]];
         view.upgrade = Some(Upgrade { id: "u".to_owned(), version, batches, ..Upgrade::default() });
-        assert_eq!(Source::of(&[], &view).unwrap(), Source::LastUpgrade);
+        assert_eq!(BinarySource::of(&[], &view).unwrap(), BinarySource::LastUpgrade);
         view.upgrade.as_mut().unwrap().stopped = Some("pi: it crashed".to_owned());
-        assert_eq!(Source::of(&[], &view).unwrap(), Source::ThisProgram);
+        assert_eq!(BinarySource::of(&[], &view).unwrap(), BinarySource::ThisBinary);
         view.members[0].build = "99.0.0".to_owned();
-        assert!(Source::of(&[], &view).unwrap_err().message().contains("newer than"));
+        assert!(BinarySource::of(&[], &view).unwrap_err().message().contains("newer than"));
     }
 
     #[test]
@@ -317,17 +336,18 @@ mod tests {
 
     #[tokio::test]
     async fn architecture_of_a_member_that_is_away_must_not_be_missing() {
-        let (client, config) = (ApiClient::new(Path::new("/nowhere")).unwrap(), Config::default());
+let client = ApiClient::new(Path::new("/nowhere")).unwrap();
+let config = Config::default();
         let view = view("0.0.1", "armv7", 1);
         let session = Session::new("/nowhere");
-        let search = Search {
+        let search = BinarySearch {
             session: &session,
             client: &client,
             config: &config,
             view: &view,
             progress: &NoProgress,
         };
-        let error = search.find(&Source::Files(Vec::new())).await.err().unwrap();
+        let error = search.find(&BinarySource::Files(Vec::new())).await.err().unwrap();
         assert!(error.message().contains("for armv7 (pi) is missing, so nothing was changed"));
     }
 
@@ -339,14 +359,14 @@ mod tests {
         view.members[0].role = Role::Worker;
 
         let session = Session::new("/nowhere");
-        let search = Search {
+        let search = BinarySearch {
             session: &session,
             client: &client,
             config: &config,
             view: &view,
             progress: &NoProgress,
         };
-        assert!(search.find(&Source::Files(Vec::new())).await.is_ok());
+        assert!(search.find(&BinarySource::Files(Vec::new())).await.is_ok());
         assert!(check_protocols(&program("2-3"), &view).is_ok());
     }
 }

@@ -1,3 +1,5 @@
+//! Tests for the checks of `raptor doctor`, which each break one thing in a healthy cluster.
+
 use raptor_machines::ssh::{HostError, SshCause};
 use raptor_model::identity::testing::key;
 use raptor_model::{Genesis, Role};
@@ -14,10 +16,12 @@ fn at(seconds: u64) -> Timestamp {
     Timestamp::from_millis(seconds * 1000)
 }
 
-/// A healthy member with links to the two others.
+/// Returns a healthy member with links to the two others.
 fn machine(number: u8) -> Machine {
-    let (name, id) = (NAMES[usize::from(number)], key(number.into()).node_id());
-    let (endpoint, since) = (format!("10.0.0.{number}:4863"), at(NOW_S - 100));
+let name = NAMES[usize::from(number)];
+let id = key(number.into()).node_id();
+let endpoint = format!("10.0.0.{number}:4863");
+let since = at(NOW_S - 100);
     let others = (0..3).filter(|other| *other != number).map(|other| {
         let id = key(other.into()).node_id();
         json!({
@@ -46,7 +50,8 @@ fn machine(number: u8) -> Machine {
         ..Target::default()
     };
     let mesh = Some(serde_json::from_value(mesh).unwrap());
-    let (login, login_command) = (Some(Ok(())), Some(vec!["ssh".to_owned(), name.to_owned()]));
+let login = Some(Ok(()));
+let login_command = Some(vec!["ssh".to_owned(), name.to_owned()]);
     let mut machine = Machine { target, login, login_command, mesh, ..Machine::default() };
     let survey = format!(
         "\n=== first_time\n{NOW_S}\n=== process\n7\n=== status\n{all}\n=== host_keys\nssh-ed25519 {name}\n\
@@ -58,7 +63,7 @@ fn machine(number: u8) -> Machine {
     machine
 }
 
-fn healthy() -> Cluster {
+fn healthy_cluster() -> Cluster {
     Cluster {
         machines: (0..3).map(machine).collect(),
         only: None,
@@ -73,7 +78,8 @@ fn healthy() -> Cluster {
     }
 }
 
-fn set(cluster: &mut Cluster, section: &str, text: &str) {
+/// Replaces a section in the survey of the machine `two`.
+fn set_section(cluster: &mut Cluster, section: &str, text: &str) {
     cluster.machines[1].survey.insert(section.to_owned(), text.to_owned());
 }
 
@@ -81,12 +87,13 @@ fn mesh(cluster: &mut Cluster, number: usize) -> &mut MeshView {
     cluster.machines[number].mesh.as_mut().unwrap()
 }
 
-/// `RESULT CHECK NODE: COMMAND` of each finding after `change`.
-fn found(change: impl FnOnce(&mut Cluster)) -> Vec<String> {
-    let mut cluster = healthy();
+/// Applies `change` to a healthy cluster, and returns each finding as `RESULT CHECK NODE: COMMAND`.
+fn findings_after(change: impl FnOnce(&mut Cluster)) -> Vec<String> {
+    let mut cluster = healthy_cluster();
     change(&mut cluster);
     let line = |Finding { result, check, node, command, .. }| {
-        let (node, command) = (Option::unwrap_or_default(node), Option::unwrap_or_default(command));
+let node = Option::unwrap_or_default(node);
+let command = Option::unwrap_or_default(command);
         format!("{result:?} {check:?} {node}: {command}")
     };
     diagnose(&cluster).findings.into_iter().map(line).collect()
@@ -94,7 +101,7 @@ fn found(change: impl FnOnce(&mut Cluster)) -> Vec<String> {
 
 #[test]
 fn healthy_cluster_passes_every_check() {
-    let Diagnosis { checks, findings } = diagnose(&healthy());
+    let Diagnosis { checks, findings } = diagnose(&healthy_cluster());
     assert_eq!(findings, []);
     assert!(checks.values().all(|result| *result == Verdict::Ok), "{checks:?}");
 }
@@ -117,10 +124,10 @@ fn what_could_not_be_seen_is_never_ok() {
 #[test]
 fn silent_agent_is_mended_over_ssh() {
     let silent = |process: &str| {
-        found(|it| {
-            it.machines[1].agent = None;
-            set(it, "process", process);
-            set(it, "disk", "title\n/dev/a 9 9 0 100% /");
+        findings_after(|cluster| {
+            cluster.machines[1].agent = None;
+            set_section(cluster, "process", process);
+            set_section(cluster, "disk", "title\n/dev/a 9 9 0 100% /");
         })
     };
     let ssh = "two: ssh two 'sudo sh -c ";
@@ -134,7 +141,7 @@ fn silent_agent_is_mended_over_ssh() {
 
 #[test]
 fn status_is_not_ok_while_a_finding_about_the_agent_replaces_its_problem() {
-    let mut cluster = healthy();
+    let mut cluster = healthy_cluster();
     cluster.machines[1].agent = None;
     let failed = Problem::new(Reason::MemberFailed, [Subject::member("two")], "", "");
     cluster.status.as_mut().unwrap().set_problems(vec![failed]);
@@ -146,13 +153,13 @@ fn status_is_not_ok_while_a_finding_about_the_agent_replaces_its_problem() {
 
 #[test]
 fn firewall_is_blamed_only_where_a_link_is_missing() {
-    let wall = |it: &mut Cluster| set(it, "iptables", "-P INPUT DROP");
-    assert_eq!(found(wall), [""; 0]);
-    let cut_off = found(|it| {
-        wall(it);
-        it.machines[1].target.member.as_mut().unwrap().status = raptor_model::Status::Failed;
+    let wall = |cluster: &mut Cluster| set_section(cluster, "iptables", "-P INPUT DROP");
+    assert_eq!(findings_after(wall), [""; 0]);
+    let cut_off = findings_after(|cluster| {
+        wall(cluster);
+        cluster.machines[1].target.member.as_mut().unwrap().status = raptor_model::Status::Failed;
         let failed = Problem::new(Reason::MemberFailed, [Subject::member("two")], "", "");
-        it.status.as_mut().unwrap().set_problems(vec![failed]);
+        cluster.status.as_mut().unwrap().set_problems(vec![failed]);
     });
     assert!(
         cut_off[0].starts_with("Problem Firewall two: ssh") && cut_off[0].contains("--dport 4863")
@@ -163,8 +170,8 @@ fn firewall_is_blamed_only_where_a_link_is_missing() {
 #[test]
 fn problem_of_an_agent_is_listed_once_and_with_the_command_that_mends_it() {
     let told = |reason, subjects: &[Subject], section: &str, text: &str| {
-        found(|cluster| {
-            set(cluster, section, text);
+        findings_after(|cluster| {
+            set_section(cluster, section, text);
             let problem = Problem::new(reason, subjects.to_vec(), "any words", "mend it");
             cluster.status.as_mut().unwrap().set_problems(vec![problem]);
         })
@@ -191,7 +198,7 @@ fn problem_of_an_agent_is_listed_once_and_with_the_command_that_mends_it() {
 #[test]
 fn problem_concerns_a_machine_by_its_subjects_and_not_by_its_words() {
     let about = |member: &str, message: &str| {
-        found(|cluster| {
+        findings_after(|cluster| {
             cluster.only = Some("two".to_owned());
             let problem = Problem::new(Reason::DiskFull, [Subject::member(member)], message, "");
             cluster.status.as_mut().unwrap().set_problems(vec![problem]);
@@ -207,7 +214,7 @@ fn status_of_a_worker_offers_no_command_and_blames_no_other_member() {
         let subjects = [Subject::member(member)];
         Problem::with_command(Reason::ClockSkewed, subjects, "it is late", "destroy one", "helps")
     };
-    let mut cluster = healthy();
+    let mut cluster = healthy_cluster();
     let worker = &mut cluster.machines[1];
     worker.target.member.as_mut().unwrap().role = Role::Worker;
     worker.agent.as_mut().unwrap().set_problems(vec![advice("one"), advice("two")]);
@@ -221,12 +228,12 @@ fn status_of_a_worker_offers_no_command_and_blames_no_other_member() {
 #[test]
 fn missing_link_is_put_down_to_nat_only_if_both_ends_have_it() {
     let missing = |nat: [&str; 2]| {
-        found(|it| {
+        findings_after(|cluster| {
             for (number, nat) in nat.into_iter().enumerate() {
-                mesh(it, number).links.remove(0);
-                mesh(it, number).nat = Some(nat.to_owned());
+                mesh(cluster, number).links.remove(0);
+                mesh(cluster, number).nat = Some(nat.to_owned());
             }
-            it.only = Some("one".to_owned());
+            cluster.only = Some("one".to_owned());
         })
     };
     assert_eq!(missing(["none", "easy"]), ["Warning Udp one: "]);
@@ -237,11 +244,11 @@ fn missing_link_is_put_down_to_nat_only_if_both_ends_have_it() {
 #[test]
 fn narrow_path_is_named_at_its_end_unless_the_device_knows_it() {
     let narrow = |mtu: usize, device: &str| {
-        found(|it| {
+        findings_after(|cluster| {
             for (number, link) in [(0, 0), (2, 1)] {
-                mesh(it, number).links[link].mtu = mtu;
+                mesh(cluster, number).links[link].mtu = mtu;
             }
-            set(it, "devices", device);
+            set_section(cluster, "devices", device);
         })
     };
     let set_mtu =
@@ -255,19 +262,23 @@ fn narrow_path_is_named_at_its_end_unless_the_device_knows_it() {
 #[test]
 fn slow_answer_is_no_wrong_clock_and_the_odd_one_is_blamed() {
     let offset = |first: u64, last: u64| {
-        let (mut machine, text) =
-            (Machine::default(), "\n=== first_time\nA\n=== last_time\nB\n=== end");
+let mut machine = Machine::default();
+let text = "\n=== first_time\nA\n=== last_time\nB\n=== end";
         let text = text.replace('A', &first.to_string()).replace('B', &last.to_string());
         machine.set_survey(&text, at(100), at(140));
         machine.clock_s.unwrap()
     };
     assert_eq!([offset(115, 130), offset(400, 440), offset(40, 80)], [0, 300, -60]);
-    let one = found(|it| {
-        it.machines[1].clock_s = Some(-300);
-        set(it, "systemd", "yes");
+    let one = findings_after(|cluster| {
+        cluster.machines[1].clock_s = Some(-300);
+        set_section(cluster, "systemd", "yes");
     });
     assert_eq!(one, ["Problem Clock two: raptor exec two 'timedatectl set-ntp true'"]);
-    let all = found(|it| it.machines.iter_mut().for_each(|it| it.clock_s = Some(300)));
+let all = findings_after(|cluster| {
+for machine in &mut cluster.machines {
+machine.clock_s = Some(300);
+}
+});
     assert_eq!(all, ["Warning Clock : "]);
 }
 
@@ -280,15 +291,15 @@ fn faults_of_one_machine_have_their_commands() {
         ("docker", "failed: ", "Warning Docker two: raptor exec two 'service docker"),
         ("host_keys", "ssh-ed25519 one", "Warning HostKeys one: raptor exec one 'rm /etc/ssh"),
     ] {
-        let found = found(|it| set(it, section, text));
+        let found = findings_after(|cluster| set_section(cluster, section, text));
         assert!(found[0].starts_with(expected), "{found:?}");
     }
-    let older = found(|it| it.machines[1].agent.as_mut().unwrap().build = "0.0.1".to_owned());
+    let older = findings_after(|cluster| cluster.machines[1].agent.as_mut().unwrap().build = "0.0.1".to_owned());
     assert_eq!(older, ["Warning Version two: raptor upgrade"]);
 
     let after_failed_login = |cause| {
         let error = HostError { machine: "two".to_owned(), step: "connecting".to_owned(), cause };
-        found(|cluster| cluster.machines[1].login = Some(Err(error.into())))
+        findings_after(|cluster| cluster.machines[1].login = Some(Err(error.into())))
     };
     let changed = after_failed_login(SshCause::HostKeyNotRecorded);
     assert_eq!(changed, ["Warning Ssh two: raptor doctor two --record-host-keys"]);
@@ -298,29 +309,29 @@ fn faults_of_one_machine_have_their_commands() {
 
 #[test]
 fn backup_ages_by_its_schedule_and_a_new_recovery_key_must_be_saved_again() {
-    let late = found(|it| it.now = at(NOW_S + 7 * 86_400));
+    let late = findings_after(|cluster| cluster.now = at(NOW_S + 7 * 86_400));
     assert_eq!(late, ["Warning Backup : raptor backup ~/raptor-backups"]);
     let hourly = json!({"every_ms": 3_600_000, "targets": {"nas": {"url": "/a"}}});
     let hourly = serde_json::from_value(hourly).unwrap();
     assert_eq!(
-        found(|it| it.config.as_mut().unwrap().backup = hourly),
+        findings_after(|cluster| cluster.config.as_mut().unwrap().backup = hourly),
         ["Warning Backup : raptor backup"]
     );
-    let replaced = found(|it| it.document.as_mut().unwrap()["recovery"] = json!({"age2": {}}));
+    let replaced = findings_after(|cluster| cluster.document.as_mut().unwrap()["recovery"] = json!({"age2": {}}));
     assert_eq!(replaced, ["Warning RecoveryKey : raptor secret recovery --saved"]);
-    assert_eq!(found(|it| it.document = Some(json!({"throwaway": true}))), [""; 0]);
+    assert_eq!(findings_after(|cluster| cluster.document = Some(json!({"throwaway": true}))), [""; 0]);
 }
 
 #[test]
 fn firewall_is_not_ok_if_published_ports_are_unreachable_or_untried() {
-    let unreachable = found(|cluster| {
+    let unreachable = findings_after(|cluster| {
         cluster.machines[1].ports = PortCheck::Unreachable(vec!["10.0.0.1:80".parse().unwrap()]);
     });
     assert_eq!(unreachable, ["Warning Firewall two: "]);
 
-    let untried = found(|cluster| {
+    let untried = findings_after(|cluster| {
         cluster.machines[1].ports = PortCheck::NotTried;
-        set(cluster, "iptables", "-A INPUT -p tcp -j REJECT");
+        set_section(cluster, "iptables", "-A INPUT -p tcp -j REJECT");
     });
     assert_eq!(untried, ["Warning Firewall two: "]);
 }
@@ -328,13 +339,13 @@ fn firewall_is_not_ok_if_published_ports_are_unreachable_or_untried() {
 #[test]
 fn unsupported_engine_is_not_ok() {
     let findings =
-        found(|cluster| set(cluster, "engine", r#"{"SecurityOptions": ["name=userns"]}"#));
+        findings_after(|cluster| set_section(cluster, "engine", r#"{"SecurityOptions": ["name=userns"]}"#));
     assert_eq!(findings, ["Warning Docker two: "]);
 }
 
 #[test]
 fn podman_without_its_socket_or_a_client_is_not_ok() {
     for state in ["no_socket", "no_client"] {
-        assert_eq!(found(|cluster| set(cluster, "podman", state)), ["Warning Docker two: "]);
+        assert_eq!(findings_after(|cluster| set_section(cluster, "podman", state)), ["Warning Docker two: "]);
     }
 }

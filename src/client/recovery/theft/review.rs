@@ -1,5 +1,5 @@
 //! Sorts the writes of stolen members into those that raptor removes and those that the operator must check.
-//! No earlier value is restored (decision 47). Pure.
+//! No earlier value is restored (decision 47). This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,24 +15,28 @@ use serde::{Deserialize as _, Serialize};
 use serde_json::Value;
 
 /// The fields of a machine's record that make the members destroy it.
-const ENDINGS: [&str; 4] = ["expires_at", "removal", "evicted_for", "stopped_at"];
+const DESTRUCTIVE_FIELDS: [&str; 4] = ["expires_at", "removal", "evicted_for", "stopped_at"];
 
-/// No volume changes its owner this often. With a forged epoch near `u64::MAX`, no later move or recovery
-/// could win.
-const EPOCH_MAX: u64 = 1 << 32;
+/// The highest plausible epoch of a volume, since no volume changes its owner this often. With a forged epoch
+/// near `u64::MAX`, no later move or recovery could win.
+const MAX_EPOCH: u64 = 1 << 32;
 
 /// The writes of stolen members to one record of the document.
 #[derive(Debug, Clone, Serialize)]
 pub struct Finding {
+/// The path of the record in the document.
     pub path: String,
-    /// What raptor does, or what the operator should check.
+/// A description of what raptor will do about the record, or of what the operator should check.
     pub summary: String,
     /// The time of the last write, by the thief's clock.
     pub at: Timestamp,
+/// The note that accompanied the last write.
     pub note: String,
+/// The action that raptor proposes.
     #[serde(skip)]
     pub remedy: Remedy,
-    /// Whether it could let a thief back in or destroy a machine, and is quick to do again.
+/// Whether the record could let the thief back in or destroy a machine. Such a record is quick to write again
+/// if it was the owner's.
     #[serde(skip)]
     pub is_way_in: bool,
     /// The ids of the writes.
@@ -40,8 +44,10 @@ pub struct Finding {
     pub writes: BTreeSet<String>,
 }
 
+/// What to do about a record that a stolen member has written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Remedy {
+/// Evict this member, which a stolen member has admitted.
     Evict(NodeId),
     /// Remove the whole record.
     Remove,
@@ -49,30 +55,37 @@ pub enum Remedy {
     Check,
 }
 
+/// The inputs for reviewing what stolen members have written to the document.
 pub struct Review<'r> {
     pub document: &'r Value,
     pub authorship: &'r Authorship,
     pub stolen: &'r BTreeSet<NodeId>,
-    /// Earlier writes are the owner's.
+/// The time of the theft. Earlier writes count as those of the rightful owner.
     pub since: Timestamp,
-    /// From [`reviewed`].
+/// The ids of the writes that an operator has already reviewed, as [`reviewed`] returns them.
     pub reviewed: BTreeSet<String>,
 }
 
-/// The writes of `stolen` that a person has reviewed before. The thief, and whom the thief has admitted, can
-/// write such a list too; only that of `me`, the member that the person has chosen, counts in any case.
+/// Returns the ids of the writes of `stolen` that an operator has already reviewed.
+///
+/// The thief and the members that it admitted could forge this list. So the list only counts if another
+/// member wrote it, or `connected`, the member that the operator has chosen to use.
 pub(crate) fn reviewed(
     document: &Value,
     authorship: &Authorship,
     stolen: NodeId,
-    me: NodeId,
+connected: NodeId,
 ) -> BTreeSet<String> {
-    let (id, suspects) = (stolen.to_string(), authorship.descendants(stolen));
-    let path = [MEMBERS, &id, "reviewed"];
-    let written = authorship.changes.iter().find(|change| change.path == path);
-    let counts = written.is_some_and(|it| it.author == me || !suspects.contains(&it.author));
-    let ids = serde_json::from_value(document[MEMBERS][path[1]]["reviewed"].clone());
-    ids.ok().filter(|_| counts).unwrap_or_default()
+let id = stolen.to_string();
+let suspects = authorship.descendants(stolen);
+let path = [MEMBERS, &id, "reviewed"];
+let written = authorship.changes.iter().find(|change| change.path == path);
+let is_trusted = written.is_some_and(|change| change.author == connected || !suspects.contains(&change.author));
+if !is_trusted {
+return BTreeSet::new();
+}
+
+serde_json::from_value(document[MEMBERS][&id]["reviewed"].clone()).unwrap_or_default()
 }
 
 /// If `path` lies in a record that makes members run a program, send data away, pin a volume or destroy a
@@ -83,7 +96,7 @@ fn removable_depth(path: &[&str]) -> Option<usize> {
         [CONFIG, "backup" | "notify", "targets", _, ..] => Some(4),
         [VOLUMES, _, "histories", _, "generations" | "checks", _, ..] => Some(6),
         [UPGRADES, _, ..] => Some(2),
-        [MACHINES, _, field, ..] if ENDINGS.contains(field) => Some(3),
+        [MACHINES, _, field, ..] if DESTRUCTIVE_FIELDS.contains(field) => Some(3),
         _ => None,
     }
 }
@@ -102,6 +115,7 @@ fn changed_secrets<'a>(changes: &[&'a AuthoredChange]) -> Vec<&'a str> {
 }
 
 impl Review<'_> {
+/// Returns the writes of the stolen members since the theft that have not been reviewed.
     pub fn changes(&self) -> impl Iterator<Item = &AuthoredChange> {
         self.authorship.changes.iter().filter(|change| {
             self.stolen.contains(&change.author)
@@ -110,7 +124,8 @@ impl Review<'_> {
         })
     }
 
-    /// Leaves out tickets and keys, which are revoked or replaced in any case.
+/// Returns one finding for each record that the stolen members have written. Tickets and keys are left out,
+/// because they are revoked or replaced in any case.
     pub fn findings(&self) -> Vec<Finding> {
         let mut by_record: BTreeMap<Vec<&str>, Vec<&AuthoredChange>> = BTreeMap::new();
         for change in self.changes() {
@@ -121,6 +136,7 @@ impl Review<'_> {
         by_record.iter().filter_map(|(record, changes)| self.finding(record, changes)).collect()
     }
 
+/// Returns the path of the record under which `change` is reported, or `None` if it needs no review.
     fn record_of<'a>(&'a self, change: &'a AuthoredChange) -> Option<Vec<&'a str>> {
         let mut path: Vec<&str> = change.path.iter().map(String::as_str).collect();
         let depth = match path[..] {
@@ -155,7 +171,8 @@ impl Review<'_> {
         certificates.any(|(host, _)| secret_name(host) == secret)
     }
 
-    /// Whether `path` lies in a generation that blocks its volume, or in a check, which could hide a fork.
+/// Returns whether `path` lies in a generation that blocks its volume, or in a check, which could hide a
+/// fork.
     fn is_harmful_history(&self, path: &[&str]) -> bool {
         let [VOLUMES, app, "histories", key, section, id, ..] = *path else { return false };
         let Some(entry) = self.document[VOLUMES][app]["histories"][key][section].get(id) else {
@@ -165,12 +182,13 @@ impl Review<'_> {
             "checks" => true,
             "generations" => {
                 let generation = serde_json::from_value::<Generation>(entry.clone()).ok();
-                generation.is_none_or(|generation| generation.epoch > EPOCH_MAX)
+                generation.is_none_or(|generation| generation.epoch > MAX_EPOCH)
             }
             _ => false,
         }
     }
 
+/// Builds the finding for the `changes` to one record. Returns `None` if there are no changes.
     fn finding(&self, record: &[&str], changes: &[&AuthoredChange]) -> Option<Finding> {
         let path = record.iter().fold(FieldPath::root(), |path, key| path.join(*key));
         let exists = path.find(self.document).is_some();
@@ -198,7 +216,7 @@ impl Review<'_> {
                 let mut machines = self.document[MACHINES].as_object().into_iter().flatten();
                 !machines.any(|(_, machine)| machine["node"] == node.to_string())
             }
-            // For a setting, the caller knows whether this computer trusts it.
+// For a setting, the caller knows whether this host trusts it.
             Remedy::Remove => !record.starts_with(&[CONFIG]),
             Remedy::Check => false,
         };
