@@ -7,14 +7,14 @@ use crate::error::CommandError;
 /// A planned change that has not started yet. A dry run shows `plan` and drops `perform`.
 #[must_use]
 pub struct PlannedChange<'a, P, T> {
-/// The description of the change that is shown to the user.
+    /// The description of the change that is shown to the user.
     pub plan: P,
-/// The future that makes the change. Nothing happens until it is awaited.
+    /// The future that makes the change. Nothing happens until it is awaited.
     pub perform: LocalBoxFuture<'a, Result<T, CommandError>>,
 }
 
 impl<'a, P, T> PlannedChange<'a, P, T> {
-/// Pairs `plan` with the future that performs it, without polling that future.
+    /// Pairs `plan` with the future that performs it, without polling that future.
     pub fn new(plan: P, perform: impl Future<Output = Result<T, CommandError>> + 'a) -> Self {
         Self { plan, perform: Box::pin(perform) }
     }
@@ -23,9 +23,9 @@ impl<'a, P, T> PlannedChange<'a, P, T> {
 /// The outcome of planning: either a change to perform, or the final result if there is nothing to do.
 #[must_use]
 pub enum Prepared<'a, P, T> {
-/// Nothing needs to change. Contains the result of the operation.
+    /// Nothing needs to change. Contains the result of the operation.
     Unneeded(T),
-/// The change that the caller still has to perform.
+    /// The change that the caller still has to perform.
     Change(PlannedChange<'a, P, T>),
 }
 

@@ -2,7 +2,7 @@
 
 mod baseline;
 pub(crate) mod initial_settings;
-pub mod pending_edits;
+pub(crate) mod pending_edits;
 pub mod trust;
 
 use std::path::Path;
@@ -24,7 +24,7 @@ use crate::error::{CommandError, ErrorKind};
 use crate::session::Session;
 
 /// The key under which the replicated document stores the cluster's configuration.
-pub const DOCUMENT_KEY: &str = CONFIG;
+pub(crate) const DOCUMENT_KEY: &str = CONFIG;
 
 /// JSON pointers to the settings that only a machine's own file may set.
 const PER_MACHINE_KEYS: [&str; 3] = ["/accept", "/mesh/link_mode", "/mesh/parent"];
@@ -63,8 +63,8 @@ pub fn as_written(
 ) -> Result<LoadedConfig, CommandError> {
     let home = Home::new(&session.home);
     let layer = document.and_then(|document| document.get(DOCUMENT_KEY));
-    let mut loaded =
-        load::load(&home, session.config_file.as_deref(), layer).map_err(|error| to_command_error(&error))?;
+    let mut loaded = load::load(&home, session.config_file.as_deref(), layer)
+        .map_err(|error| to_command_error(&error))?;
 
     // The members read these two sections only from the document.
     if let Some(document) = document {
@@ -113,7 +113,7 @@ pub fn layer(
 }
 
 /// Returns the text of the user's configuration file, or an empty string if there is no such file.
-pub fn file_text(session: &Session) -> Result<String, CommandError> {
+pub(crate) fn file_text(session: &Session) -> Result<String, CommandError> {
     let layers = loaded(session, None)?.layers.0;
     let file = layers.into_iter().find(|layer| layer.name == LayerName::File);
     Ok(file.and_then(|layer| layer.text).unwrap_or_default())
@@ -122,7 +122,7 @@ pub fn file_text(session: &Session) -> Result<String, CommandError> {
 /// Checks whether the document `after` may replace the document `before`, which has the problems `known`.
 ///
 /// Only new problems are errors, so that a broken document can be repaired step by step.
-pub fn check_document(
+pub(crate) fn check_document(
     session: &Session,
     before: &Value,
     known: &[Problem],
@@ -130,8 +130,8 @@ pub fn check_document(
 ) -> Result<(), CommandError> {
     let nothing = Value::Null;
     let layer = |document: &Value| document.get(DOCUMENT_KEY).unwrap_or(&nothing).clone();
-let old = layer(before);
-let new = layer(after);
+    let old = layer(before);
+    let new = layer(after);
 
     if new.get("release").is_some_and(|release| Some(release) != old.get("release")) {
         let message =
@@ -154,22 +154,25 @@ let new = layer(after);
     if new.pointer(POOL_HOSTS) != old.pointer(POOL_HOSTS)
         && spare_hosts(&loaded.config) != spare_hosts(&as_written(session, Some(before))?.config)
     {
-        let message = "this would change the list of spare hosts without changing the SSH keys on them";
-        return Err(CommandError::user(message).with_hint("use `raptor pool add` and `raptor pool rm`"));
+        let message =
+            "this would change the list of spare hosts without changing the SSH keys on them";
+        return Err(
+            CommandError::user(message).with_hint("use `raptor pool add` and `raptor pool rm`")
+        );
     }
 
-let new_problems = added((&old, known), (&new, loaded.warnings));
-let Some(first) = new_problems.first() else { return Ok(()) };
+    let new_problems = added((&old, known), (&new, loaded.warnings));
+    let Some(first) = new_problems.first() else { return Ok(()) };
 
-// An unknown top-level key that resembles no setting is probably the user's own value.
-let own = first.path.clone();
-let is_custom_key = own.keys().len() == 1 && first.nearest.is_none() && !first.known.is_empty();
-let error = to_command_error(&ConfigError::Invalid(new_problems));
-if is_custom_key && new.get(&own.keys()[0]).is_some() {
-let hint = format!("put your own values below `user`: `raptor config set user.{own} TEXT`");
-return Err(error.with_hint(hint));
-}
-Err(error)
+    // An unknown top-level key that resembles no setting is probably the user's own value.
+    let own = first.path.clone();
+    let is_custom_key = own.keys().len() == 1 && first.nearest.is_none() && !first.known.is_empty();
+    let error = to_command_error(&ConfigError::Invalid(new_problems));
+    if is_custom_key && new.get(&own.keys()[0]).is_some() {
+        let hint = format!("put your own values below `user`: `raptor config set user.{own} TEXT`");
+        return Err(error.with_hint(hint));
+    }
+    Err(error)
 }
 
 /// Returns the problems that validation finds in the configuration, with `document` as the cluster's layer.
@@ -177,13 +180,13 @@ Err(error)
 /// # Errors
 ///
 /// Fails if a local configuration file is unreadable or invalid.
-pub fn problems(session: &Session, document: &Value) -> Result<Vec<Problem>, CommandError> {
+pub(crate) fn problems(session: &Session, document: &Value) -> Result<Vec<Problem>, CommandError> {
     Ok(as_written(session, Some(document))?.warnings)
 }
 
 /// Returns the configuration in `document` without its invalid values, so that any cluster accepts it,
 /// together with the problems that were found.
-pub fn sound_layer(
+pub(crate) fn sound_layer(
     session: &Session,
     document: &Value,
 ) -> Result<(Value, Vec<Problem>), CommandError> {
@@ -208,14 +211,14 @@ pub fn sound_layer(
 }
 
 /// Validates the configuration file at `path`, and returns its content.
-pub fn check_file(session: &Session, path: &Path) -> Result<Value, CommandError> {
+pub(crate) fn check_file(session: &Session, path: &Path) -> Result<Value, CommandError> {
     let home = Home::new(&session.home);
     let loaded = load::check_file(&home, path).map_err(|error| to_command_error(&error))?;
     Ok(loaded.layers.value_raw(LayerName::File))
 }
 
 /// Reads a file to merge into the configuration. It is validated later, as a part of the result.
-pub fn read_patch(path: &Path) -> Result<Value, CommandError> {
+pub(crate) fn read_patch(path: &Path) -> Result<Value, CommandError> {
     load::read_patch(path).map_err(|error| to_command_error(&error))
 }
 
@@ -225,7 +228,7 @@ pub fn schema() -> Value {
 }
 
 /// Opens the driver of a compute type, to list or start its machines. Opening does not contact the provider.
-pub fn open_driver(
+pub(crate) fn open_driver(
     session: &Session,
     config: &Config,
     compute_type: &str,

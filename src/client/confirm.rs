@@ -31,7 +31,7 @@ pub async fn confirm(session: &Session, question: &str) -> Result<(), CommandErr
 /// # Errors
 ///
 /// Fails if the user presses Ctrl-C, or if there is no terminal to ask on.
-pub async fn agrees(session: &Session, question: &str) -> Result<bool, CommandError> {
+pub(crate) async fn agrees(session: &Session, question: &str) -> Result<bool, CommandError> {
     match confirm(session, question).await {
         Err(error)
             if error.kind() == ErrorKind::Stopped
@@ -44,7 +44,10 @@ pub async fn agrees(session: &Session, question: &str) -> Result<bool, CommandEr
 }
 
 /// Asks the user to confirm `question`, unless `--yes` was given. The default choice is yes.
-pub async fn confirm_unless_no(session: &Session, question: &str) -> Result<(), CommandError> {
+pub(crate) async fn confirm_unless_no(
+    session: &Session,
+    question: &str,
+) -> Result<(), CommandError> {
     if session.yes {
         return Ok(());
     }

@@ -32,9 +32,9 @@ const BUFFER_SIZE: usize = 64 * 1024;
 /// The arguments of a copy. As with scp, each source and the target is a local path, `NODE:PATH` or `APP/SERVICE:PATH`.
 #[derive(Debug, Clone)]
 pub struct CopyRequest {
-/// The files or directories to copy.
+    /// The files or directories to copy.
     pub sources: Vec<String>,
-/// The destination. It must be a directory if there are several sources.
+    /// The destination. It must be a directory if there are several sources.
     pub target: String,
     /// Whether directories may be copied.
     pub recursive: bool,
@@ -45,30 +45,30 @@ pub struct CopyRequest {
 /// The amount of data that has arrived at the target. The receiver prints these totals as JSON.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyTotals {
-/// The number of files that were copied.
+    /// The number of files that were copied.
     pub files: u64,
-/// The total size of the copied files.
+    /// The total size of the copied files.
     pub bytes: u64,
 }
 
 /// The plan or the result of copying one source.
 #[derive(Debug, Clone, Serialize)]
 pub struct CopyRow {
-/// The source, as a local path or as `MEMBER:PATH` or `TASK:PATH`.
+    /// The source, as a local path or as `MEMBER:PATH` or `TASK:PATH`.
     pub source: String,
-/// The destination, in the same form as `source`.
+    /// The destination, in the same form as `source`.
     pub target: String,
-/// The amount that was copied. `None` in a plan, and after a failure.
+    /// The amount that was copied. `None` in a plan, and after a failure.
     #[serde(flatten)]
     pub copied: Option<CopyTotals>,
-/// The reason why this source was not copied, or `None` if nothing failed.
+    /// The reason why this source was not copied, or `None` if nothing failed.
     pub error: Option<String>,
 }
 
 /// The plan or the result of a copy. It has one row for each source, in the order of [`CopyRequest::sources`].
 #[derive(Debug, Clone, Serialize)]
 pub struct CopyReport {
-/// One row for each source.
+    /// One row for each source.
     pub copies: Vec<CopyRow>,
 }
 
@@ -164,22 +164,22 @@ fn name_in_target(path: &str) -> &str {
 /// The source or the target of a copy.
 #[derive(Debug, Default)]
 struct Side {
-/// The name of the member or task, for messages. Empty for this host.
+    /// The name of the member or task, for messages. Empty for this host.
     place: String,
     path: String,
-/// The member on which the sender or receiver runs, or `None` for this host.
+    /// The member on which the sender or receiver runs, or `None` for this host.
     node: Option<String>,
-/// The command line that starts raptor on the member or in the task.
+    /// The command line that starts raptor on the member or in the task.
     program: Vec<String>,
-/// The Docker container that `path` is in, if the task is a container.
+    /// The Docker container that `path` is in, if the task is a container.
     container: Option<String>,
-/// raptor's home directory on the host, which records where tasks may have planted symbolic links. `None` for
-/// a path in a task.
+    /// raptor's home directory on the host, which records where tasks may have planted symbolic links. `None` for
+    /// a path in a task.
     home: Option<String>,
 }
 
 impl Side {
-/// Resolves an argument of `raptor cp` to this host, a member or a task.
+    /// Resolves an argument of `raptor cp` to this host, a member or a task.
     async fn find(session: &Session, client: &ApiClient, text: &str) -> Result<Self, CommandError> {
         let Some((place, path)) = split_remote(text) else {
             let home = Some(session.home.display().to_string());
@@ -208,7 +208,7 @@ impl Side {
         Ok(Self { place: member, path, node, program, container: None, home })
     }
 
-/// Resolves `place`, which is `APP/SERVICE` or `APP/SERVICE.SLOT`, to a task. Prefers a task that is ready.
+    /// Resolves `place`, which is `APP/SERVICE` or `APP/SERVICE.SLOT`, to a task. Prefers a task that is ready.
     async fn in_task(
         session: &Session,
         client: &ApiClient,
@@ -256,15 +256,15 @@ impl Side {
         };
         let command = client.call(&request).await?;
         let mut program = command.argv;
-// The request has no command, so the last argument of `docker exec` is the container.
-let container = if task.is_container { program.drain(..).next_back() } else { None };
+        // The request has no command, so the last argument of `docker exec` is the container.
+        let container = if task.is_container { program.drain(..).next_back() } else { None };
         program.push(OWN_PROGRAM.to_owned());
         let path = if path.is_empty() { "./" } else { path }.to_owned();
         let node = Some(command.node.to_string());
         Ok(Self { place, path, node, program, container, home: None })
     }
 
-/// Formats this side for messages, as `PATH` or `PLACE:PATH`.
+    /// Formats this side for messages, as `PATH` or `PLACE:PATH`.
     fn shown(&self) -> String {
         if self.place.is_empty() {
             self.path.clone()
@@ -273,8 +273,8 @@ let container = if task.is_container { program.drain(..).next_back() } else { No
         }
     }
 
-/// Returns the command line that runs `raptor agent task SUBCOMMAND ARGUMENTS` on this side.
-fn task_command(&self, subcommand: &str, arguments: &[&str]) -> Vec<String> {
+    /// Returns the command line that runs `raptor agent task SUBCOMMAND ARGUMENTS` on this side.
+    fn task_command(&self, subcommand: &str, arguments: &[&str]) -> Vec<String> {
         let mut argv = self.program.clone();
         argv.extend(["agent", "task", subcommand].map(str::to_owned));
         if let Some(home) = &self.home {
@@ -284,35 +284,35 @@ fn task_command(&self, subcommand: &str, arguments: &[&str]) -> Vec<String> {
         argv
     }
 
-/// Returns the command line that writes this side's path as a tar archive to standard output.
+    /// Returns the command line that writes this side's path as a tar archive to standard output.
     fn sender(&self) -> Vec<String> {
         let Some(container) = &self.container else {
-return self.task_command("send", &["--", &self.path]);
+            return self.task_command("send", &["--", &self.path]);
         };
         let source = format!("{container}:{}", self.path);
         ["docker", "cp", "--follow-link", &source, "-"].map(str::to_owned).to_vec()
     }
 
-/// Returns the command line that unpacks a tar archive from standard input at this side's path.
+    /// Returns the command line that unpacks a tar archive from standard input at this side's path.
     fn receiver(&self, request: &CopyRequest, name: &str) -> Vec<String> {
-// With several sources, the target must be a directory.
+        // With several sources, the target must be a directory.
         let path = format!("{}{}", self.path, if request.sources.len() > 1 { "/." } else { "" });
 
-let mut arguments = Vec::new();
-if request.recursive {
-arguments.push("--recursive");
-}
-if request.preserve {
-arguments.push("--preserve");
-}
-if let Some(container) = &self.container {
-arguments.extend(["--container", container.as_str()]);
-}
-arguments.extend(["--", name, path.as_str()]);
-self.task_command("receive", &arguments)
+        let mut arguments = Vec::new();
+        if request.recursive {
+            arguments.push("--recursive");
+        }
+        if request.preserve {
+            arguments.push("--preserve");
+        }
+        if let Some(container) = &self.container {
+            arguments.extend(["--container", container.as_str()]);
+        }
+        arguments.extend(["--", name, path.as_str()]);
+        self.task_command("receive", &arguments)
     }
 
-/// Runs a sender or receiver on this side. If it fails, its standard error becomes the error message.
+    /// Runs a sender or receiver on this side. If it fails, its standard error becomes the error message.
     async fn run(
         &self,
         client: &ApiClient,
@@ -332,7 +332,8 @@ self.task_command("receive", &arguments)
 
         let stderr = String::from_utf8_lossy(&stderr);
         let stderr = printable(stderr.trim_end_matches('\0').trim_start_matches("error: "));
-        let reason = if stderr.is_empty() { format!("it ended with status {status}") } else { stderr };
+        let reason =
+            if stderr.is_empty() { format!("it ended with status {status}") } else { stderr };
         let place = if self.place.is_empty() { "this computer" } else { &self.place };
         match status {
             0 => Ok(()),
@@ -366,11 +367,12 @@ async fn run_locally(
         return Err(io::ErrorKind::NotConnected.into());
     };
 
-// Ignore write errors. A process that stops reading reports the reason on standard error.
-let copy_input = async move { tokio::io::copy(&mut input, &mut stdin).await.or(io::Result::Ok(0)) };
-let copy_output = tokio::io::copy(&mut stdout, &mut output);
-let copy_errors = tokio::io::copy(&mut stderr, &mut errors);
-tokio::try_join!(copy_input, copy_output, copy_errors)?;
+    // Ignore write errors. A process that stops reading reports the reason on standard error.
+    let copy_input =
+        async move { tokio::io::copy(&mut input, &mut stdin).await.or(io::Result::Ok(0)) };
+    let copy_output = tokio::io::copy(&mut stdout, &mut output);
+    let copy_errors = tokio::io::copy(&mut stderr, &mut errors);
+    tokio::try_join!(copy_input, copy_output, copy_errors)?;
     Ok(child.wait().await?.code().unwrap_or(1))
 }
 
@@ -419,8 +421,8 @@ async fn copy_one(
         target.run(client, unpack, arriving, Cursor::new(response.as_mut_slice())),
     );
 
-// The side that fails first makes the other side fail with a closed pipe. Report the first failure, because
-// a closed pipe would count as success.
+    // The side that fails first makes the other side fail with a closed pipe. Report the first failure, because
+    // a closed pipe would count as success.
     let mut errors = [sent.err(), received.err()].into_iter().flatten().peekable();
     let is_complete = errors.peek().is_none();
     let cause = errors.find(|error| error.kind() != ErrorKind::ClosedPipe);

@@ -9,8 +9,8 @@ pub fn bytes(bytes: u64) -> String {
     match UNITS.iter().find(|(_, size)| bytes >= *size) {
         None => format!("{bytes} B"),
         Some((unit, size)) => {
-let whole = bytes / size;
-let tenths = bytes % size * 10 / size;
+            let whole = bytes / size;
+            let tenths = bytes % size * 10 / size;
             format!("{whole}.{tenths} {unit}")
         }
     }
@@ -33,7 +33,7 @@ pub fn format_duration(duration: Duration) -> String {
 
 /// Returns whether `character` could control a terminal or reorder its text. Newlines and tabs are safe.
 pub fn is_unsafe(character: char) -> bool {
-// The ranges are the line separators and the bidirectional controls (Unicode Standard Annex 9).
+    // The ranges are the line separators and the bidirectional controls (Unicode Standard Annex 9).
     (character.is_control() && !matches!(character, '\n' | '\t'))
         || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

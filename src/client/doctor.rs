@@ -71,30 +71,34 @@ pub async fn examine(
     node: Option<&str>,
     with_logs: bool,
 ) -> Result<Cluster, CommandError> {
-if let Some(name) = node
-&& targets.connection.is_ok()
-{
-choose(&targets.all.iter().collect::<Vec<_>>(), name)?;
-}
+    if let Some(name) = node
+        && targets.connection.is_ok()
+    {
+        choose(&targets.all.iter().collect::<Vec<_>>(), name)?;
+    }
 
-let examinations = targets.all.iter().map(|target| Box::pin(examine_machine(session, targets, target, with_logs)));
-let status = async {
-let connection = targets.connection.as_ref().ok()?;
-Some(ClusterStatus::read(&connection.client, connection.status.clone()).await.agent)
-};
-let (mut machines, status): (Vec<Machine>, _) =
-tokio::join!(stream::iter(examinations).buffered(CONCURRENT).collect(), status);
+    let examinations = targets
+        .all
+        .iter()
+        .map(|target| Box::pin(examine_machine(session, targets, target, with_logs)));
+    let status = async {
+        let connection = targets.connection.as_ref().ok()?;
+        Some(ClusterStatus::read(&connection.client, connection.status.clone()).await.agent)
+    };
+    let (mut machines, status): (Vec<Machine>, _) =
+        tokio::join!(stream::iter(examinations).buffered(CONCURRENT).collect(), status);
 
-// Two stored addresses may lead to the same machine.
-let mut seen = BTreeSet::new();
-machines.retain(|machine| seen.insert(machine.target.name.clone()));
-machines.sort_by(|left, right| left.target.name.cmp(&right.target.name));
-check_ports(targets, &mut machines).await;
+    // Two stored addresses may lead to the same machine.
+    let mut seen = BTreeSet::new();
+    machines.retain(|machine| seen.insert(machine.target.name.clone()));
+    machines.sort_by(|left, right| left.target.name.cmp(&right.target.name));
+    check_ports(targets, &mut machines).await;
 
-let all: Vec<&Target> = machines.iter().map(|machine| &machine.target).collect();
-let only = node.map(|name| choose(&all, name).map(|index| all[index].name.clone()));
-let config = configuration::as_written(session, targets.document.as_ref());
-let key_file = status.as_ref().map(|status| Home::new(&session.home).recovery_file(status.cluster_id));
+    let all: Vec<&Target> = machines.iter().map(|machine| &machine.target).collect();
+    let only = node.map(|name| choose(&all, name).map(|index| all[index].name.clone()));
+    let config = configuration::as_written(session, targets.document.as_ref());
+    let key_file =
+        status.as_ref().map(|status| Home::new(&session.home).recovery_file(status.cluster_id));
     Ok(Cluster {
         only: only.transpose()?,
         machines,
@@ -134,16 +138,16 @@ async fn examine_machine(
 ) -> Machine {
     let mut machine = Machine { target: target.clone(), ..Machine::default() };
     // Logins that are bound to fail would only fill the machine's log.
-let should_log_in = targets.has_logins || target.is_here() || !target.is_alive();
-let direct = if should_log_in { target.direct(session).await } else { None };
-if !target.is_here() {
-machine.login = direct.as_ref().map(|opened| match opened {
-// The login itself works, and a command that needs the password asks for it.
-Err(cause) if cause.needs_sudo_password && target.is_alive() => Ok(()),
-Err(cause) => Err(cause.clone()),
-Ok(_) => Ok(()),
-});
-}
+    let should_log_in = targets.has_logins || target.is_here() || !target.is_alive();
+    let direct = if should_log_in { target.direct(session).await } else { None };
+    if !target.is_here() {
+        machine.login = direct.as_ref().map(|opened| match opened {
+            // The login itself works, and a command that needs the password asks for it.
+            Err(cause) if cause.needs_sudo_password && target.is_alive() => Ok(()),
+            Err(cause) => Err(cause.clone()),
+            Ok(_) => Ok(()),
+        });
+    }
 
     let shell = match direct {
         Some(Ok(shell)) => Ok(shell),
@@ -155,12 +159,12 @@ Ok(_) => Ok(()),
             let (text, failure) = output(&shell, SURVEY_SCRIPT).await;
             machine.set_survey(&text, started, wall_clock());
             machine.failure = failure;
-if with_logs {
-for (file, script) in LOGS {
-let (log, failure) = output(&shell, script).await;
-machine.logs.insert(file, log + &failure.unwrap_or_default());
-}
-}
+            if with_logs {
+                for (file, script) in LOGS {
+                    let (log, failure) = output(&shell, script).await;
+                    machine.logs.insert(file, log + &failure.unwrap_or_default());
+                }
+            }
         }
         Err(cause) => machine.failure = Some(format!("no SSH login works, and {}", cause.why)),
     }
@@ -173,9 +177,9 @@ machine.logs.insert(file, log + &failure.unwrap_or_default());
     {
         machine.target.name = name.to_string();
     }
-if let Some(client) = targets.client()
-&& target.is_alive()
-{
+    if let Some(client) = targets.client()
+        && target.is_alive()
+    {
         let request = GetMesh { node: Some(target.name.clone()) };
         machine.mesh =
             timeout(LINKS_TIMEOUT, client.call(&request)).await.ok().and_then(Result::ok);
@@ -198,7 +202,8 @@ pub async fn output(shell: &Shell, script: &str) -> (String, Option<String>) {
 
 /// Reads the machine's name from its own `agent.json`. Returns `None` if that file cannot be read.
 pub async fn stored_name(shell: &Shell) -> Option<String> {
-    name_in_machine_file(&output(shell, r#"cat "$home/agent/agent.json""#).await.0).map(|name| name.to_string())
+    name_in_machine_file(&output(shell, r#"cat "$home/agent/agent.json""#).await.0)
+        .map(|name| name.to_string())
 }
 
 fn name_in_machine_file(machine_file: &str) -> Option<Name> {

@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::file_ownership::chown_hint;
 
 /// The hint for a response from an agent that cannot be parsed.
-pub const OTHER_VERSION: &str =
+pub(crate) const OTHER_VERSION: &str =
     "the agent may have another version: compare `raptor version` with `raptor members`";
 
 /// The category of an error, which tells who can act on it.
@@ -23,20 +23,20 @@ pub const OTHER_VERSION: &str =
 pub enum ErrorKind {
     /// The user asked for something that is not possible.
     User,
-/// The configuration or a submitted value is invalid.
+    /// The configuration or a submitted value is invalid.
     Config,
-/// An agent or another machine is unreachable or has failed.
+    /// An agent or another machine is unreachable or has failed.
     Remote,
-/// raptor itself has a bug.
+    /// raptor itself has a bug.
     Bug,
-/// The process that reads the output has exited. This is not a failure, and nothing is printed.
+    /// The process that reads the output has exited. This is not a failure, and nothing is printed.
     ClosedPipe,
-/// The user pressed Ctrl-C, or declined a confirmation.
+    /// The user pressed Ctrl-C, or declined a confirmation.
     Stopped,
 }
 
 impl ErrorKind {
-/// Returns the stable name of the kind in JSON output.
+    /// Returns the stable name of the kind in JSON output.
     fn word(self) -> &'static str {
         match self {
             Self::User => "user",
@@ -57,7 +57,7 @@ pub struct CommandError {
     message: String,
     details: Vec<String>,
     hint: Option<String>,
-/// Whether the commands in the hint need the `--home` and `-c` options of this invocation.
+    /// Whether the commands in the hint need the `--home` and `-c` options of this invocation.
     is_local_hint: bool,
     exit_status: ExitStatus,
 }
@@ -67,18 +67,18 @@ impl CommandError {
         Self { kind, message, details: Vec::new(), hint: None, is_local_hint: false, exit_status }
     }
 
-/// Creates an error for invalid command-line arguments, with exit status 2.
+    /// Creates an error for invalid command-line arguments, with exit status 2.
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::User, message.into(), ExitStatus::USAGE)
     }
 
-/// Creates an error for a request by the user that cannot be fulfilled.
+    /// Creates an error for a request by the user that cannot be fulfilled.
     pub fn user(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::User, message.into(), ExitStatus::FAILED)
     }
 
-/// Creates the error "there is no `what` `name`". Its hint suggests the most similar of the `known` names, or
-/// is `hint` if none is similar.
+    /// Creates the error "there is no `what` `name`". Its hint suggests the most similar of the `known` names, or
+    /// is `hint` if none is similar.
     pub fn unknown<'a>(
         what: &str,
         name: &str,
@@ -92,39 +92,39 @@ impl CommandError {
         Self::user(format!("there is no {what} {name:?}")).with_hint(hint)
     }
 
-/// Creates an error for an invalid or untrusted configuration.
+    /// Creates an error for an invalid or untrusted configuration.
     pub fn config(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Config, message.into(), ExitStatus::FAILED)
     }
 
-/// Creates an error for an agent or machine that is unreachable or has failed.
+    /// Creates an error for an agent or machine that is unreachable or has failed.
     pub fn remote(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Remote, message.into(), ExitStatus::FAILED)
     }
 
-/// Creates an error for a bug in raptor, with a hint that asks the user to report it.
+    /// Creates an error for a bug in raptor, with a hint that asks the user to report it.
     pub fn bug(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Bug, message.into(), ExitStatus::FAILED)
             .with_hint("this is a bug in raptor: please report it with this message")
     }
 
-/// Creates the error for a confirmation that the user has declined.
+    /// Creates the error for a confirmation that the user has declined.
     pub fn declined() -> Self {
         Self::new(ErrorKind::Stopped, "nothing was changed".to_owned(), ExitStatus::FAILED)
     }
 
-/// Creates the error for a command that the user has interrupted with Ctrl-C.
+    /// Creates the error for a command that the user has interrupted with Ctrl-C.
     pub fn interrupted() -> Self {
         Self::new(ErrorKind::Stopped, "interrupted".to_owned(), ExitStatus::INTERRUPTED)
     }
 
-/// Creates an error whose message is `error` followed by its causes.
+    /// Creates an error whose message is `error` followed by its causes.
     pub fn caused(kind: ErrorKind, error: &dyn Error) -> Self {
         let converted = Self::new(kind, with_causes(error), ExitStatus::FAILED);
         if kind == ErrorKind::Bug { Self::bug(converted.message) } else { converted }
     }
 
-/// Creates the error "cannot `what` `path`" for a failed file operation, with a hint for common causes.
+    /// Creates the error "cannot `what` `path`" for a failed file operation, with a hint for common causes.
     pub fn file(what: &str, path: &std::path::Path, error: &io::Error) -> Self {
         let failure = Self::user(format!("cannot {what} {}: {error}", path.display()));
         match error.kind() {
@@ -140,31 +140,31 @@ impl CommandError {
         }
     }
 
-/// Prefixes the message with `context`, which says what has failed.
+    /// Prefixes the message with `context`, which says what has failed.
     pub fn with_context(mut self, context: &str) -> Self {
         self.message = format!("{context}: {}", self.message);
         self
     }
 
-/// Replaces the path of the temporary copy `draft` in the message with the path of the `original` file.
-    pub fn naming(mut self, original: &std::path::Path, draft: &std::path::Path) -> Self {
+    /// Replaces the path of the temporary copy `draft` in the message with the path of the `original` file.
+    pub(crate) fn naming(mut self, original: &std::path::Path, draft: &std::path::Path) -> Self {
         self.message = self.message.replace(&*draft.to_string_lossy(), &original.to_string_lossy());
         self
     }
 
-/// Sets the hint, which tells the user what to do next.
+    /// Sets the hint, which tells the user what to do next.
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-/// Like [`Self::with_hint`], for a hint whose commands need the `--home` and `-c` options of this invocation.
-/// The commands in `hint` must not have these options themselves.
+    /// Like [`Self::with_hint`], for a hint whose commands need the `--home` and `-c` options of this invocation.
+    /// The commands in `hint` must not have these options themselves.
     pub fn with_local_hint(self, hint: impl Into<String>) -> Self {
         Self { is_local_hint: true, ..self.with_hint(hint) }
     }
 
-/// Inserts the `options` of this invocation into the commands of a local hint, so that they work when copied.
+    /// Inserts the `options` of this invocation into the commands of a local hint, so that they work when copied.
     pub fn with_options(mut self, options: &str) -> Self {
         if self.is_local_hint
             && let Some(hint) = &mut self.hint
@@ -174,7 +174,7 @@ impl CommandError {
         self
     }
 
-/// Overrides the status with which the process exits.
+    /// Overrides the status with which the process exits.
     pub fn with_exit_status(mut self, exit_status: ExitStatus) -> Self {
         self.exit_status = exit_status;
         self
@@ -186,17 +186,17 @@ impl CommandError {
         self
     }
 
-/// Returns the message, without its details and hint.
+    /// Returns the message, without its details and hint.
     pub fn message(&self) -> &str {
         &self.message
     }
 
-/// Returns the category of the error.
+    /// Returns the category of the error.
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
 
-/// Returns the message followed by its details, on one line.
+    /// Returns the message followed by its details, on one line.
     pub fn on_one_line(&self) -> String {
         match self.details.as_slice() {
             [] => self.message.clone(),
@@ -204,18 +204,18 @@ impl CommandError {
         }
     }
 
-/// Returns the advice on what to do next, if there is any.
+    /// Returns the advice on what to do next, if there is any.
     pub fn hint(&self) -> Option<&str> {
         self.hint.as_deref()
     }
 
-/// Returns the status with which the process should exit. A closed pipe counts as success.
+    /// Returns the status with which the process should exit. A closed pipe counts as success.
     pub fn exit_status(&self) -> ExitStatus {
         if self.kind == ErrorKind::ClosedPipe { ExitStatus::DONE } else { self.exit_status }
     }
 
-/// Formats the error for standard error, as text or as one line of JSON. Returns an empty string for a closed
-/// pipe.
+    /// Formats the error for standard error, as text or as one line of JSON. Returns an empty string for a closed
+    /// pipe.
     pub fn render(&self, as_json: bool) -> String {
         if self.kind == ErrorKind::ClosedPipe {
             return String::new();
@@ -337,26 +337,26 @@ impl From<io::Error> for CommandError {
 pub struct ExitStatus(u8);
 
 impl ExitStatus {
-/// The command succeeded.
+    /// The command succeeded.
     pub const DONE: Self = Self(0);
-/// The command failed.
+    /// The command failed.
     pub const FAILED: Self = Self(1);
-/// The command-line arguments are invalid.
+    /// The command-line arguments are invalid.
     pub const USAGE: Self = Self(2);
     /// Some targets failed, the others succeeded.
     pub const PARTIAL: Self = Self(3);
-/// Tells the agent's supervisor that a restart would not help (`EX_CONFIG` of sysexits.h).
+    /// Tells the agent's supervisor that a restart would not help (`EX_CONFIG` of sysexits.h).
     pub const NO_RESTART: Self = Self(78);
-/// The user pressed Ctrl-C.
+    /// The user pressed Ctrl-C.
     pub const INTERRUPTED: Self = Self(130);
 
-/// Converts the exit status of a remote process. A status that does not fit into a byte becomes
-/// [`Self::FAILED`].
+    /// Converts the exit status of a remote process. A status that does not fit into a byte becomes
+    /// [`Self::FAILED`].
     pub fn of_program(status: i32) -> Self {
         u8::try_from(status).map_or(Self::FAILED, Self)
     }
 
-/// Returns the status for a command that failed on `failed` of its `total` targets.
+    /// Returns the status for a command that failed on `failed` of its `total` targets.
     pub fn of_failures(failed: usize, total: usize) -> Self {
         match failed {
             0 => Self::DONE,
@@ -365,7 +365,7 @@ impl ExitStatus {
         }
     }
 
-/// Returns the status as the number that the shell sees.
+    /// Returns the status as the number that the shell sees.
     pub fn code(self) -> u8 {
         self.0
     }
@@ -393,7 +393,7 @@ pub(crate) fn check_known<'k>(
 }
 
 /// Converts `error` and its causes into an error of kind [`ErrorKind::User`].
-pub fn user(error: &dyn std::error::Error) -> CommandError {
+pub(crate) fn user(error: &dyn std::error::Error) -> CommandError {
     CommandError::caused(ErrorKind::User, error)
 }
 

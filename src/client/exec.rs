@@ -21,7 +21,9 @@ fn starts_with_member(
     let start = first.split_whitespace().next().unwrap_or_default().to_ascii_lowercase();
     let similar_member =
         members.iter().find(|name| **name == start.trim_end_matches(".raptor") && *name != first);
-    if similar_member.is_none() && (first.starts_with(['.', '/']) || first.contains(char::is_whitespace)) {
+    if similar_member.is_none()
+        && (first.starts_with(['.', '/']) || first.contains(char::is_whitespace))
+    {
         return Ok(false);
     }
 
@@ -75,21 +77,21 @@ pub async fn resolve(
     let members = client.members().await?;
     let apps = records(&client.app_sections().await?);
     let mut names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
-// A member's id counts as a name.
-if let Some(first) = words.first()
-&& find_member(&members, first).is_ok()
-{
-names.push(first);
-}
+    // A member's id counts as a name.
+    if let Some(first) = words.first()
+        && find_member(&members, first).is_ok()
+    {
+        names.push(first);
+    }
 
     let is_service = |word: &str| {
         on.is_none()
             && apps.iter().any(|(app, record)| app == word || is_deployed(Some(record), word))
     };
-if !starts_with_member(&words, &names, is_service)? {
-return Ok((on.unwrap_or_default(), words));
-}
-let first = &words[0];
+    if !starts_with_member(&words, &names, is_service)? {
+        return Ok((on.unwrap_or_default(), words));
+    }
+    let first = &words[0];
     if on.is_some() {
         return Err(CommandError::usage(format!("both --on and {first:?} name members"))
             .with_hint("name them all in --on, and put `--` before the command"));
@@ -106,8 +108,8 @@ let first = &words[0];
         .parse::<Selector>()
         .map_err(|error| CommandError::usage(error.to_string()))?;
 
-let command_start = if words.get(1).is_some_and(|word| word == "--") { 2 } else { 1 };
-Ok((on, words[command_start..].to_vec()))
+    let command_start = if words.get(1).is_some_and(|word| word == "--") { 2 } else { 1 };
+    Ok((on, words[command_start..].to_vec()))
 }
 
 #[cfg(test)]

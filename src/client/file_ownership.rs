@@ -20,16 +20,16 @@ const MAX_FILES: usize = 100_000;
 /// The non-root user who owns raptor's home directory while raptor runs as root.
 #[derive(Debug)]
 pub struct HomeOwner {
-/// The open parent directory of `name`. It stays open, so that nobody can replace it in the meantime.
+    /// The open parent directory of `name`. It stays open, so that nobody can replace it in the meantime.
     directory: OwnedFd,
-/// The name of the home directory, or of the topmost directory on its path that does not exist yet.
+    /// The name of the home directory, or of the topmost directory on its path that does not exist yet.
     name: OsString,
     owner: (Uid, Gid),
 }
 
 impl HomeOwner {
-/// Returns the owner of `home`, or of the directory in which it will be created. Returns `None` if this
-/// process is not root, or if root owns that directory.
+    /// Returns the owner of `home`, or of the directory in which it will be created. Returns `None` if this
+    /// process is not root, or if root owns that directory.
     pub fn of(home: &Path) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
             return None;
@@ -49,16 +49,16 @@ impl HomeOwner {
         Some(Self { directory, name: name.to_owned(), owner })
     }
 
-/// Changes the owner of the files that root has created in the home directory to this user.
+    /// Changes the owner of the files that root has created in the home directory to this user.
     pub fn restore(&self) {
-self.chown_recursively(&self.directory, &self.name, MAX_DEPTH, &mut 0);
+        self.chown_recursively(&self.directory, &self.name, MAX_DEPTH, &mut 0);
     }
 
-/// Changes the owner of root's files at and below `name` in `directory`. `seen` counts the visited files.
-///
-/// The user may move files in the meantime, so this follows no symbolic links, and only checks and changes
-/// files that are open.
-fn chown_recursively(&self, directory: &OwnedFd, name: &OsStr, depth: usize, seen: &mut usize) {
+    /// Changes the owner of root's files at and below `name` in `directory`. `seen` counts the visited files.
+    ///
+    /// The user may move files in the meantime, so this follows no symbolic links, and only checks and changes
+    /// files that are open.
+    fn chown_recursively(&self, directory: &OwnedFd, name: &OsStr, depth: usize, seen: &mut usize) {
         *seen += 1;
         let flags = O_PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let Ok(entry) = rustix::fs::openat(directory, name, flags, Mode::empty()) else { return };
@@ -66,7 +66,7 @@ fn chown_recursively(&self, directory: &OwnedFd, name: &OsStr, depth: usize, see
         let is_directory = rustix::fs::FileType::from_raw_mode(stat.st_mode).is_dir();
         if should_change_owner(&stat, is_directory) {
             let (user, group) = self.owner;
-// Some file systems store no owners, so a failure is ignored.
+            // Some file systems store no owners, so a failure is ignored.
             let _ = fchown(&entry, Some(user), Some(group));
         }
 
@@ -80,7 +80,7 @@ fn chown_recursively(&self, directory: &OwnedFd, name: &OsStr, depth: usize, see
         for entry in entries.flatten() {
             let name = OsStr::from_bytes(entry.file_name().to_bytes());
             if name != "." && name != ".." && *seen < MAX_FILES {
-self.chown_recursively(&inner, name, depth - 1, seen);
+                self.chown_recursively(&inner, name, depth - 1, seen);
             }
         }
     }
@@ -122,8 +122,8 @@ mod tests {
     #[test]
     fn chown_hint_names_the_first_folder_not_owned_by_the_user() {
         let directory = tempfile::tempdir().unwrap();
-let file = directory.path().join("contexts.json");
-let inner = directory.path().join("state/raptor");
+        let file = directory.path().join("contexts.json");
+        let inner = directory.path().join("state/raptor");
         fs::write(&file, "").unwrap();
         fs::create_dir_all(&inner).unwrap();
         assert_eq!(chown_hint(&file), None);
@@ -132,7 +132,7 @@ let inner = directory.path().join("state/raptor");
             chown(directory.path().join("state"), Some(77), None).unwrap();
             let hint = chown_hint(&file).unwrap();
             assert!(hint.contains(&format!(" {}` gives", directory.path().display())), "{hint}");
-// The nearest directory that belongs to this user decides.
+            // The nearest directory that belongs to this user decides.
             chown(&inner, Some(77), None).unwrap();
             let hint = chown_hint(&inner.join("contexts.json")).unwrap();
             assert!(hint.contains("/state` gives"), "{hint}");
@@ -148,8 +148,8 @@ let inner = directory.path().join("state/raptor");
     #[ignore = "needs root: run by ./runtests.sh"]
     fn only_files_that_root_creates_in_a_users_home_are_given_to_the_user() {
         let directory = tempfile::tempdir().unwrap();
-let ann = directory.path().join("ann");
-let system = directory.path().join("system");
+        let ann = directory.path().join("ann");
+        let system = directory.path().join("system");
         fs::create_dir(&ann).unwrap();
         fs::write(&system, "").unwrap();
         assert!(HomeOwner::of(&ann).is_none(), "root's own folder");

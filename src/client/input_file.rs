@@ -17,16 +17,16 @@ const STANDARD_INPUT: &str = "-";
 #[derive(Debug)]
 pub struct InputFile {
     path: PathBuf,
-/// The temporary directory with the copy of standard input, which is removed on drop.
+    /// The temporary directory with the copy of standard input, which is removed on drop.
     _directory: Option<TempDir>,
 }
 
 impl InputFile {
-/// Refers to the file at `path`. If `path` is `-`, first copies standard input to a private temporary file.
-///
-/// # Errors
-///
-/// Fails if the temporary copy cannot be created.
+    /// Refers to the file at `path`. If `path` is `-`, first copies standard input to a private temporary file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the temporary copy cannot be created.
     pub fn open(session: &Session, path: &Path) -> Result<Self, CommandError> {
         if !is_standard_input(path) {
             return Ok(Self { path: path.to_owned(), _directory: None });
@@ -36,7 +36,7 @@ impl InputFile {
         let directory = private_folder(&parent)
             .map_err(|error| CommandError::file("create a folder in", &parent, &error))?;
         let path = directory.path().join("standard-input");
-// Copy one byte more than the limit, so that the reader notices input that is too long.
+        // Copy one byte more than the limit, so that the reader notices input that is too long.
         let mut input = session.ui.piped_input().take(ARTEFACT_BYTES_MAX + 1);
         File::create(&path)
             .and_then(|mut file| std::io::copy(&mut input, &mut file))
@@ -44,14 +44,14 @@ impl InputFile {
         Ok(Self { path, _directory: Some(directory) })
     }
 
-/// Returns the path from which the content can be read.
+    /// Returns the path from which the content can be read.
     pub fn path(&self) -> &Path {
         &self.path
     }
 }
 
 /// Returns whether `path` is `-`, which stands for standard input.
-pub fn is_standard_input(path: &Path) -> bool {
+pub(crate) fn is_standard_input(path: &Path) -> bool {
     path == Path::new(STANDARD_INPUT)
 }
 

@@ -17,25 +17,25 @@ pub fn interrupt() -> (InterruptSender, Interrupt) {
 }
 
 impl InterruptSender {
-/// Raises the signal, and wakes everything that waits for it.
+    /// Raises the signal, and wakes everything that waits for it.
     pub fn raise(&self) {
         self.0.send_replace(true);
     }
 }
 
 impl Interrupt {
-/// Converts the signal into a channel for lower layers. The channel's value becomes `true` when the signal is
-/// raised.
-    pub fn into_watch(self) -> watch::Receiver<bool> {
+    /// Converts the signal into a channel for lower layers. The channel's value becomes `true` when the signal is
+    /// raised.
+    pub(crate) fn into_watch(self) -> watch::Receiver<bool> {
         self.0
     }
 
-/// Returns whether the signal has been raised, without waiting.
+    /// Returns whether the signal has been raised, without waiting.
     pub fn is_raised(&self) -> bool {
         *self.0.borrow()
     }
 
-/// Waits until the signal is raised. Never returns if the sender is dropped without raising it.
+    /// Waits until the signal is raised. Never returns if the sender is dropped without raising it.
     pub async fn raised(&mut self) {
         // The sender exists as long as the command. Without it, the signal can never be set.
         if self.0.wait_for(|raised| *raised).await.is_err() {

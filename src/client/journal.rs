@@ -69,8 +69,8 @@ pub fn new_event(kind: EventKind, subject: &str, text: &str) -> Result<NewEvent,
         return Err(CommandError::user(message).with_hint("`raptor artefact add` shares files"));
     }
     let id = clock::value_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-let event = NewEvent::new(id, kind, subject.to_owned(), text.to_owned());
-Ok(NewEvent { operator: Some(operator()), ..event })
+    let event = NewEvent::new(id, kind, subject.to_owned(), text.to_owned());
+    Ok(NewEvent { operator: Some(operator()), ..event })
 }
 
 /// Creates a note from the current user to the cluster's other users.
@@ -115,20 +115,25 @@ pub struct AuditEvent {
 }
 
 impl AuditEvent {
-/// Creates an entry whose `text` continues a sentence that starts with the user's name, such as "evicted
-/// web-3". Long values are truncated.
+    /// Creates an entry whose `text` continues a sentence that starts with the user's name, such as "evicted
+    /// web-3". Long values are truncated.
     pub fn new(kind: EventKind, subject: &str, text: &str) -> Self {
-Self { kind, subject: truncate(subject, MAX_SUBJECT_BYTES), text: truncate(text, MAX_AUDIT_TEXT_BYTES), error: None }
+        Self {
+            kind,
+            subject: truncate(subject, MAX_SUBJECT_BYTES),
+            text: truncate(text, MAX_AUDIT_TEXT_BYTES),
+            error: None,
+        }
     }
 
-/// Creates the entry for a change of the configuration. `note` describes the change, as in `raptor config
-/// log`.
-    pub fn config_change(note: &str) -> Self {
+    /// Creates the entry for a change of the configuration. `note` describes the change, as in `raptor config
+    /// log`.
+    pub(crate) fn config_change(note: &str) -> Self {
         Self::new(EventKind::Config, "", &format!("changed the configuration: {note}"))
     }
 
-/// Sets the error with which the action failed. `None` means that it succeeded.
-    pub fn with_error(self, error: Option<&str>) -> Self {
+    /// Sets the error with which the action failed. `None` means that it succeeded.
+    pub(crate) fn with_error(self, error: Option<&str>) -> Self {
         Self { error: error.map(|error| truncate(error, MAX_AUDIT_TEXT_BYTES)), ..self }
     }
 
@@ -165,15 +170,15 @@ pub async fn record(session: &Session, client: &ApiClient, events: Vec<AuditEven
 
 /// Writes `request` to the document, and records `event` in the journal. Each secret that the request sets or
 /// removes gets an event too.
-pub async fn write_document(
+pub(crate) async fn write_document(
     session: &Session,
     client: &ApiClient,
     request: &WriteRequest,
     event: Option<AuditEvent>,
 ) -> Result<(), ClientError> {
     client.write(request).await?;
-let events = request.changes.iter().filter_map(secret_change).chain(event).collect();
-record(session, client, events).await;
+    let events = request.changes.iter().filter_map(secret_change).chain(event).collect();
+    record(session, client, events).await;
     Ok(())
 }
 
@@ -193,22 +198,22 @@ fn secret_change(change: &FieldChange) -> Option<AuditEvent> {
 
 /// A command or shell that the user runs on members, and whose start and outcome are recorded in the journal.
 pub struct AuditedCommand {
-/// The kind of the events: [`EventKind::Exec`] or [`EventKind::Ssh`].
+    /// The kind of the events: [`EventKind::Exec`] or [`EventKind::Ssh`].
     pub kind: EventKind,
-/// The member, selector or service on which the command runs.
+    /// The member, selector or service on which the command runs.
     pub place: String,
-/// The name of the command without its arguments, as [`program_name`] returns it.
+    /// The name of the command without its arguments, as [`program_name`] returns it.
     pub program: String,
 }
 
 impl AuditedCommand {
-/// Runs `work`, and records its start and its outcome. The user is shown as present in between.
-///
-/// The start is recorded separately, so that a command that is killed still leaves a trace.
-///
-/// # Errors
-///
-/// Returns the error of `work`. A failure to write the journal is only a warning.
+    /// Runs `work`, and records its start and its outcome. The user is shown as present in between.
+    ///
+    /// The start is recorded separately, so that a command that is killed still leaves a trace.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `work`. A failure to write the journal is only a warning.
     pub async fn run(
         &self,
         session: &Session,
@@ -217,17 +222,21 @@ impl AuditedCommand {
     ) -> Result<ExitStatus, CommandError> {
         let work = async {
             let status = work.await?;
-let failure = if status == ExitStatus::DONE { None } else { Some(format!("exit status {}", status.code())) };
-Ok((status, failure))
+            let failure = if status == ExitStatus::DONE {
+                None
+            } else {
+                Some(format!("exit status {}", status.code()))
+            };
+            Ok((status, failure))
         };
         self.run_with_outcome(session, client, work).await
     }
 
-/// Like [`Self::run`], for `work` that also returns the description of its failure for the journal.
-///
-/// # Errors
-///
-/// Returns the error of `work`.
+    /// Like [`Self::run`], for `work` that also returns the description of its failure for the journal.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `work`.
     pub async fn run_with_outcome(
         &self,
         session: &Session,
@@ -239,7 +248,7 @@ Ok((status, failure))
         record(session, client, vec![event("started")]).await;
         let result = self.while_present(client, Box::pin(work)).await;
 
-// Do not record the error's own text, because it may repeat arguments that are secret.
+        // Do not record the error's own text, because it may repeat arguments that are secret.
         let error = match &result {
             Ok((_, failure)) => failure.as_deref(),
             Err(error) if error.kind() == ErrorKind::Stopped => Some("interrupted"),
@@ -249,7 +258,7 @@ Ok((status, failure))
         result.map(|(status, _)| status)
     }
 
-/// Runs `work` while a watch request tells other users that this user is present.
+    /// Runs `work` while a watch request tells other users that this user is present.
     async fn while_present<T>(&self, client: &ApiClient, work: impl Future<Output = T>) -> T {
         let command = if self.kind == EventKind::Ssh { "ssh" } else { "exec" };
         let request = WatchRequest {
@@ -278,8 +287,10 @@ Ok((status, failure))
 pub fn program_name(line: &str) -> String {
     let is_operator = |character: char| ";|&<>()`\n".contains(character);
     let line = line.trim();
-    let first = line.split(|character: char| character.is_whitespace() || is_operator(character)).next();
-    let is_plain = |character: char| character.is_ascii_alphanumeric() || "._+-/".contains(character);
+    let first =
+        line.split(|character: char| character.is_whitespace() || is_operator(character)).next();
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "._+-/".contains(character);
     let path = first.filter(|word| word.chars().all(is_plain) && !word.starts_with('-'));
     match path.and_then(|path| path.rsplit('/').next()) {
         _ if line.is_empty() => "a shell".to_owned(),

@@ -41,33 +41,33 @@ pub struct Targets {
 /// One row of `raptor notify ls`.
 #[derive(Debug, Serialize)]
 pub struct TargetRow {
-/// The name that the user gave the target.
+    /// The name that the user gave the target.
     pub name: String,
-/// The format of the messages that the target receives.
+    /// The format of the messages that the target receives.
     pub format: NotifyFormat,
-/// The name of the secret that contains the target's URL.
+    /// The name of the secret that contains the target's URL.
     pub secret: String,
     /// When the target last accepted a message. Tests and heartbeats do not count.
     pub last_message_at: Option<Timestamp>,
-/// The warning that `raptor status` shows if the last delivery failed.
+    /// The warning that `raptor status` shows if the last delivery failed.
     pub failure: Option<String>,
-/// When notifications resume, or `None` if the target is not muted.
+    /// When notifications resume, or `None` if the target is not muted.
     pub muted_until: Option<Timestamp>,
 }
 
 /// The plan or result of a change to the notification targets. It never contains a URL.
 #[derive(Debug, Clone, Serialize)]
 pub struct NotifyChange {
-/// A description of the change, such as "remove the notification target ops".
+    /// A description of the change, such as "remove the notification target ops".
     pub note: String,
 }
 
 /// The result of sending a test message to one notification target.
 #[derive(Debug, Serialize)]
 pub struct TestResult {
-/// The name of the target.
+    /// The name of the target.
     pub target: String,
-/// Whether the target accepted the message, and if not, why.
+    /// Whether the target accepted the message, and if not, why.
     #[serde(flatten)]
     pub result: DeliveryResult,
 }
@@ -76,8 +76,8 @@ pub struct TestResult {
 pub type PlannedNotifyChange<'a> = PlannedChange<'a, NotifyChange, NotifyChange>;
 
 impl Targets {
-/// Reads the notification targets from the cluster's document.
-///
+    /// Reads the notification targets from the cluster's document.
+    ///
     /// # Errors
     ///
     /// Fails if the member does not respond.
@@ -87,8 +87,8 @@ impl Targets {
         Ok(Self { connection, document, config })
     }
 
-/// Returns each target with the state of its deliveries.
-///
+    /// Returns each target with the state of its deliveries.
+    ///
     /// # Errors
     ///
     /// Fails if the member does not respond.
@@ -263,7 +263,7 @@ impl Targets {
         )
     }
 
-/// Returns the planned change that writes `changes` and records `note` in the journal.
+    /// Returns the planned change that writes `changes` and records `note` in the journal.
     fn plan(
         self,
         session: &Session,

@@ -16,9 +16,9 @@ const BUFFER_SIZE: usize = 16 * 1024;
 /// The size of a terminal window, in characters.
 #[derive(Debug, Clone, Copy)]
 pub struct WindowSize {
-/// The number of lines.
+    /// The number of lines.
     pub rows: u16,
-/// The number of characters in a line.
+    /// The number of characters in a line.
     pub columns: u16,
 }
 
@@ -163,8 +163,8 @@ mod tests {
             far.write_all(&response).await.unwrap();
             far
         });
-let mut output = Vec::new();
-let mut errors = Vec::new();
+        let mut output = Vec::new();
+        let mut errors = Vec::new();
         let session =
             converse("a", near, b"hello".as_slice(), &mut output, &mut errors, stream::empty());
         assert_eq!(session.await.unwrap(), 7);

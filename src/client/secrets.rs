@@ -31,7 +31,7 @@ use crate::session::Session;
 
 /// Encrypts the value that `text` returns, and returns the change that stores it as the only value of the
 /// secret `name`.
-pub async fn sealed(
+pub(crate) async fn sealed(
     session: &Session,
     connection: &Connection,
     document: &Value,
@@ -43,13 +43,13 @@ pub async fn sealed(
 }
 
 /// Returns the change that stores `record` as the secret `name`.
-pub fn change(name: &Name, record: &SecretRecord) -> FieldChange {
+pub(crate) fn change(name: &Name, record: &SecretRecord) -> FieldChange {
     fields::secret(name.as_str()).set(record)
 }
 
 /// Returns `record` with the encrypted result of `text` as its only value. `text` is only called if some
 /// member or recovery key could decrypt the value.
-pub async fn with_value(
+pub(crate) async fn with_value(
     session: &Session,
     connection: &Connection,
     document: &Value,
@@ -58,7 +58,7 @@ pub async fn with_value(
     text: impl FnOnce() -> Result<zeroize::Zeroizing<String>, CommandError>,
 ) -> Result<SecretRecord, CommandError> {
     let members = connection.client.members().await?;
-let recipient_members = member_recipients(&members, name, &record.select);
+    let recipient_members = member_recipients(&members, name, &record.select);
     let recovery = recipients(document)?;
     if recipient_members.is_empty() && recovery.is_empty() {
         return Err(CommandError::user("no member can read it, and there is no recovery key")
@@ -84,7 +84,12 @@ let recipient_members = member_recipients(&members, name, &record.select);
 /// Returns the full members that are known to match a secret's selector. These members add the workers later.
 fn member_recipients(members: &[Member], name: &Name, select: &Selector) -> Vec<NodeId> {
     let may_hold = |member: &&Member| {
-let candidate = RecipientCandidate { name: &member.name, role: member.role, granted: None, seen: Some(*member) };
+        let candidate = RecipientCandidate {
+            name: &member.name,
+            role: member.role,
+            granted: None,
+            seen: Some(*member),
+        };
         candidate.may_hold(name, select) == Some(true)
     };
     members.iter().filter(may_hold).map(|member| member.id).collect()
@@ -95,7 +100,7 @@ let candidate = RecipientCandidate { name: &member.name, role: member.role, gran
 /// # Errors
 ///
 /// Fails if one of these keys is malformed.
-pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, CommandError> {
+pub(crate) fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, CommandError> {
     recovery_key::recipients(document).map_err(|error| {
         CommandError::caused(ErrorKind::User, &error)
             .with_hint("`raptor secret recovery --new` creates a new one")
@@ -128,8 +133,9 @@ pub fn foreign_key_warning(key: &str) -> Problem {
 const SECRET_KEY_SUFFIXES: [&str; 2] = ["secret", "sealed_with"];
 
 /// Returns descriptions of the apps, and the paths of the settings, that need the secret `name`.
-pub fn users_of(document: &Value, name: &Name) -> Vec<String> {
-    let apps = deploy::records(document).into_iter().filter(|(_, record)| app_needs_secret(record, name));
+pub(crate) fn users_of(document: &Value, name: &Name) -> Vec<String> {
+    let apps =
+        deploy::records(document).into_iter().filter(|(_, record)| app_needs_secret(record, name));
     let mut users: Vec<String> = apps.map(|(app, _)| format!("the app {app}")).collect();
     if let Some(config) = document.get(CONFIG) {
         find_references(config, &FieldPath::root(), name, &mut users);
@@ -159,14 +165,16 @@ fn app_needs_secret(record: &AppRecord, name: &Name) -> bool {
 /// of `value`.
 fn find_references(value: &Value, path: &FieldPath, name: &Name, found: &mut Vec<String>) {
     let Value::Object(fields) = value else {
-for (index, item) in value.as_array().into_iter().flatten().enumerate() {
-find_references(item, &path.join(index.to_string()), name, found);
-}
-return;
+        for (index, item) in value.as_array().into_iter().flatten().enumerate() {
+            find_references(item, &path.join(index.to_string()), name, found);
+        }
+        return;
     };
     for (key, value) in fields {
         let path = path.join(key);
-        if SECRET_KEY_SUFFIXES.iter().any(|end| key.ends_with(end)) && value.as_str() == Some(name.as_str()) {
+        if SECRET_KEY_SUFFIXES.iter().any(|end| key.ends_with(end))
+            && value.as_str() == Some(name.as_str())
+        {
             found.push(path.to_string());
         }
         find_references(value, &path, name, found);
@@ -211,7 +219,7 @@ pub(crate) async fn record_read(
 /// # Errors
 ///
 /// Fails if one of these key files exists but cannot be read.
-pub fn open(
+pub(crate) fn open(
     session: &Session,
     document: &Value,
     cluster: ClusterId,
@@ -230,7 +238,7 @@ pub fn open(
 
 /// Returns whether a deploy has created the secret, to store the values of a service or the key of an app's
 /// files.
-pub fn is_of_revision(document: &Value, name: &Name) -> bool {
+pub(crate) fn is_of_revision(document: &Value, name: &Name) -> bool {
     deploy::records(document).values().flat_map(|app| app.all_specs()).any(|spec| {
         let sealed = spec.services.values().filter_map(|service| service.sealed.as_ref());
         sealed.chain(&spec.files_key).any(|known| known == name.as_str())
@@ -244,14 +252,14 @@ pub fn is_of_revision(document: &Value, name: &Name) -> bool {
 ///
 /// Fails if the key cannot be stored, if a secret cannot be encrypted for it, or if the agent rejects the
 /// write.
-pub async fn replace_recovery_key(
+pub(crate) async fn replace_recovery_key(
     session: &Session,
     connection: &Connection,
     document: &Value,
 ) -> Result<String, CommandError> {
     let home = Home::new(&session.home);
-let path = home.recovery_file(connection.status.cluster_id);
-let decryptors = openers(&home)?;
+    let path = home.recovery_file(connection.status.cluster_id);
+    let decryptors = openers(&home)?;
     let failed = |error| CommandError::caused(ErrorKind::User, &error);
     let status = &connection.status;
     let recipient =
@@ -270,13 +278,13 @@ let decryptors = openers(&home)?;
 
     let note = "replace the recovery key".to_owned();
     let event = AuditEvent::new(EventKind::Secret, PROOF_SECRET, "replaced the recovery key");
-let request = WriteRequest { note, changes };
-journal::write_document(session, &connection.client, &request, Some(event)).await?;
+    let request = WriteRequest { note, changes };
+    journal::write_document(session, &connection.client, &request, Some(event)).await?;
     Ok(public)
 }
 
 /// Returns all keys in `home` that may decrypt secrets, including recovery keys that have been replaced.
-pub fn openers(home: &Home) -> Result<Vec<Decryptor>, CommandError> {
+pub(crate) fn openers(home: &Home) -> Result<Vec<Decryptor>, CommandError> {
     let member = identity_file::load(&home.identity_file());
     let member = member.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let kept = recovery_key::kept(home).into_iter().map(|kept| Decryptor::Recovery(kept.key));
@@ -284,7 +292,7 @@ pub fn openers(home: &Home) -> Result<Vec<Decryptor>, CommandError> {
 }
 
 /// Returns the records of the secrets in `document`, by name. Malformed records are left out.
-pub fn records(document: &Value) -> SecretRecords {
+pub(crate) fn records(document: &Value) -> SecretRecords {
     let records = fields::secrets().entries(document);
     records.into_iter().map(|(name, record)| (name, Arc::new(record))).collect()
 }

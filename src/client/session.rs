@@ -21,9 +21,9 @@ use crate::ui::{MessageKind, SilentUi, Ui};
 pub struct Session {
     /// The directory with the user's keys and known clusters.
     pub home: PathBuf,
-/// The cluster that the user named, or `None` for the current cluster in `contexts.json`.
+    /// The cluster that the user named, or `None` for the current cluster in `contexts.json`.
     pub cluster: Option<Name>,
-/// The endpoint that the user gave with `--connect`, or `None` to search for an agent.
+    /// The endpoint that the user gave with `--connect`, or `None` to search for an agent.
     pub connect: Option<Endpoint>,
     /// A configuration file to read instead of the one in `home`.
     pub config_file: Option<PathBuf>,
@@ -31,15 +31,15 @@ pub struct Session {
     pub yes: bool,
     /// Whether the caller only wants plans. Planning then has no side effects, but the caller must not perform a plan.
     pub dry_run: bool,
-/// How to get the password if `sudo` on a remote machine asks for one.
+    /// How to get the password if `sudo` on a remote machine asks for one.
     pub sudo: SudoAuth,
-/// The document from a backup, which stands in for that of the cluster while a restore creates the cluster.
+    /// The document from a backup, which stands in for that of the cluster while a restore creates the cluster.
     pub assumed_document: Option<Arc<Value>>,
-/// The user interface that shows messages and progress, and asks for confirmation.
+    /// The user interface that shows messages and progress, and asks for confirmation.
     pub ui: Arc<dyn Ui>,
-/// The drivers and SSH connections with which machines are created and destroyed.
+    /// The drivers and SSH connections with which machines are created and destroyed.
     pub infrastructure: Arc<dyn Infrastructure>,
-/// A transport that receives the requests for Unix sockets in their place. Only the simulation sets it.
+    /// A transport that receives the requests for Unix sockets in their place. Only the simulation sets it.
     pub local_transport: Option<Arc<dyn Transport>>,
 }
 
@@ -71,51 +71,51 @@ impl Session {
         }
     }
 
-/// Returns a copy of this session that never prompts for a sudo password, for logins that are optional.
+    /// Returns a copy of this session that never prompts for a sudo password, for logins that are optional.
     #[must_use]
-    pub fn without_sudo_prompt(&self) -> Self {
+    pub(crate) fn without_sudo_prompt(&self) -> Self {
         Self { sudo: self.sudo.without_prompt(), ..self.clone() }
     }
 
-/// Returns a copy of this session for background work, which shows only alerts and prompts.
+    /// Returns a copy of this session for background work, which shows only alerts and prompts.
     pub fn quiet(&self) -> Self {
         Self { ui: self.ui.quiet(), ..self.clone() }
     }
 
-/// Returns `raptor` followed by the options that select this session's cluster, as the start of a suggested
-/// command.
+    /// Returns `raptor` followed by the options that select this session's cluster, as the start of a suggested
+    /// command.
     pub fn command(&self) -> String {
-let usual_home = variable("RAPTOR_HOME").or_else(own_default_home);
+        let usual_home = variable("RAPTOR_HOME").or_else(own_default_home);
 
-let mut words = vec!["raptor".to_owned()];
-if usual_home.as_ref() != Some(&self.home) {
-words.push(format!("--home {}", quote(&self.home.display().to_string())));
-}
-if let Some(endpoint) = &self.connect {
-words.push(format!("--connect {}", quote(&endpoint.to_string())));
-}
-if let Some(cluster) = &self.cluster {
-words.push(format!("-c {}", quote(cluster.as_str())));
-}
-words.join(" ")
+        let mut words = vec!["raptor".to_owned()];
+        if usual_home.as_ref() != Some(&self.home) {
+            words.push(format!("--home {}", quote(&self.home.display().to_string())));
+        }
+        if let Some(endpoint) = &self.connect {
+            words.push(format!("--connect {}", quote(&endpoint.to_string())));
+        }
+        if let Some(cluster) = &self.cluster {
+            words.push(format!("-c {}", quote(cluster.as_str())));
+        }
+        words.join(" ")
     }
 
-/// Returns the path of the socket of the agent in the home directory. The socket may not exist.
+    /// Returns the path of the socket of the agent in the home directory. The socket may not exist.
     pub fn agent_socket(&self) -> PathBuf {
         Home::new(&self.home).socket_file()
     }
 
-/// Returns the path of the file in which raptor stores SSH host keys.
+    /// Returns the path of the file in which raptor stores SSH host keys.
     pub fn known_hosts(&self) -> PathBuf {
         Home::new(&self.home).known_hosts_file()
     }
 
-/// Returns the path of the user's configuration file: that of `--config`, or else `mutable_config.json`.
+    /// Returns the path of the user's configuration file: that of `--config`, or else `mutable_config.json`.
     pub fn mutable_config(&self) -> PathBuf {
         self.config_file.clone().unwrap_or_else(|| Home::new(&self.home).config_file())
     }
 
-/// Shows a diagnostic message, as a [`MessageKind::Detail`].
+    /// Shows a diagnostic message, as a [`MessageKind::Detail`].
     pub fn detail(&self, text: &str) {
         self.ui.message(MessageKind::Detail, text);
     }
@@ -144,7 +144,7 @@ words.join(" ")
 }
 
 /// Reads the environment variable `key` as a path. Returns `None` if it is unset or empty.
-pub fn variable(key: &str) -> Option<PathBuf> {
+pub(crate) fn variable(key: &str) -> Option<PathBuf> {
     std::env::var_os(key).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 

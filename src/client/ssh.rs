@@ -46,9 +46,9 @@ const BANNER: &[u8; 4] = b"SSH-";
 /// Where to log in, and what to run there.
 #[derive(Debug, Clone)]
 pub struct LoginRequest {
-/// The member to log in to, as `[USER@]MEMBER`. `None` selects the first member that is alive.
+    /// The member to log in to, as `[USER@]MEMBER`. `None` selects the first member that is alive.
     pub target: Option<String>,
-/// The command and its arguments for the remote shell. Empty for a login shell.
+    /// The command and its arguments for the remote shell. Empty for a login shell.
     pub argv: Vec<String>,
     /// Whether `argv` gets a terminal.
     pub has_terminal: bool,
@@ -58,25 +58,25 @@ pub struct LoginRequest {
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum SshPlan {
-/// The login uses the user's `ssh`.
+    /// The login uses the user's `ssh`.
     Ssh {
-/// The `ssh` command line.
+        /// The `ssh` command line.
         command: Vec<String>,
     },
-/// No SSH server is reachable, so the member's agent opens the session.
+    /// No SSH server is reachable, so the member's agent opens the session.
     ThroughAgent {
-/// The command that the agent runs. Empty for a login shell.
+        /// The command that the agent runs. Empty for a login shell.
         argv: Vec<String>,
-/// A placeholder, so that `command` is `null` in the JSON output.
+        /// A placeholder, so that `command` is `null` in the JSON output.
         command: (),
-/// The name of the member.
+        /// The name of the member.
         node: Name,
     },
 }
 
 /// An `ssh` command that is ready to run.
 pub struct SshCommand {
-/// The executable and its arguments.
+    /// The executable and its arguments.
     pub words: Vec<String>,
     /// More options, which only apply when raptor itself runs the command.
     pub options: Vec<String>,
@@ -121,7 +121,7 @@ impl MemberLogin {
             Some(port) => first_reachable(&info.hosts, port).await,
             None => None,
         };
-// The member's sshd may outlive its agent, but connecting through the members would only time out.
+        // The member's sshd may outlive its agent, but connecting through the members would only time out.
         if direct.is_none()
             && connection.member(&node).await.is_ok_and(|member| member.status == Status::Failed)
         {
@@ -137,7 +137,7 @@ impl MemberLogin {
         Ok(Self { connection, info, direct, node, user, request })
     }
 
-/// Returns the client of the connected agent, which need not be the agent of the member to log in to.
+    /// Returns the client of the connected agent, which need not be the agent of the member to log in to.
     pub fn client(&self) -> &ApiClient {
         &self.connection.client
     }
@@ -147,7 +147,7 @@ impl MemberLogin {
         &self.node
     }
 
-/// Returns the member's actual name, even if the user gave its id.
+    /// Returns the member's actual name, even if the user gave its id.
     pub fn member_name(&self) -> &Name {
         &self.info.name
     }
@@ -313,7 +313,7 @@ fn ssh_command_line(
         words.extend(["-o", "RemoteCommand=none", "-o", terminal].map(str::to_owned));
     }
 
-// This key opens the machines that were created from this host. It is offered besides the user's own keys.
+    // This key opens the machines that were created from this host. It is offered besides the user's own keys.
     let key_file = spawned_key_file(&Home::new(&session.home));
     if info.request_id.is_some() && key_file.exists() {
         let path = quote_option_path(&key_file.display().to_string());
@@ -349,11 +349,8 @@ fn proxy_option(session: &Session, info: &SshInfo, port: u16) -> Result<String, 
     let binary = std::env::current_exe().map_err(|error| {
         CommandError::bug(format!("cannot find the program file of raptor: {error}"))
     })?;
-    let mut words = vec![
-        binary.display().to_string(),
-        "--home".to_owned(),
-        session.home.display().to_string(),
-    ];
+    let mut words =
+        vec![binary.display().to_string(), "--home".to_owned(), session.home.display().to_string()];
     if let Some(cluster) = &session.cluster {
         words.extend(["--cluster".to_owned(), cluster.to_string()]);
     }
@@ -381,7 +378,8 @@ async fn first_reachable(hosts: &[IpAddr], port: u16) -> Option<IpAddr> {
         }
     };
     for host in hosts.iter().filter(|host| !is_local(host)) {
-let probe = tokio::time::timeout(DIRECT_TIMEOUT, has_ssh_server(SocketAddr::new(*host, port)));
+        let probe =
+            tokio::time::timeout(DIRECT_TIMEOUT, has_ssh_server(SocketAddr::new(*host, port)));
         if probe.await.unwrap_or(false) {
             return Some(*host);
         }
@@ -443,7 +441,8 @@ mod tests {
 
     #[test]
     fn ssh_through_other_members_uses_a_proxy_command() {
-        let words = ssh_command_line(&session(), &info(), 2222, None, false, &["ls".to_owned()]).unwrap();
+        let words =
+            ssh_command_line(&session(), &info(), 2222, None, false, &["ls".to_owned()]).unwrap();
         let proxy = words.iter().find(|word| word.starts_with("ProxyCommand=")).unwrap();
         let tail = format!("--cluster two connect-stream {} 2222", info().node);
         assert!(proxy.contains("--home '/a b/100%%'") && proxy.ends_with(&tail), "{proxy}");

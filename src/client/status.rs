@@ -14,15 +14,15 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The status of the connected agent, extended with the problems of the whole cluster.
 #[derive(Debug, Serialize)]
 pub struct ClusterStatus {
-/// The agent's status, whose problems cover the whole cluster.
+    /// The agent's status, whose problems cover the whole cluster.
     #[serde(flatten)]
     pub agent: AgentStatus,
-/// What the cluster plans to do about its machines, or `None` if that is unknown.
+    /// What the cluster plans to do about its machines, or `None` if that is unknown.
     pub fleet: Option<FleetPlan>,
 }
 
 impl ClusterStatus {
-/// Combines the agent's own problems with those of `fleet` and `apps`, which are `None` if they are unknown.
+    /// Combines the agent's own problems with those of `fleet` and `apps`, which are `None` if they are unknown.
     pub fn new(
         mut agent: AgentStatus,
         fleet: Option<FleetPlan>,
@@ -33,9 +33,9 @@ impl ClusterStatus {
         Self { agent, fleet }
     }
 
-/// Requests the fleet plan and the apps, and adds their problems to the status of `agent`.
-///
-/// A failed request is not an error, because the status is needed most when something is broken.
+    /// Requests the fleet plan and the apps, and adds their problems to the status of `agent`.
+    ///
+    /// A failed request is not an error, because the status is needed most when something is broken.
     pub async fn read(client: &ApiClient, agent: AgentStatus) -> Self {
         let (fleet, apps) = tokio::join!(
             timeout(RESPONSE_TIMEOUT, client.call(&GetFleetPlan)),

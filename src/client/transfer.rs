@@ -21,16 +21,16 @@ pub const TICK: Duration = Duration::from_millis(120);
 pub struct Transfer(Arc<AtomicU64>);
 
 impl Transfer {
-/// Returns a callback that adds the length of each chunk to the count, for use with `InspectReader`.
-    pub fn counter(&self) -> impl Fn(&[u8]) + Send + Sync + use<> {
+    /// Returns a callback that adds the length of each chunk to the count, for use with `InspectReader`.
+    pub(crate) fn counter(&self) -> impl Fn(&[u8]) + Send + Sync + use<> {
         let count = Arc::clone(&self.0);
         move |bytes: &[u8]| {
             count.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         }
     }
 
-/// Runs `work`, and meanwhile reports the count as the progress of `name`. `total` is the expected number of
-/// bytes, if known.
+    /// Runs `work`, and meanwhile reports the count as the progress of `name`. `total` is the expected number of
+    /// bytes, if known.
     pub async fn report<F: Future>(
         &self,
         progress: &dyn Progress,
@@ -47,12 +47,13 @@ impl Transfer {
         }
     }
 
-/// Like [`Self::report`], for a command that shows no other progress. Opens a progress display unless `work`
-/// finishes quickly.
-    pub async fn show<F: Future>(
+    /// Like [`Self::report`], for a command that shows no other progress. Opens a progress display unless `work`
+    /// finishes quickly.
+    pub(crate) async fn show<F: Future>(
         &self,
         session: &Session,
-        (name, stage): (&str, &str),
+        name: &str,
+        stage: &str,
         total: Option<u64>,
         work: F,
     ) -> F::Output {

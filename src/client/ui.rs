@@ -19,7 +19,7 @@ pub trait Ui: Send + Sync {
     /// Shows one line, unless [`Self::shows`] is false for its kind.
     fn message(&self, kind: MessageKind, text: &str);
 
-/// Returns whether to show the list of members after machines have joined. Fetching it may need an SSH login.
+    /// Returns whether to show the list of members after machines have joined. Fetching it may need an SSH login.
     fn wants_overview(&self) -> bool {
         false
     }
@@ -30,12 +30,12 @@ pub trait Ui: Send + Sync {
     /// Opens a display for the stages of long work. Dropping the display closes it.
     fn progress(&self) -> Arc<dyn Progress>;
 
-/// Returns where a child process, such as `docker build`, should write its standard error.
+    /// Returns where a child process, such as `docker build`, should write its standard error.
     fn program_output(&self) -> Stdio {
         Stdio::null()
     }
 
-/// Returns the content of the input file `-`, which is usually standard input.
+    /// Returns the content of the input file `-`, which is usually standard input.
     fn piped_input(&self) -> Box<dyn Read> {
         Box::new(io::empty())
     }
@@ -57,11 +57,11 @@ pub trait Ui: Send + Sync {
 /// The importance of a message, from which a [`Ui`] decides whether to show it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MessageKind {
-/// Diagnostic information, for a user who has asked for verbose output.
+    /// Diagnostic information, for a user who has asked for verbose output.
     Detail,
-/// A note that scripts do not need, because the result contains the same information.
+    /// A note that scripts do not need, because the result contains the same information.
     Remark,
-/// An ordinary message about what is happening.
+    /// An ordinary message about what is happening.
     Note,
     /// A warning, or the explanation of a question. Even a quiet interface should show it.
     Alert,
@@ -70,9 +70,9 @@ pub enum MessageKind {
 /// The choice that applies if the user just presses Enter at a confirmation prompt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DefaultChoice {
-/// Pressing Enter confirms.
+    /// Pressing Enter confirms.
     Yes,
-/// Pressing Enter declines.
+    /// Pressing Enter declines.
     No,
 }
 

@@ -49,12 +49,12 @@ const CONTINUES_HINT: &str = "the members go on by themselves: `raptor status` s
 /// The options of `raptor upgrade`.
 #[derive(Debug, Clone)]
 pub struct UpgradeOptions {
-/// The version of a signed release, or one binary or archive for each architecture. If empty, an interrupted
-/// upgrade is resumed, or the members get this binary's version.
+    /// The version of a signed release, or one binary or archive for each architecture. If empty, an interrupted
+    /// upgrade is resumed, or the members get this binary's version.
     pub to: Vec<String>,
-/// How many members upgrade at the same time. The default is a quarter of them, and at most 10.
+    /// How many members upgrade at the same time. The default is a quarter of them, and at most 10.
     pub batch: Option<NonZeroUsize>,
-/// How long a new agent gets to become healthy before its member rolls back, from 10 seconds to an hour.
+    /// How long a new agent gets to become healthy before its member rolls back, from 10 seconds to an hour.
     pub timeout: Duration,
 }
 
@@ -63,35 +63,39 @@ pub struct UpgradeOptions {
 pub struct UpgradePlan {
     version: String,
     is_downgrade: bool,
-/// The binaries to install, by architecture.
+    /// The binaries to install, by architecture.
     programs: BTreeMap<String, ProgramFile>,
-/// The groups of members that upgrade together, in order.
+    /// The groups of members that upgrade together, in order.
     batches: Vec<Vec<Name>>,
-/// The reason why a member is in no batch, by the member's name.
+    /// The reason why a member is in no batch, by the member's name.
     others: BTreeMap<Name, String>,
 }
 
 impl UpgradePlan {
     fn of(upgrade: &Upgrade, view: &UpgradeView) -> Self {
         let name = |node| view.member(node).map(|member| member.name.clone());
-let batches = upgrade.batches.iter().map(|batch| batch.iter().copied().filter_map(name).collect()).collect();
+        let batches = upgrade
+            .batches
+            .iter()
+            .map(|batch| batch.iter().copied().filter_map(name).collect())
+            .collect();
 
-let mut others = BTreeMap::new();
-for member in upgrade.later.iter().filter_map(|node| view.member(*node)) {
-let away = if member.is_lost_in_switch() {
-"it has not answered since its last upgrade began, which may be the program's fault"
-} else {
-"it is away, and catches up later"
-};
-others.insert(member.name.clone(), member.obstacle().unwrap_or(away).to_owned());
-}
+        let mut others = BTreeMap::new();
+        for member in upgrade.later.iter().filter_map(|node| view.member(*node)) {
+            let away = if member.is_lost_in_switch() {
+                "it has not answered since its last upgrade began, which may be the program's fault"
+            } else {
+                "it is away, and catches up later"
+            };
+            others.insert(member.name.clone(), member.obstacle().unwrap_or(away).to_owned());
+        }
 
-Self {
-version: upgrade.version.clone(),
-is_downgrade: upgrade.is_downgrade,
-programs: upgrade.programs.clone(),
-batches,
-others,
+        Self {
+            version: upgrade.version.clone(),
+            is_downgrade: upgrade.is_downgrade,
+            programs: upgrade.programs.clone(),
+            batches,
+            others,
         }
     }
 
@@ -103,19 +107,19 @@ others,
         )
     }
 
-/// Describes the plan for the user: a title, followed by the binaries, the batches and the members left out.
+    /// Describes the plan for the user: a title, followed by the binaries, the batches and the members left out.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = vec![self.title()];
-for (architecture, file) in &self.programs {
-lines.push(format!("  {architecture}: SHA-256 {}", file.sha256));
-}
+        for (architecture, file) in &self.programs {
+            lines.push(format!("  {architecture}: SHA-256 {}", file.sha256));
+        }
         for (index, batch) in self.batches.iter().enumerate() {
             let names: Vec<&str> = batch.iter().map(Name::as_str).collect();
             lines.push(format!("  batch {}: {}", index + 1, names.join(", ")));
         }
-for (name, reason) in &self.others {
-lines.push(format!("  not {name}: {reason}"));
-}
+        for (name, reason) in &self.others {
+            lines.push(format!("  not {name}: {reason}"));
+        }
         lines
     }
 }
@@ -123,24 +127,24 @@ lines.push(format!("  not {name}: {reason}"));
 /// The outcome of an upgrade on all members.
 #[derive(Debug, Serialize)]
 pub struct UpgradeResult {
-/// The version that the members were to install.
+    /// The version that the members were to install.
     pub version: String,
-/// The outcome on each member.
+    /// The outcome on each member.
     pub members: Vec<MemberResult>,
-/// The reason why the upgrade was stopped, or `None` if it was not.
+    /// The reason why the upgrade was stopped, or `None` if it was not.
     pub error: Option<String>,
 }
 
 /// The outcome of an upgrade on one member.
 #[derive(Debug, Serialize)]
 pub struct MemberResult {
-/// The name of the member.
+    /// The name of the member.
     pub name: Name,
-/// The build of raptor that the member now runs. Empty if it is unknown.
+    /// The build of raptor that the member now runs. Empty if it is unknown.
     pub build: String,
-/// One of `upgraded`, `unchanged`, `failed`, `skipped`, `away` and `pending`.
+    /// One of `upgraded`, `unchanged`, `failed`, `skipped`, `away` and `pending`.
     pub result: &'static str,
-/// The reason why the member is `unchanged`, `failed` or `skipped`, and `None` for the other results.
+    /// The reason why the member is `unchanged`, `failed` or `skipped`, and `None` for the other results.
     pub reason: Option<String>,
 }
 
@@ -163,7 +167,7 @@ impl UpgradeResult {
         Self { version: upgrade.version.clone(), members, error: view.failure() }
     }
 
-/// Returns whether the [`MemberResult::result`] of any member is `result`.
+    /// Returns whether the [`MemberResult::result`] of any member is `result`.
     pub fn has(&self, result: &str) -> bool {
         self.members.iter().any(|member| member.result == result)
     }
@@ -180,13 +184,13 @@ pub async fn plan_upgrade(
     mut interrupt: Interrupt,
 ) -> Result<PlannedChange<'_, UpgradePlan, UpgradeResult>, CommandError> {
     let connection = agent::open(session).await?;
-let view = read_view(&connection).await?;
-let document = connection.client.sections(&[CLUSTER, CONFIG, UPGRADES]).await?;
+    let view = read_view(&connection).await?;
+    let document = connection.client.sections(&[CLUSTER, CONFIG, UPGRADES]).await?;
     let mut changes = remove_earlier(&document);
     let source = BinarySource::of(&options.to, &view)?;
 
-let config = configuration::loaded(session, Some(&document))?.config;
-let progress = session.ui.progress();
+    let config = configuration::loaded(session, Some(&document))?.config;
+    let progress = session.ui.progress();
     let search = BinarySearch {
         session,
         client: &connection.client,
@@ -218,10 +222,10 @@ let progress = session.ui.progress();
             () = interrupt.raised() => return Err(CommandError::interrupted()),
         }
 
-let text = format!("began the {}", plan.title());
-let event = AuditEvent::new(EventKind::Upgrade, &upgrade.version, &text);
-let request = WriteRequest { note: plan.title(), changes };
-write_document(session, &connection.client, &request, Some(event)).await?;
+        let text = format!("began the {}", plan.title());
+        let event = AuditEvent::new(EventKind::Upgrade, &upgrade.version, &text);
+        let request = WriteRequest { note: plan.title(), changes };
+        write_document(session, &connection.client, &request, Some(event)).await?;
 
         tokio::select! {
             view = follow(session, connection, &upgrade, progress.as_ref()) => {
@@ -283,8 +287,10 @@ fn new_upgrade(
 ) -> Result<Upgrade, CommandError> {
     let (batches, later) = upgrade::batches(&view.members, options.batch.map(NonZeroUsize::get));
     if batches.is_empty() {
-        let example =
-            view.members.iter().find_map(|member| Some(format!(" ({}: {})", member.name, member.obstacle()?)));
+        let example = view
+            .members
+            .iter()
+            .find_map(|member| Some(format!(" ({}: {})", member.name, member.obstacle()?)));
         return Err(CommandError::user(format!(
             "no member can be upgraded{}",
             example.unwrap_or_default()
@@ -362,11 +368,11 @@ async fn follow(
     upgrade: &Upgrade,
     progress: &dyn Progress,
 ) -> Result<UpgradeView, CommandError> {
-let quiet_session = session.quiet();
-let mut shown = BTreeMap::new();
-let mut last_progress = Instant::now();
-let mut stall_timeout = STALL_TIMEOUT;
-let mut awaited = String::new();
+    let quiet_session = session.quiet();
+    let mut shown = BTreeMap::new();
+    let mut last_progress = Instant::now();
+    let mut stall_timeout = STALL_TIMEOUT;
+    let mut awaited = String::new();
     while last_progress.elapsed() < stall_timeout + Duration::from_millis(upgrade.timeout_ms) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(view) = connection.client.call(&GetUpgrade).await else {
@@ -388,10 +394,11 @@ let mut awaited = String::new();
         }
 
         for member in view.members.iter().filter(|member| !upgrade.later.contains(&member.id)) {
-let phase = upgrade.phase_of(member);
-let stage = (phase, member.reason().to_owned());
-// An agent that has just started knows nothing of the others yet.
-if phase != UpgradePhase::Idle && shown.insert(member.id, stage.clone()) != Some(stage) {
+            let phase = upgrade.phase_of(member);
+            let stage = (phase, member.reason().to_owned());
+            // An agent that has just started knows nothing of the others yet.
+            if phase != UpgradePhase::Idle && shown.insert(member.id, stage.clone()) != Some(stage)
+            {
                 show_phase(progress, upgrade, member);
                 last_progress = Instant::now();
             }
@@ -406,21 +413,23 @@ if phase != UpgradePhase::Idle && shown.insert(member.id, stage.clone()) != Some
             return Ok(view);
         }
 
-let is_downloading = pending.iter().any(|member| {
-upgrade.phase_of(member) == UpgradePhase::Downloading && member.answers() && member.reason().is_empty()
-});
-stall_timeout = if is_downloading { DOWNLOAD_STALL_TIMEOUT } else { STALL_TIMEOUT };
-if let Some(member) = pending.first() {
-awaited = format!("{}: {}", member.name, upgrade::lag(upgrade, member).0);
-}
+        let is_downloading = pending.iter().any(|member| {
+            upgrade.phase_of(member) == UpgradePhase::Downloading
+                && member.answers()
+                && member.reason().is_empty()
+        });
+        stall_timeout = if is_downloading { DOWNLOAD_STALL_TIMEOUT } else { STALL_TIMEOUT };
+        if let Some(member) = pending.first() {
+            awaited = format!("{}: {}", member.name, upgrade::lag(upgrade, member).0);
+        }
     }
     Err(CommandError::remote(format!("the upgrade waits for {awaited}")).with_hint(CONTINUES_HINT))
 }
 
 /// Shows the current phase of `member` in the progress display.
 fn show_phase(progress: &dyn Progress, upgrade: &Upgrade, member: &UpgradeMember) {
-let name = member.name.as_str();
-let reason = member.reason();
+    let name = member.name.as_str();
+    let reason = member.reason();
     match upgrade.phase_of(member) {
         UpgradePhase::Idle => {}
         UpgradePhase::Downloading if reason.is_empty() => {

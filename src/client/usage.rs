@@ -22,17 +22,17 @@ const CONCURRENT_REQUESTS: usize = 8;
 /// The part of the cluster whose usage is wanted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scope {
-/// All members and their tasks.
+    /// All members and their tasks.
     Cluster,
-/// The member with this name, and its tasks.
+    /// The member with this name, and its tasks.
     Member(Name),
-/// The tasks of the app with this name.
+    /// The tasks of the app with this name.
     App(String),
 }
 
 impl Scope {
-/// Resolves `target` to a scope. A member's name takes precedence over an app's name, which takes precedence
-/// over a member's id or address. Without a `target`, the scope is the whole cluster.
+    /// Resolves `target` to a scope. A member's name takes precedence over an app's name, which takes precedence
+    /// over a member's id or address. Without a `target`, the scope is the whole cluster.
     ///
     /// # Errors
     ///
@@ -90,23 +90,23 @@ pub async fn measure(connection: &Connection, scope: &Scope) -> Result<ClusterUs
 /// The usage history that the members have recorded.
 #[derive(Debug, Default, Serialize)]
 pub struct ClusterHistory {
-/// The history of each reachable member's machine.
+    /// The history of each reachable member's machine.
     pub members: Vec<MemberHistory>,
-/// The history of the services. A service that ran on several members has one entry for each member.
+    /// The history of the services. A service that ran on several members has one entry for each member.
     pub services: Vec<PlacedServiceHistory>,
-/// The members whose history could not be fetched.
+    /// The members whose history could not be fetched.
     pub unreachable: Vec<UnreachableMember>,
 }
 
 /// The usage history of one member's machine.
 #[derive(Debug, Serialize)]
 pub struct MemberHistory {
-/// The name of the member.
+    /// The name of the member.
     pub node: Name,
-/// How many services the member left out of its response. See
-/// [`raptor_api::usage::UsageHistory::omitted_services`].
+    /// How many services the member left out of its response. See
+    /// [`raptor_api::usage::UsageHistory::omitted_services`].
     pub omitted_services: usize,
-/// The usage of the whole machine over time.
+    /// The usage of the whole machine over time.
     #[serde(flatten)]
     pub series: UsageSeries,
 }
@@ -114,9 +114,9 @@ pub struct MemberHistory {
 /// The usage history of one service on one member.
 #[derive(Debug, Serialize)]
 pub struct PlacedServiceHistory {
-/// The name of the member on which the service ran.
+    /// The name of the member on which the service ran.
     pub node: Name,
-/// The usage of the service's tasks on that member over time.
+    /// The usage of the service's tasks on that member over time.
     #[serde(flatten)]
     pub history: ServiceHistory,
 }
@@ -171,14 +171,14 @@ pub async fn history(
 /// The average and the highest of the known values in one column of a [`UsageSeries`].
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Summary<T> {
-/// The arithmetic mean of the known values.
+    /// The arithmetic mean of the known values.
     pub average: T,
-/// The highest known value.
+    /// The highest known value.
     pub peak: T,
 }
 
 impl Summary<f64> {
-/// Summarises a column of numbers. Returns `None` if no value is known.
+    /// Summarises a column of numbers. Returns `None` if no value is known.
     pub fn of_numbers(column: &[Option<f64>]) -> Option<Self> {
         let known: Vec<f64> = column.iter().flatten().copied().collect();
         let peak = known.iter().copied().reduce(f64::max)?;
@@ -187,7 +187,7 @@ impl Summary<f64> {
 }
 
 impl Summary<u64> {
-/// Summarises a column of byte counts. Returns `None` if no value is known.
+    /// Summarises a column of byte counts. Returns `None` if no value is known.
     pub fn of_bytes(column: &[Option<u64>]) -> Option<Self> {
         let numbers: Vec<Option<f64>> = column.iter().map(|bytes| bytes.map(count)).collect();
         let Summary { average, peak } = Summary::of_numbers(&numbers)?;

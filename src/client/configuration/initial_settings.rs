@@ -40,15 +40,16 @@ const MEMBERS_HOME: &str = "a-member";
 
 /// The user's settings, split into those that a new cluster gets and those that stay on this host.
 struct InitialSettings {
-/// The settings to copy into the cluster.
+    /// The settings to copy into the cluster.
     layer: Value,
-/// The dotted paths of the settings that stay on this host.
+    /// The dotted paths of the settings that stay on this host.
     own: Vec<String>,
 }
 
 /// Tells the user which settings will be copied, if `plan` creates a new cluster.
-pub fn announce(session: &Session, plan: &Plan) -> Result<(), CommandError> {
-    let creates_cluster = plan.steps.iter().any(|step| matches!(step.action, PlanAction::Found { .. }));
+pub(crate) fn announce(session: &Session, plan: &Plan) -> Result<(), CommandError> {
+    let creates_cluster =
+        plan.steps.iter().any(|step| matches!(step.action, PlanAction::Found { .. }));
     // A backup contains its own configuration.
     if !creates_cluster || session.assumed_document.is_some() {
         return Ok(());
@@ -59,9 +60,9 @@ pub fn announce(session: &Session, plan: &Plan) -> Result<(), CommandError> {
     let copied: Vec<&str> =
         layer.as_object().into_iter().flat_map(Map::keys).map(String::as_str).collect();
     if !copied.is_empty() {
-let path = path.display();
-let taken = taken.join(", ");
-        session.note(&format!("the new cluster copies your settings from {path}: {taken}"));
+        let path = path.display();
+        let copied = copied.join(", ");
+        session.note(&format!("the new cluster copies your settings from {path}: {copied}"));
     }
     if !own.is_empty() {
         session.note(&format!("these settings stay on this computer: {}", own.join(", ")));
@@ -72,7 +73,7 @@ let taken = taken.join(", ");
 /// Writes the user's settings into the document of the new cluster. A failed write is reported as a note.
 ///
 /// Call this after the first machines are running, because the settings may contain rules that create more.
-pub async fn write(session: &Session, client: Option<&ApiClient>) {
+pub(crate) async fn write(session: &Session, client: Option<&ApiClient>) {
     let (Some(client), Ok(InitialSettings { layer, .. })) = (client, read(session)) else {
         return;
     };
@@ -101,11 +102,11 @@ fn read(session: &Session) -> Result<InitialSettings, CommandError> {
     let file = strip(&configuration::layer(session, LayerName::File, None)?);
     let InitialSettings { mut layer, mut own } = split_settings(file);
 
-// Members cannot use settings that name a module which only exists in this home directory.
+    // Members cannot use settings that name a module which only exists in this home directory.
     let home = session.home.join(MEMBERS_HOME);
     let member = Session { home, config_file: None, ..session.clone() };
     for problem in configuration::problems(&member, &json!({ DOCUMENT_KEY: layer }))? {
-// Remove the whole server type. With only some of its modules, it would be a different server type.
+        // Remove the whole server type. With only some of its modules, it would be a different server type.
         if let ["server_types", name, ..] =
             problem.path.keys().iter().map(String::as_str).collect::<Vec<_>>()[..]
         {
@@ -139,11 +140,11 @@ fn remove_matching(tree: &mut Value, keys: &[&str], prefix: &str, taken: &mut Ve
     };
     let names: Vec<String> = if *key == "*" {
         map.keys().cloned().collect()
-} else if map.contains_key(*key) {
-vec![(*key).to_owned()]
-} else {
-Vec::new()
-};
+    } else if map.contains_key(*key) {
+        vec![(*key).to_owned()]
+    } else {
+        Vec::new()
+    };
 
     for name in names {
         let path = format!("{prefix}{name}");

@@ -41,7 +41,7 @@ fn remove_agent_sections(session: &Session, layer: &mut Value) {
 
 /// Returns whether the file differs from its baseline for the current cluster, without contacting a member.
 /// If it does not, no edit can be pending.
-pub fn may_have_edits(session: &Session) -> Result<bool, CommandError> {
+pub(crate) fn may_have_edits(session: &Session) -> Result<bool, CommandError> {
     let Some(shared) = shared_keys(session)? else { return Ok(false) };
 
     let mut contexts = read_contexts(session)?;
@@ -58,7 +58,7 @@ pub fn may_have_edits(session: &Session) -> Result<bool, CommandError> {
 }
 
 /// Returns the edits in the user's file that `document` lacks, and adds the other edits to the baseline.
-pub fn find(
+pub(crate) fn find(
     session: &Session,
     cluster: ClusterId,
     document: &Value,
@@ -75,7 +75,7 @@ pub fn find(
 }
 
 /// Returns the merged configuration, in which each shared setting has the cluster's value and not the file's.
-pub fn in_force(session: &Session, document: &Value) -> Result<Value, CommandError> {
+pub(crate) fn in_force(session: &Session, document: &Value) -> Result<Value, CommandError> {
     let mut merged = configuration::load(session, Some(document))?;
     let Some(shared) = shared_keys(session)? else { return Ok(merged) };
     let of_cluster = configuration::load_without_file(session, document)?;
@@ -87,7 +87,7 @@ pub fn in_force(session: &Session, document: &Value) -> Result<Value, CommandErr
             }
             FieldChange::Set { value: value.clone(), path }
         } else {
-// An entry that only the file has is removed as a whole, together with its defaults.
+            // An entry that only the file has is removed as a whole, together with its defaults.
             while path.parent().find(&of_cluster).is_none() {
                 path = path.parent();
             }

@@ -36,7 +36,7 @@ pub(crate) const LOCAL_EVENTS: [HookEvent; 3] =
 /// # Errors
 ///
 /// Fails if a local configuration file is unreadable or invalid.
-pub fn untrusted(session: &Session, layer: &Value) -> Result<Vec<Setting>, CommandError> {
+pub(crate) fn untrusted(session: &Session, layer: &Value) -> Result<Vec<Setting>, CommandError> {
     let mut settings = without_trusted(session, trust::settings(layer));
     if !settings.is_empty() {
         let own = configuration::load(session, None)?;
@@ -106,7 +106,7 @@ pub async fn confirmed(
 ///
 /// Fails if the user declines, if there is no terminal, or if the decision cannot be stored. `--yes` does not
 /// count as consent.
-pub async fn ask(session: &Session, settings: Vec<Setting>) -> Result<(), CommandError> {
+pub(crate) async fn ask(session: &Session, settings: Vec<Setting>) -> Result<(), CommandError> {
     let settings = without_trusted(session, settings);
     if settings.is_empty() {
         return Ok(());
@@ -125,7 +125,7 @@ pub async fn ask(session: &Session, settings: Vec<Setting>) -> Result<(), Comman
         );
         return Err(settings
             .iter()
-.map(format_setting)
+            .map(format_setting)
             .fold(error, CommandError::with_detail)
             .with_local_hint(hint));
     }
@@ -134,10 +134,10 @@ pub async fn ask(session: &Session, settings: Vec<Setting>) -> Result<(), Comman
     for setting in &settings {
         session.alert(&format!("  {}", format_setting(setting)));
     }
-let always_asking = Session { yes: false, ..session.clone() };
-confirm(&always_asking, "trust them on this computer")
-.await
-.map_err(|error| error.with_local_hint(removal_hint))?;
+    let always_asking = Session { yes: false, ..session.clone() };
+    confirm(&always_asking, "trust them on this computer")
+        .await
+        .map_err(|error| error.with_local_hint(removal_hint))?;
     add(session, digests)
 }
 
@@ -164,9 +164,9 @@ pub fn add(session: &Session, digests: Vec<String>) -> Result<(), CommandError> 
 }
 
 /// Marks settings that the user has written as trusted. A failure to store that is only a warning.
-pub fn remember(session: &Session, settings: &[Setting]) {
-let to_store = if session.dry_run { &[] } else { settings };
-let digests = to_store.iter().map(Setting::digest);
+pub(crate) fn remember(session: &Session, settings: &[Setting]) {
+    let to_store = if session.dry_run { &[] } else { settings };
+    let digests = to_store.iter().map(Setting::digest);
     if let Err(error) = trust::remember(&Home::new(&session.home), digests) {
         session
             .note(&format!("warning: later commands will ask for trust: {}", with_causes(&error)));
@@ -176,14 +176,14 @@ let digests = to_store.iter().map(Setting::digest);
 /// Trusts the settings that result from applying the user's `changes` to the document's `layer`.
 ///
 /// Changing one key does not vouch for the rest of an entry that somebody else wrote.
-pub fn remember_changes(
+pub(crate) fn remember_changes(
     session: &Session,
     layer: &Value,
     changes: &[FieldChange],
 ) -> Result<(), CommandError> {
     let settings_after_changes = |mut layer: Value| {
         for change in changes {
-// The caller has already validated the changes.
+            // The caller has already validated the changes.
             let _ = change.apply(&mut layer);
         }
         trust::settings(&layer)
@@ -223,19 +223,19 @@ pub(crate) fn is_for_adding(setting: &Setting) -> bool {
         "hooks" => setting.value["event"]
             .as_str()
             .is_none_or(|event| LOCAL_EVENTS.iter().any(|local| local.name() == event)),
-// Only the artefacts that are raptor binaries have a target.
+        // Only the artefacts that are raptor binaries have a target.
         "artefacts" => setting.value.get("target").is_some(),
         _ => true,
     }
 }
 
 /// Returns a pseudo-setting which, when trusted, records that the user has logged in with the SSH key `file`.
-pub fn ssh_key(file: &Path) -> Setting {
+pub(crate) fn ssh_key(file: &Path) -> Setting {
     Setting::new(&["identity_file"], json!(file.to_string_lossy()))
 }
 
 /// Returns the paths of the SSH keys with which this host has reached members.
-pub fn known_keys(session: &Session) -> impl Iterator<Item = PathBuf> {
+pub(crate) fn known_keys(session: &Session) -> impl Iterator<Item = PathBuf> {
     // If the list cannot be read, the search for the agent has reported it.
     let contexts = read_contexts(session).unwrap_or_default();
     let endpoints = contexts.contexts.into_values().flat_map(|context| context.connections);
@@ -247,7 +247,7 @@ pub fn known_keys(session: &Session) -> impl Iterator<Item = PathBuf> {
 
 /// Returns the machine records in `document`, without any SSH key path that the user has not given to raptor
 /// on this host.
-pub fn machine_records(session: &Session, document: &Value) -> MachineRecords {
+pub(crate) fn machine_records(session: &Session, document: &Value) -> MachineRecords {
     let home = Home::new(&session.home);
     let mut trusted = trust::trusted(&home);
     let used = known_keys(session).chain([spawned_key_file(&home)]);

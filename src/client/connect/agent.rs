@@ -55,20 +55,20 @@ pub const SEPARATE_COPY: &str = "`raptor clean` here removes the copied key; the
 /// An open connection to the agent of one member.
 #[derive(Debug)]
 pub struct Connection {
-/// The client that sends requests to the agent.
+    /// The client that sends requests to the agent.
     pub client: ApiClient,
-/// The status that the agent reported when the connection was opened.
+    /// The status that the agent reported when the connection was opened.
     pub status: AgentStatus,
-/// The endpoint at which the agent was reached.
+    /// The endpoint at which the agent was reached.
     pub endpoint: Endpoint,
-/// Connections to the other members that this host reached while checking for a network partition. Empty
-/// unless the first member seemed to be cut off.
+    /// Connections to the other members that this host reached while checking for a network partition. Empty
+    /// unless the first member seemed to be cut off.
     pub parted: Vec<Self>,
 }
 
 impl Connection {
-/// Replaces [`ANY_ADDRESS`] in the published addresses of `app` with the address of the connected machine, so
-/// that the user can open them.
+    /// Replaces [`ANY_ADDRESS`] in the published addresses of `app` with the address of the connected machine, so
+    /// that the user can open them.
     pub fn name_places(&self, app: &mut AppStatus) {
         let host = match &self.endpoint {
             Endpoint::Unix(_) => "127.0.0.1",
@@ -79,22 +79,22 @@ impl Connection {
 
         for ServiceReport { published, .. } in &mut app.services {
             let mut known = BTreeSet::new();
-published.retain_mut(|address| {
-// Compare the start of the host, because `10.0.0.0` also contains `0.0.0.0`.
-let authority = address.rsplit("://").next();
-if authority.is_some_and(|authority| authority.starts_with(ANY_ADDRESS)) {
-*address = address.replacen(ANY_ADDRESS, &host, 1);
-}
-known.insert(address.clone())
-});
+            published.retain_mut(|address| {
+                // Compare the start of the host, because `10.0.0.0` also contains `0.0.0.0`.
+                let authority = address.rsplit("://").next();
+                if authority.is_some_and(|authority| authority.starts_with(ANY_ADDRESS)) {
+                    *address = address.replacen(ANY_ADDRESS, &host, 1);
+                }
+                known.insert(address.clone())
+            });
         }
     }
 
-/// Looks up a member by its name, its id, or a unique prefix of its id.
-///
-/// # Errors
-///
-/// Fails if the members cannot be listed, or unless exactly one member matches.
+    /// Looks up a member by its name, its id, or a unique prefix of its id.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the members cannot be listed, or unless exactly one member matches.
     pub async fn member(&self, name_or_id: &str) -> Result<Member, CommandError> {
         let members = self.client.members().await?;
         let found = member_overview::find(&members, name_or_id).cloned();
@@ -103,7 +103,7 @@ known.insert(address.clone())
         })
     }
 
-/// Waits until the agent exits or hangs. Race this against a request that has no timeout of its own.
+    /// Waits until the agent exits or hangs. Race this against a request that has no timeout of its own.
     pub async fn gone(&self) -> ClientError {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -142,7 +142,9 @@ pub fn none(session: &Session) -> ConnectError {
     match genesis.map(|genesis| genesis.name).filter(is_selected) {
         Some(name) if is_evicted => ConnectError::Evicted(name),
         Some(name) => ConnectError::AgentNotRunning(name),
-        None => ConnectError::NoCluster(session.cluster.clone().or_else(|| removed_current_cluster(session))),
+        None => ConnectError::NoCluster(
+            session.cluster.clone().or_else(|| removed_current_cluster(session)),
+        ),
     }
 }
 
@@ -153,7 +155,7 @@ fn removed_current_cluster(session: &Session) -> Option<Name> {
 }
 
 /// Like [`open`], but returns `None` if this home directory knows no cluster and the user named none.
-pub async fn open_if_any(session: &Session) -> Result<Option<Connection>, CommandError> {
+pub(crate) async fn open_if_any(session: &Session) -> Result<Option<Connection>, CommandError> {
     // Whoever uses raptor on a member through SSH is an operator, and is never banned.
     logins::record_session(&Home::new(&session.home));
 
@@ -172,17 +174,18 @@ pub async fn open_if_any(session: &Session) -> Result<Option<Connection>, Comman
 
     let members = context.clone();
     let members = members.as_ref();
-// If the user names an agent, use that agent, whatever is stored about the cluster.
+    // If the user names an agent, use that agent, whatever is stored about the cluster.
     let (checked, context) = match &session.connect {
         Some(_) => (&session.cluster, None),
         None => (&wanted, context),
     };
-    let check_agent =
-        |connection: &Connection| check_cluster(&connection.status, checked.as_ref(), context.as_ref());
+    let check_agent = |connection: &Connection| {
+        check_cluster(&connection.status, checked.as_ref(), context.as_ref())
+    };
 
     let mut attempts = Vec::new();
     let started = Instant::now();
-// An agent on this host is preferred, even if it is busy.
+    // An agent on this host is preferred, even if it is busy.
     let is_local = matches!(candidates.first(), Some(Endpoint::Unix(_)));
     let head_start = if is_local { LOCAL_TIMEOUT } else { HEAD_START };
     let wanted = WantedAgent { members, check_agent: &check_agent };
@@ -230,7 +233,7 @@ pub async fn reopen(session: &Session, lost: &Connection) -> Result<Connection, 
     };
     let wanted = WantedAgent { members: context, check_agent: &check_agent };
     let mut attempts = Vec::new();
-// The most recently used endpoint gets no head start, because it may hang.
+    // The most recently used endpoint gets no head start, because it may hang.
     let started = Instant::now();
     let mut found = connect_to_first(session, &known, ATTEMPT_DELAY, wanted, &mut attempts).await;
     if found.is_none() {
@@ -238,7 +241,7 @@ pub async fn reopen(session: &Session, lost: &Connection) -> Result<Connection, 
         found = connect_to_first(session, &listed, HEAD_START, wanted, &mut attempts).await;
     }
 
-// Sort the failures, so that the error is the same whichever attempt failed first.
+    // Sort the failures, so that the error is the same whichever attempt failed first.
     attempts.sort_by_cached_key(|attempt| attempt.endpoint.to_string());
     let connection = found.ok_or(ConnectError::AllUnreachable(attempts))?;
     let connection = best_connected(session, connection, started.elapsed(), &known, context).await;
@@ -255,9 +258,9 @@ pub async fn reopen(session: &Session, lost: &Connection) -> Result<Connection, 
 /// Describes the agent that a search accepts.
 #[derive(Clone, Copy)]
 struct WantedAgent<'a> {
-/// What is stored about the cluster's members, including their host keys and which of them are stolen.
+    /// What is stored about the cluster's members, including their host keys and which of them are stolen.
     members: Option<&'a Context>,
-/// Checks an agent that has responded, and returns an error to reject it.
+    /// Checks an agent that has responded, and returns an error to reject it.
     check_agent: &'a (dyn Fn(&Connection) -> Result<(), WrongAgent> + Sync),
 }
 
@@ -328,15 +331,20 @@ async fn race(
         if running.len() < MAX_PARALLEL_ATTEMPTS
             && let Some(endpoint) = waiting.next()
         {
-            running.push(async move { (endpoint.clone(), reach(session, endpoint, members).await) });
+            running
+                .push(async move { (endpoint.clone(), reach(session, endpoint, members).await) });
         }
 
-        let next = tokio::time::timeout(std::mem::replace(&mut delay, ATTEMPT_DELAY), running.next());
+        let next =
+            tokio::time::timeout(std::mem::replace(&mut delay, ATTEMPT_DELAY), running.next());
         let Ok(finished) = next.await else { continue };
         let Some((endpoint, reached)) = finished else { return last_resort };
         let reached = reached.and_then(|connection: Connection| match check_agent(&connection) {
-// A stolen member does not know that it is evicted, and would accept new secrets.
-            Ok(()) if members.is_some_and(|context| context.stolen.contains(&connection.status.node)) => {
+            // A stolen member does not know that it is evicted, and would accept new secrets.
+            Ok(())
+                if members
+                    .is_some_and(|context| context.stolen.contains(&connection.status.node)) =>
+            {
                 Err(WrongAgent::Stolen.into())
             }
             Ok(()) => Ok(connection),
@@ -379,7 +387,7 @@ pub(crate) async fn open_if_known(session: &Session) -> Result<Option<Connection
 
 /// Connects to a member of `cluster` that is not in `removed`, for use while those members are removed.
 /// Returns `None` if no such member is reachable.
-pub async fn open_excluding(
+pub(crate) async fn open_excluding(
     session: &Session,
     cluster: &Name,
     removed: &BTreeSet<NodeId>,
@@ -415,16 +423,16 @@ pub(crate) async fn prefer_another(
 }
 
 /// Returns the endpoints to try, in order and without duplicates.
-pub fn candidates(session: &Session, context: Option<&Context>) -> Vec<Endpoint> {
+pub(crate) fn candidates(session: &Session, context: Option<&Context>) -> Vec<Endpoint> {
     if let Some(endpoint) = &session.connect {
         return vec![endpoint.clone()];
     }
 
-let own_socket = session.agent_socket();
-let mut found = Vec::new();
-if own_socket.exists() {
-found.push(Endpoint::Unix(own_socket));
-}
+    let own_socket = session.agent_socket();
+    let mut found = Vec::new();
+    if own_socket.exists() {
+        found.push(Endpoint::Unix(own_socket));
+    }
 
     let stored = context
         .into_iter()
@@ -495,7 +503,7 @@ pub(crate) async fn open_at(
 /// # Errors
 ///
 /// Fails if the SSH login fails, or if the agent does not respond in time.
-pub async fn reach(
+pub(crate) async fn reach(
     session: &Session,
     endpoint: &Endpoint,
     members: Option<&Context>,
@@ -539,7 +547,7 @@ async fn dial(
         Ok(status) => {
             Ok(Connection { client, status, endpoint: endpoint.clone(), parted: Vec::new() })
         }
-// Use only the reason, because the caller already names the endpoint.
+        // Use only the reason, because the caller already names the endpoint.
         Err(ClientError::Unreachable { why, .. }) if tunnel.is_none() => Err(why.into()),
         Err(error) => Err(match tunnel.and_then(|tunnel| tunnel.failure()) {
             Some(failure) if failure.is_program_missing => FailureCause::not_installed(endpoint),
@@ -566,8 +574,9 @@ async fn remember(session: &Session, contexts: &mut Contexts, connection: &Conne
 
     if let Some(named) = &session.connect {
         let mut is_new = learn(session, contexts, &connection.status, named);
-// The user may have named this member because the usual one is stolen.
-        let is_same = |context: &&mut Context| context.genesis.as_ref() == Some(&connection.status.genesis);
+        // The user may have named this member because the usual one is stolen.
+        let is_same =
+            |context: &&mut Context| context.genesis.as_ref() == Some(&connection.status.genesis);
         if matches!(named, Endpoint::Ssh(_))
             && let Some(context) = contexts.contexts.get_mut(cluster).filter(is_same)
         {
@@ -580,7 +589,7 @@ async fn remember(session: &Session, contexts: &mut Contexts, connection: &Conne
     }
 
     let is_own_agent = connection.endpoint == Endpoint::Unix(session.agent_socket());
-// The agent of this home directory is found without the list, so a plain member keeps no list.
+    // The agent of this home directory is found without the list, so a plain member keeps no list.
     if is_own_agent && !contexts.contexts.contains_key(cluster) {
         return;
     }
@@ -653,7 +662,7 @@ fn is_member_home(session: &Session) -> bool {
 /// The reason why a command has no agent to talk to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConnectError {
-/// No cluster with this name is known, or no cluster at all if there is no name.
+    /// No cluster with this name is known, or no cluster at all if there is no name.
     NoCluster(Option<Name>),
     /// This machine is a member of the cluster, but its agent is not running.
     AgentNotRunning(Name),
@@ -661,38 +670,38 @@ pub enum ConnectError {
     Evicted(Name),
     /// This machine has the key of a member that runs elsewhere.
     Copied(Name),
-/// The connection attempt failed for every known endpoint.
+    /// The connection attempt failed for every known endpoint.
     AllUnreachable(Vec<FailedAttempt>),
 }
 
 /// A failed attempt to connect to an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedAttempt {
-/// The endpoint that was tried.
+    /// The endpoint that was tried.
     pub endpoint: Endpoint,
-/// The reason why the attempt failed.
+    /// The reason why the attempt failed.
     pub cause: FailureCause,
 }
 
 /// The reason why an agent could not be reached at an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailureCause {
-/// The error message for the user, which does not name the endpoint.
+    /// The error message for the user, which does not name the endpoint.
     pub why: String,
-/// Advice on how to fix the failure, if there is any.
+    /// Advice on how to fix the failure, if there is any.
     pub hint: Option<String>,
-/// Whether the SSH login worked, but `sudo` needs a password.
+    /// Whether the SSH login worked, but `sudo` needs a password.
     pub needs_sudo_password: bool,
-/// The problem with the machine's SSH server, if that caused the failure.
+    /// The problem with the machine's SSH server, if that caused the failure.
     pub sshd_fault: Option<SshdFault>,
 }
 
 /// A reason for a failed login that the machine's agent can help to correct.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SshdFault {
-/// The machine refused the TCP connection to its SSH port.
+    /// The machine refused the TCP connection to its SSH port.
     NotListening,
-/// The SSH server's host key differs from the recorded keys.
+    /// The SSH server's host key differs from the recorded keys.
     HostKeyChanged,
 }
 
@@ -733,7 +742,7 @@ impl From<TunnelError> for FailureCause {
 }
 
 impl FailureCause {
-/// Returns the error message, followed by the hint if there is one.
+    /// Returns the error message, followed by the hint if there is one.
     pub fn on_one_line(&self) -> String {
         match &self.hint {
             Some(hint) => format!("{}; {hint}", self.why),
@@ -741,7 +750,7 @@ impl FailureCause {
         }
     }
 
-/// Returns the cause for a machine on which the login works but raptor is not installed.
+    /// Returns the cause for a machine on which the login works but raptor is not installed.
     fn not_installed(endpoint: &Endpoint) -> Self {
         let hint = match endpoint {
             Endpoint::Ssh(ssh) => format!("`raptor slave {ssh}` installs it"),

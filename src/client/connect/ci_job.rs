@@ -19,8 +19,8 @@ pub fn cluster(variable: impl Fn(&str) -> Option<String>) -> Option<Name> {
     let is_set = |name: &&str| variable(name).is_some_and(|value| !value.is_empty());
     let names = JOB_VARIABLES.iter().find(|names| names.first().is_some_and(is_set))?;
     let values: Vec<String> = names.iter().map(|name| variable(name).unwrap_or_default()).collect();
-let digest = sha256(values.join("\n").as_bytes()).ok()?;
-format!("ci-{}", digest.get(..10)?).parse().ok()
+    let digest = sha256(values.join("\n").as_bytes()).ok()?;
+    format!("ci-{}", digest.get(..10)?).parse().ok()
 }
 
 /// Returns whether `name` is the cluster of this CI job, and all `known` clusters belong to CI jobs too.

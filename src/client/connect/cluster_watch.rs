@@ -39,13 +39,13 @@ const EXTRA_REMEMBERED_IDS: usize = 10_000;
 /// An update from the cluster, or a change in the connection of a [`ClusterWatch`].
 #[derive(Debug)]
 pub enum WatchItem {
-/// An update from the cluster. Heartbeats and events that were already delivered are filtered out.
+    /// An update from the cluster. Heartbeats and events that were already delivered are filtered out.
     Update(Update),
-/// The watch has connected to this member, which now sends every topic again. This item is also delivered for
-/// the first connection.
+    /// The watch has connected to this member, which now sends every topic again. This item is also delivered for
+    /// the first connection.
     Connected(Arc<Connection>),
-/// The connection is lost, so earlier updates may be stale until the next `Connected`. The search for a
-/// member continues, and this item is only repeated if the error changes.
+    /// The connection is lost, so earlier updates may be stale until the next `Connected`. The search for a
+    /// member continues, and this item is only repeated if the error changes.
     Lost(CommandError),
 }
 
@@ -53,7 +53,7 @@ pub enum WatchItem {
 pub struct ClusterWatch(BoxStream<'static, WatchItem>);
 
 impl ClusterWatch {
-/// Creates a watch for the topics in `request`, which starts with the member behind `connection`.
+    /// Creates a watch for the topics in `request`, which starts with the member behind `connection`.
     pub fn new(
         session: &Session,
         connection: impl Into<Arc<Connection>>,
@@ -76,7 +76,7 @@ impl ClusterWatch {
         Self(items.boxed())
     }
 
-/// Waits for the next item. This method is cancel-safe, because the stream keeps any work in progress.
+    /// Waits for the next item. This method is cancel-safe, because the stream keeps any work in progress.
     pub async fn next(&mut self) -> WatchItem {
         match self.0.next().await {
             Some(item) => item,
@@ -89,14 +89,14 @@ impl ClusterWatch {
 struct Watcher {
     session: Session,
     request: WatchRequest,
-/// The current connection, or the last one if it was lost.
+    /// The current connection, or the last one if it was lost.
     connection: Arc<Connection>,
-/// The open stream of updates, or `None` while disconnected.
+    /// The open stream of updates, or `None` while disconnected.
     lines: Option<JsonLines<Update>>,
     events: EventFilter,
-/// The reason why the connection is lost, or `None` if it is not.
+    /// The reason why the connection is lost, or `None` if it is not.
     lost: Option<CommandError>,
-/// The number of searches for a member since the last heartbeat, which determines the backoff.
+    /// The number of searches for a member since the last heartbeat, which determines the backoff.
     searches: u32,
 }
 
@@ -106,8 +106,8 @@ impl Watcher {
             let error = match &mut self.lines {
                 None => match self.open().await {
                     Ok(lines) => {
-self.lines = Some(lines);
-self.lost = None;
+                        self.lines = Some(lines);
+                        self.lost = None;
                         return WatchItem::Connected(Arc::clone(&self.connection));
                     }
                     Err(error) => error,
@@ -134,7 +134,7 @@ self.lost = None;
         }
     }
 
-/// Opens the stream of updates. If the connection was lost, first waits and finds a reachable member.
+    /// Opens the stream of updates. If the connection was lost, first waits and finds a reachable member.
     async fn open(&mut self) -> Result<JsonLines<Update>, CommandError> {
         if self.lost.is_some() {
             sleep(backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY, self.searches)).await;
@@ -169,13 +169,13 @@ fn watch_error(AgentStatus { name, build, .. }: &AgentStatus, error: ClientError
 
 /// Removes duplicate events, which occur because each newly connected member first sends its latest events.
 struct EventFilter {
-/// How many past events to deliver from the first batch, or `None` after that batch.
+    /// How many past events to deliver from the first batch, or `None` after that batch.
     history: Option<usize>,
-/// The ids of the events that have already arrived.
+    /// The ids of the events that have already arrived.
     seen: BTreeSet<String>,
-/// The ids in `seen`, oldest first.
+    /// The ids in `seen`, oldest first.
     order: VecDeque<String>,
-/// The maximum number of ids to remember.
+    /// The maximum number of ids to remember.
     capacity: usize,
 }
 
@@ -185,8 +185,8 @@ impl EventFilter {
         Self { history: Some(history), seen: BTreeSet::new(), order: VecDeque::new(), capacity }
     }
 
-/// Returns the events that have not been delivered yet, or `None` if there are none. The first batch is
-/// returned even if it is empty.
+    /// Returns the events that have not been delivered yet, or `None` if there are none. The first batch is
+    /// returned even if it is empty.
     fn unseen(&mut self, mut events: Vec<Event>) -> Option<Vec<Event>> {
         events.retain(|event| self.seen.insert(event.content.id.clone()));
         self.order.extend(events.iter().map(|event| event.content.id.clone()));
@@ -196,8 +196,8 @@ impl EventFilter {
 
         match self.history.take() {
             Some(wanted) => Some(events.split_off(events.len().saturating_sub(wanted))),
-None if events.is_empty() => None,
-None => Some(events),
+            None if events.is_empty() => None,
+            None => Some(events),
         }
     }
 }

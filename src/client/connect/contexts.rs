@@ -30,10 +30,10 @@ const MAX_CONNECTIONS: usize = 16;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Contexts {
     version: u32,
-/// The cluster that commands use unless `--cluster` selects another.
+    /// The cluster that commands use unless `--cluster` selects another.
     #[serde(default)]
     pub current: Option<Name>,
-/// The known clusters, by name.
+    /// The known clusters, by name.
     #[serde(default)]
     pub contexts: BTreeMap<Name, Context>,
     #[serde(flatten)]
@@ -43,26 +43,26 @@ pub struct Contexts {
 /// What this host has stored about one cluster in order to reach it.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Context {
-/// The identity of the cluster, for checking that an agent belongs to it. `None` if it is not known yet.
+    /// The identity of the cluster, for checking that an agent belongs to it. `None` if it is not known yet.
     #[serde(default)]
     pub genesis: Option<Genesis>,
-/// The endpoints to try first, starting with the most recently used.
+    /// The endpoints to try first, starting with the most recently used.
     #[serde(default)]
     pub connections: Vec<Endpoint>,
-/// The endpoints of members as read from the cluster's document. They are tried after `connections`.
+    /// The endpoints of members as read from the cluster's document. They are tried after `connections`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<Endpoint>,
-/// The document's update count when `endpoints` was read, or `None` if it was never read.
+    /// The document's update count when `endpoints` was read, or `None` if it was never read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoints_revision: Option<u64>,
-/// Whether the cluster has workers, or a rule that creates them. If so, a machine that a driver lists is only
-/// contacted if it is also in `endpoints`.
+    /// Whether the cluster has workers, or a rule that creates them. If so, a machine that a driver lists is only
+    /// contacted if it is also in `endpoints`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_workers: bool,
-/// The members that were reported stolen. Commands do not use their agents.
+    /// The members that were reported stolen. Commands do not use their agents.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stolen: BTreeSet<NodeId>,
-/// Unknown fields that a newer version of raptor wrote.
+    /// Unknown fields that a newer version of raptor wrote.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -70,34 +70,34 @@ pub struct Context {
 /// A failure to read or write `contexts.json`.
 #[derive(Debug, thiserror::Error)]
 pub enum ContextsError {
-/// The file cannot be read or written.
+    /// The file cannot be read or written.
     #[error("cannot {what} {}", path.display())]
     File {
-/// The operation that failed: `read` or `write`.
+        /// The operation that failed: `read` or `write`.
         what: &'static str,
-/// The path of the file.
+        /// The path of the file.
         path: PathBuf,
-/// The error from the operating system.
+        /// The error from the operating system.
         #[source]
         source: io::Error,
     },
-/// The file is not valid JSON of the expected shape.
+    /// The file is not valid JSON of the expected shape.
     #[error("{} is damaged", path.display())]
     Malformed {
-/// The path of the file.
+        /// The path of the file.
         path: PathBuf,
-/// The error from the JSON parser.
+        /// The error from the JSON parser.
         #[source]
         source: serde_json::Error,
     },
-/// The file has a format version that this build cannot read.
+    /// The file has a format version that this build cannot read.
     #[error("{} has version {version}; this build reads version {VERSION}", path.display())]
-Version {
-/// The path of the file.
-path: PathBuf,
-/// The format version that the file declares.
-version: u32,
-},
+    Version {
+        /// The path of the file.
+        path: PathBuf,
+        /// The format version that the file declares.
+        version: u32,
+    },
 }
 
 impl From<ContextsError> for CommandError {
@@ -116,21 +116,21 @@ impl Default for Contexts {
 }
 
 impl Contexts {
-/// Returns the path of `contexts.json` in the home directory `home`.
+    /// Returns the path of `contexts.json` in the home directory `home`.
     pub fn path(home: &Path) -> PathBuf {
         Home::new(home).contexts_file()
     }
 
-/// Returns the path to which a damaged `contexts.json` is moved.
-    pub fn damaged_path(home: &Path) -> PathBuf {
+    /// Returns the path to which a damaged `contexts.json` is moved.
+    pub(crate) fn damaged_path(home: &Path) -> PathBuf {
         home.join("contexts.json.damaged")
     }
 
-/// Reads `contexts.json` in `home`. A missing file means that no cluster is known.
-///
-/// # Errors
-///
-/// Fails if the file is unreadable, is damaged, or has an unsupported version.
+    /// Reads `contexts.json` in `home`. A missing file means that no cluster is known.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is unreadable, is damaged, or has an unsupported version.
     pub fn load(home: &Path) -> Result<Self, ContextsError> {
         let path = Self::path(home);
         let bytes = match std::fs::read(&path) {
@@ -147,12 +147,12 @@ impl Contexts {
         }
     }
 
-/// Writes `contexts.json` in `home` atomically, readable only by its owner.
-///
-/// # Errors
-///
-/// Fails if the home directory cannot be created or written to.
-    pub fn save(&self, home: &Path) -> Result<(), ContextsError> {
+    /// Writes `contexts.json` in `home` atomically, readable only by its owner.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the home directory cannot be created or written to.
+    pub(crate) fn save(&self, home: &Path) -> Result<(), ContextsError> {
         let path = Self::path(home);
         let write = || {
             std::fs::create_dir_all(home)?;
@@ -167,8 +167,8 @@ impl Contexts {
         write().map_err(|source| ContextsError::File { what: "write", path: path.clone(), source })
     }
 
-/// Writes only the entry of `cluster`, because commands for other clusters may have changed theirs meanwhile.
-    pub fn save_cluster(&self, home: &Path, cluster: &Name) -> Result<(), ContextsError> {
+    /// Writes only the entry of `cluster`, because commands for other clusters may have changed theirs meanwhile.
+    pub(crate) fn save_cluster(&self, home: &Path, cluster: &Name) -> Result<(), ContextsError> {
         let Some(_lock) = lock(&Self::path(home)) else { return self.save(home) };
         let mut stored = Self::load(home)?;
         if let Some(context) = self.contexts.get(cluster) {
@@ -184,7 +184,7 @@ impl Contexts {
     /// is stored becomes the current one.
     ///
     /// Returns whether anything changed.
-    pub fn remember(
+    pub(crate) fn remember(
         &mut self,
         cluster: &Name,
         genesis: Option<&Genesis>,
@@ -202,9 +202,9 @@ impl Contexts {
         before != (self.current.clone(), self.contexts.get(cluster).cloned())
     }
 
-/// Stores an SSH endpoint that the user named. It is tried before other SSH endpoints, but after the sockets
-/// on this host, which are faster. Returns whether it was added.
-    pub fn learn(&mut self, cluster: &Name, endpoint: &Endpoint) -> bool {
+    /// Stores an SSH endpoint that the user named. It is tried before other SSH endpoints, but after the sockets
+    /// on this host, which are faster. Returns whether it was added.
+    pub(crate) fn learn(&mut self, cluster: &Name, endpoint: &Endpoint) -> bool {
         let Some(context) = self.contexts.get_mut(cluster) else { return false };
         if context.connections.contains(endpoint) {
             return false;
@@ -217,7 +217,7 @@ impl Contexts {
         true
     }
 
-/// Removes `endpoint` from the stored endpoints of `cluster`.
+    /// Removes `endpoint` from the stored endpoints of `cluster`.
     pub fn forget(&mut self, cluster: &Name, endpoint: &Endpoint) {
         if let Some(context) = self.contexts.get_mut(cluster) {
             context.connections.retain(|known| known != endpoint);
@@ -225,10 +225,10 @@ impl Contexts {
         }
     }
 
-/// Forgets local sockets whose directory no longer exists, because their machine was rolled back or
-/// destroyed. The directory of an agent that is merely stopped still exists. Returns whether any socket was
-/// forgotten.
-    pub fn forget_gone(&mut self) -> bool {
+    /// Forgets local sockets whose directory no longer exists, because their machine was rolled back or
+    /// destroyed. The directory of an agent that is merely stopped still exists. Returns whether any socket was
+    /// forgotten.
+    pub(crate) fn forget_gone(&mut self) -> bool {
         let exists = |endpoint: &Endpoint| match endpoint {
             Endpoint::Unix(socket) => socket.parent().is_none_or(Path::exists),
             _ => true,
@@ -244,10 +244,10 @@ impl Contexts {
         has_changed
     }
 
-/// Forgets a cluster, and returns whether it was known.
-///
-/// No other cluster becomes the current one, because a repeated `destroy --all` would then destroy that
-/// cluster.
+    /// Forgets a cluster, and returns whether it was known.
+    ///
+    /// No other cluster becomes the current one, because a repeated `destroy --all` would then destroy that
+    /// cluster.
     pub fn remove(&mut self, cluster: &Name) -> bool {
         let known = self.contexts.remove(cluster).is_some();
         if self.contexts.is_empty() {
@@ -262,7 +262,7 @@ fn lock(path: &Path) -> Option<File> {
     loop {
         let file = File::open(path).ok()?;
         file.lock().ok()?;
-// The previous owner of the lock may have replaced the file. Then lock the new file.
+        // The previous owner of the lock may have replaced the file. Then lock the new file.
         if file.metadata().ok()?.ino() == path.metadata().ok()?.ino() {
             return Some(file);
         }
@@ -275,9 +275,9 @@ fn create_private(path: &Path) -> io::Result<File> {
 
 /// A member that runs as a `local` machine on this host.
 struct LocalMember {
-is_running: bool,
-genesis: Genesis,
-socket: PathBuf,
+    is_running: bool,
+    genesis: Genesis,
+    socket: PathBuf,
 }
 
 /// Rebuilds the content of `contexts.json` from the `local` machines in `home`. If two clusters have the same
@@ -285,12 +285,12 @@ socket: PathBuf,
 pub(crate) fn find_local_clusters(home: &Path) -> Contexts {
     let home = Home::new(home);
     let mut contexts = Contexts::default();
-// A member's own home directory needs no list.
+    // A member's own home directory needs no list.
     if home.machine_file().exists() {
         return contexts;
     }
 
-let mut members = Vec::new();
+    let mut members = Vec::new();
     for cluster in subdirectories(&home.machines_folder()) {
         for machine in subdirectories(&cluster).into_iter().map(Home::new) {
             let genesis = read_genesis(&machine).filter(|genesis| {
@@ -298,14 +298,14 @@ let mut members = Vec::new();
                     && !is_being_founded(&home, genesis)
             });
             let Some(genesis) = genesis else { continue };
-let is_running = local::is_running(machine.root());
-members.push(LocalMember { is_running, genesis, socket: machine.socket_file() });
+            let is_running = local::is_running(machine.root());
+            members.push(LocalMember { is_running, genesis, socket: machine.socket_file() });
         }
     }
 
-// Add the running members last, because the last endpoint added is tried first.
-members.sort_by_key(|member| member.is_running);
-for LocalMember { genesis, socket, .. } in members {
+    // Add the running members last, because the last endpoint added is tried first.
+    members.sort_by_key(|member| member.is_running);
+    for LocalMember { genesis, socket, .. } in members {
         let known = contexts.contexts.get(&genesis.name).and_then(|known| known.genesis.as_ref());
         if known.is_some_and(|known| *known != genesis) {
             contexts.remove(&genesis.name);
@@ -317,7 +317,7 @@ for LocalMember { genesis, socket, .. } in members {
 }
 
 /// Counts the `local` machines in `home` that are members of `cluster`.
-pub fn count_local_machines(home: &Path, cluster: &Genesis) -> usize {
+pub(crate) fn count_local_machines(home: &Path, cluster: &Genesis) -> usize {
     let directory = Home::new(home).new_machines_folder().join(cluster.cluster_id().to_string());
     let is_member = |machine: &PathBuf| read_genesis(&Home::new(machine)).as_ref() == Some(cluster);
     subdirectories(&directory).into_iter().filter(is_member).count()
@@ -327,10 +327,10 @@ pub fn count_local_machines(home: &Path, cluster: &Genesis) -> usize {
 /// copy.
 fn read_genesis(machine: &Home) -> Option<Genesis> {
     let (_, file) = initialise::load(machine).ok()?;
-if file.evicted || file.copied {
-return None;
-}
-file.genesis
+    if file.evicted || file.copied {
+        return None;
+    }
+    file.genesis
 }
 
 /// Returns whether `spawn` is still creating this cluster, or was interrupted and will continue.
@@ -493,9 +493,9 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         Contexts::default().save(home.path()).unwrap();
         for cluster in ["one", "two"] {
-// Each command has read the file before the other wrote it.
-let mut stale = Contexts::default();
-let cluster: Name = cluster.parse().unwrap();
+            // Each command has read the file before the other wrote it.
+            let mut stale = Contexts::default();
+            let cluster: Name = cluster.parse().unwrap();
             stale.remember(&cluster, None, &Endpoint::Unix("/a".into()));
             stale.save_cluster(home.path(), &cluster).unwrap();
         }

@@ -11,16 +11,16 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Endpoint {
-/// The agent's Unix socket on this host, written as `unix:PATH`.
+    /// The agent's Unix socket on this host, written as `unix:PATH`.
     Unix(PathBuf),
-/// A machine that is reached through an SSH login.
+    /// A machine that is reached through an SSH login.
     Ssh(SshEndpoint),
     /// A machine that a driver created. Its host key is stored under the machine request, because the
     /// address may have belonged to another machine before.
     Spawned {
-/// The id of the request that created the machine.
+        /// The id of the request that created the machine.
         request_id: RequestId,
-/// The user, host and port of the SSH login.
+        /// The user, host and port of the SSH login.
         destination: SshDestination,
     },
 }
@@ -28,11 +28,11 @@ pub enum Endpoint {
 /// The SSH login to a machine, written as `[USER@]HOST[:PORT] [--via HOST] [-i KEY]`, as for `raptor slave`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SshEndpoint {
-/// The user, host and port of the login.
+    /// The user, host and port of the login.
     pub destination: SshDestination,
-/// The jump hosts to connect through, or `None` to leave that to the user's SSH configuration.
+    /// The jump hosts to connect through, or `None` to leave that to the user's SSH configuration.
     pub via: Option<JumpHosts>,
-/// The path of the private key, or `None` to leave that to the user's SSH configuration.
+    /// The path of the private key, or `None` to leave that to the user's SSH configuration.
     pub identity_file: Option<PathBuf>,
 }
 
@@ -53,19 +53,19 @@ impl FromStr for Endpoint {
             return Ok(Self::Unix(PathBuf::from(path)));
         }
 
-if let Some(rest) = text.strip_prefix(SPAWNED)
-&& let Some((request_id, destination)) = rest.split_once(':')
-&& let Ok(request_id) = request_id.parse()
-{
-return Ok(Self::Spawned { request_id, destination: destination.parse()? });
-}
+        if let Some(rest) = text.strip_prefix(SPAWNED)
+            && let Some((request_id, destination)) = rest.split_once(':')
+            && let Ok(request_id) = request_id.parse()
+        {
+            return Ok(Self::Spawned { request_id, destination: destination.parse()? });
+        }
 
-text.parse().map(Self::Ssh)
+        text.parse().map(Self::Ssh)
     }
 }
 
 impl Endpoint {
-/// Returns the host name or IP address of the machine, or `None` for a socket on this host.
+    /// Returns the host name or IP address of the machine, or `None` for a socket on this host.
     pub fn host(&self) -> Option<&str> {
         match self {
             Self::Unix(_) => None,
@@ -75,11 +75,11 @@ impl Endpoint {
         }
     }
 
-/// Makes the endpoint's paths absolute, so that it can be stored and used from any directory.
-///
-/// # Errors
-///
-/// Fails if a path is empty, or if the current directory cannot be determined.
+    /// Makes the endpoint's paths absolute, so that it can be stored and used from any directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a path is empty, or if the current directory cannot be determined.
     pub fn with_absolute_paths(self) -> io::Result<Self> {
         Ok(match self {
             Self::Unix(path) => Self::Unix(std::path::absolute(path)?),

@@ -60,10 +60,10 @@ fn store_host_keys(session: &Session, request_id: RequestId, access: &MachineAcc
 /// The SSH host keys of a cluster's members. Machines may get each other's addresses: a machine with one
 /// of these keys is a member, whatever its address is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemberHostKeys {
-/// The name under which the keys are stored in `known_hosts`, which is the cluster's id.
+pub(crate) struct MemberHostKeys {
+    /// The name under which the keys are stored in `known_hosts`, which is the cluster's id.
     pub name: String,
-/// The public keys, each in the form `TYPE BASE64`.
+    /// The public keys, each in the form `TYPE BASE64`.
     pub keys: Vec<String>,
 }
 
@@ -73,13 +73,15 @@ pub(crate) fn member_keys(session: &Session, context: &Context) -> Option<Member
     let path = session.known_hosts();
     let known = KnownHosts::new(&path);
     let names =
-        context.connections.iter().chain(&context.endpoints).filter_map(|endpoint| match endpoint {
-            Endpoint::Unix(_) => None,
-            Endpoint::Ssh(ssh) => {
-                Some(SshTarget::new(ssh.destination.clone(), path.clone()).key_name())
-            }
-            Endpoint::Spawned { request_id, .. } => Some(request_id.to_string()),
-        });
+        context.connections.iter().chain(&context.endpoints).filter_map(
+            |endpoint| match endpoint {
+                Endpoint::Unix(_) => None,
+                Endpoint::Ssh(ssh) => {
+                    Some(SshTarget::new(ssh.destination.clone(), path.clone()).key_name())
+                }
+                Endpoint::Spawned { request_id, .. } => Some(request_id.to_string()),
+            },
+        );
 
     let mut keys = known.keys(&name).unwrap_or_default();
     for key in names.flat_map(|name| known.keys(&name).unwrap_or_default()) {
@@ -88,7 +90,7 @@ pub(crate) fn member_keys(session: &Session, context: &Context) -> Option<Member
         }
     }
 
-if keys.is_empty() { None } else { Some(MemberHostKeys { name, keys }) }
+    if keys.is_empty() { None } else { Some(MemberHostKeys { name, keys }) }
 }
 
 /// Stores the SSH host keys of `members` under the cluster's id. The keys that were stored before are kept if
@@ -130,18 +132,18 @@ pub(crate) async fn remember_endpoints(
 
     // Ids of machine requests are random, so the first machines are a random selection.
     let machines = trust::machine_records(session, &document);
-let mut accesses = Vec::new();
-let mut endpoints = Vec::new();
+    let mut accesses = Vec::new();
+    let mut endpoints = Vec::new();
     for (request_id, record) in &machines {
         let member = record.node.and_then(|node| document[MEMBERS].get(node.to_string()));
         let (Some(member), Some(access)) = (member, &record.access) else { continue };
         store_host_keys(session, *request_id, access);
 
-let spawn_request =
-if is_existing_host(&record.compute_type) { None } else { Some(*request_id) };
-let endpoint = endpoint_for(access, spawn_request);
-// Never connect to a worker or a stolen member. Commands believe everything that the connected member says,
-// such as whom to encrypt a secret for.
+        let spawn_request =
+            if is_existing_host(&record.compute_type) { None } else { Some(*request_id) };
+        let endpoint = endpoint_for(access, spawn_request);
+        // Never connect to a worker or a stolen member. Commands believe everything that the connected member says,
+        // such as whom to encrypt a secret for.
         if is_worker(member) || member["stolen"] == true {
             context.connections.retain(|known| *known != endpoint);
         } else {
@@ -153,7 +155,8 @@ let endpoint = endpoint_for(access, spawn_request);
     keep_keys(session, connection.status.cluster_id, accesses, false);
     context.endpoints = endpoints.into_iter().take(MAX_ENDPOINTS).collect();
     let sections = [&document[MEMBERS], &document[CONFIG]["rules"]].map(Value::as_object);
-    context.has_workers = sections.into_iter().flatten().any(|section| section.values().any(is_worker));
+    context.has_workers =
+        sections.into_iter().flatten().any(|section| section.values().any(is_worker));
     let nodes = fields::members().keys(&document).into_iter();
     context.stolen =
         nodes.filter(|node| fields::member(*node).stolen().is_true(&document)).collect();
@@ -187,9 +190,11 @@ pub(crate) async fn endpoints_from_drivers(
 
     let mut found = Vec::new();
     for compute_type in loaded.config.compute_types.keys() {
-        let machines = list_machines(session, &loaded.config, compute_type, genesis.cluster_id()).await;
+        let machines =
+            list_machines(session, &loaded.config, compute_type, genesis.cluster_id()).await;
         let is_candidate = |machine: &Machine| {
-            machine.running && context.is_some_and(|context| is_safe_to_contact(context, machine.request_id))
+            machine.running
+                && context.is_some_and(|context| is_safe_to_contact(context, machine.request_id))
         };
         for machine in machines.into_iter().filter(is_candidate) {
             let Some(access) = &machine.access else { continue };

@@ -13,18 +13,18 @@ use crate::session::Session;
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum ContextPlan {
-/// Selects another current cluster.
+    /// Selects another current cluster.
     Use {
-/// The cluster that becomes the current one.
+        /// The cluster that becomes the current one.
         r#use: Name,
     },
-/// Forgets a cluster, which keeps running.
+    /// Forgets a cluster, which keeps running.
     Remove {
-/// The current cluster after the change, or `None` if no cluster remains.
+        /// The current cluster after the change, or `None` if no cluster remains.
         current: Option<Name>,
-/// The cluster to forget.
+        /// The cluster to forget.
         remove: Name,
-/// Whether the current cluster changes as a result.
+        /// Whether the current cluster changes as a result.
         #[serde(skip)]
         is_switched: bool,
     },
@@ -33,12 +33,12 @@ pub enum ContextPlan {
 /// The result of a change to the list of known clusters.
 #[derive(Debug, Serialize)]
 pub struct ContextChanged {
-/// The current cluster after the change, or `None` if no cluster remains.
+    /// The current cluster after the change, or `None` if no cluster remains.
     pub current: Option<Name>,
-/// The cluster that was forgotten, if any.
+    /// The cluster that was forgotten, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub removed: Option<Name>,
-/// Whether the current cluster changed because it was the cluster that was forgotten.
+    /// Whether the current cluster changed because it was the cluster that was forgotten.
     #[serde(skip)]
     pub is_switched: bool,
 }
@@ -46,13 +46,13 @@ pub struct ContextChanged {
 /// The stored details of a known cluster, as `raptor context show` prints them.
 #[derive(Debug, Serialize)]
 pub struct ShownContext {
-/// The name of the cluster.
+    /// The name of the cluster.
     pub name: Name,
-/// The id of the cluster, or `None` if it is not known yet.
+    /// The id of the cluster, or `None` if it is not known yet.
     pub cluster_id: Option<ClusterId>,
-/// The founding record from which the cluster's id is derived, or `None` if it is not known yet.
+    /// The founding record from which the cluster's id is derived, or `None` if it is not known yet.
     pub genesis: Option<Genesis>,
-/// The endpoints of members, in the order in which they are tried.
+    /// The endpoints of members, in the order in which they are tried.
     pub connections: Vec<Endpoint>,
 }
 
@@ -151,7 +151,11 @@ fn save(
 }
 
 /// Fails if the cluster has machines on this host, because no command could find them once it is forgotten.
-fn check_no_local_machines(session: &Session, contexts: &Contexts, name: &Name) -> Result<(), CommandError> {
+fn check_no_local_machines(
+    session: &Session,
+    contexts: &Contexts,
+    name: &Name,
+) -> Result<(), CommandError> {
     let genesis = contexts.contexts.get(name).and_then(|context| context.genesis.as_ref());
     let count = genesis.map_or(0, |genesis| contexts::count_local_machines(&session.home, genesis));
     if count == 0 {

@@ -9,7 +9,7 @@ use crate::error::CommandError;
 use crate::remote_program;
 
 /// Splits `[USER@]NODE` into the optional user and the member.
-pub fn split_user(word: &str) -> (Option<&str>, &str) {
+pub(crate) fn split_user(word: &str) -> (Option<&str>, &str) {
     word.rsplit_once('@').map_or((None, word), |(user, node)| (Some(user), node))
 }
 
@@ -20,16 +20,18 @@ pub fn split_user(word: &str) -> (Option<&str>, &str) {
 /// Fails unless exactly one member matches.
 pub fn find_member<'m>(members: &'m [Member], name: &str) -> Result<&'m Member, CommandError> {
     let selector = name.parse::<Selector>().unwrap_or_default();
-    let found: Vec<&Member> = members.iter().filter(|member| selector.names_subject(*member)).collect();
+    let found: Vec<&Member> =
+        members.iter().filter(|member| selector.names_subject(*member)).collect();
     let known = members.iter().map(|member| member.name.as_str());
     if let [member] = found[..] {
         return Ok(member);
     }
 
     let error = CommandError::unknown("member", name, known, "`raptor members` lists all members");
-// An address only leads to a hint, because members in different networks may have the same address.
+    // An address only leads to a hint, because members in different networks may have the same address.
     let address = name.parse::<std::net::IpAddr>().ok();
-    let has_address = |member: &&Member| member.endpoints.iter().any(|endpoint| Some(endpoint.ip()) == address);
+    let has_address =
+        |member: &&Member| member.endpoints.iter().any(|endpoint| Some(endpoint.ip()) == address);
     Err(match members.iter().find(has_address) {
         Some(Member { name, .. }) => {
             error.with_hint(format!("the member {name} has this address; write its name instead"))
@@ -40,18 +42,18 @@ pub fn find_member<'m>(members: &'m [Member], name: &str) -> Result<&'m Member, 
 
 /// Fails if `user` is not the user that the agent of `node` runs as, so that a command that was meant for
 /// another user does not run as root.
-pub async fn check_user(
+pub(crate) async fn check_user(
     client: &ApiClient,
     node: &str,
     user: Option<&str>,
 ) -> Result<(), CommandError> {
     let Some(user) = user else { return Ok(()) };
 
-let argv = vec!["id".to_owned(), "-un".to_owned()];
-let mut stdout = Vec::new();
-remote_program::run_with(client, node, argv, tokio::io::empty(), &mut stdout, &mut Vec::new())
-.await?;
-let own = printable(&String::from_utf8_lossy(&stdout));
+    let argv = vec!["id".to_owned(), "-un".to_owned()];
+    let mut stdout = Vec::new();
+    remote_program::run_with(client, node, argv, tokio::io::empty(), &mut stdout, &mut Vec::new())
+        .await?;
+    let own = printable(&String::from_utf8_lossy(&stdout));
     if own == user {
         return Ok(());
     }

@@ -134,14 +134,14 @@ pub fn warn_if_cut_off(session: &Session, connection: &Connection) {
 
 /// Returns the warning for a member that may be cut off, or `None` if the member is well connected.
 fn cut_off_warning(status: &AgentStatus) -> Option<String> {
-if !status.may_be_cut_off() {
-return None;
-}
-Some(format!(
-"{} does not reach {} of the {} members; those that still run learn of this change when the \
+    if !status.may_be_cut_off() {
+        return None;
+    }
+    Some(format!(
+        "{} does not reach {} of the {} members; those that still run learn of this change when the \
          members find each other again",
-status.name, status.members.failed, status.members.all
-))
+        status.name, status.members.failed, status.members.all
+    ))
 }
 
 /// Tells the members each other's endpoints if the connected member has lost members that this host reaches.
@@ -164,7 +164,7 @@ pub async fn introduce(
         return members;
     }
 
-// If the member may be cut off, opening the connection has just tried the known endpoints.
+    // If the member may be cut off, opening the connection has just tried the known endpoints.
     let skip_known = connection.status.may_be_cut_off() && session.connect.is_none();
     let found =
         if parted.is_empty() { search(session, connection, skip_known).await } else { Vec::new() };
@@ -229,7 +229,7 @@ fn save_endpoint(session: &Session, connection: &Connection) -> bool {
 }
 
 /// Connects to all other members that this host can reach.
-pub async fn others(session: &Session, connection: &Connection) -> Vec<Connection> {
+pub(crate) async fn others(session: &Session, connection: &Connection) -> Vec<Connection> {
     search(session, connection, false).await
 }
 

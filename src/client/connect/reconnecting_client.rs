@@ -20,23 +20,23 @@ pub struct ReconnectingClient {
 /// The connection that new streams use.
 struct Current {
     connection: Arc<Connection>,
-/// When the last search for an agent failed. Requests that waited for that search fail too.
+    /// When the last search for an agent failed. Requests that waited for that search fail too.
     failed_at: Option<Instant>,
 }
 
 impl ReconnectingClient {
-/// Creates a client from an open connection. Later connections lead to the same cluster, even if the user
-/// selects another cluster in the meantime.
+    /// Creates a client from an open connection. Later connections lead to the same cluster, even if the user
+    /// selects another cluster in the meantime.
     pub fn new(session: &Session, connection: Connection) -> Self {
         let current = Current { connection: Arc::new(connection), failed_at: None };
         Self { session: session.clone(), current: Mutex::new(current) }
     }
 
-/// Opens a stream to the TCP `port` of the member `node`.
-///
-/// # Errors
-///
-/// Fails if no agent is reachable, or if the agent cannot connect to that port.
+    /// Opens a stream to the TCP `port` of the member `node`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no agent is reachable, or if the agent cannot connect to that port.
     pub async fn connect(&self, node: &str, port: u16) -> Result<UpgradedStream, ClientError> {
         let started = Instant::now();
         let connection = Arc::clone(&self.current.lock().await.connection);
@@ -50,8 +50,8 @@ impl ReconnectingClient {
         }
     }
 
-/// Returns a connection that replaces `lost`, or `None` if no agent is reachable. All requests that lost the
-/// same connection share one search.
+    /// Returns a connection that replaces `lost`, or `None` if no agent is reachable. All requests that lost the
+    /// same connection share one search.
     async fn replace(&self, lost: &Arc<Connection>, started: Instant) -> Option<Arc<Connection>> {
         let mut current = self.current.lock().await;
         if !Arc::ptr_eq(&current.connection, lost) {
@@ -105,7 +105,7 @@ mod tests {
     use crate::connect::contexts::Contexts;
     use crate::connect::endpoint::Endpoint;
 
-/// Starts a fake agent that rejects every stream, with its own name as the error message.
+    /// Starts a fake agent that rejects every stream, with its own name as the error message.
     fn serve(socket: &Path, name: &'static str, genesis: &Genesis) -> tokio::task::JoinHandle<()> {
         let status = json!({
             "node": genesis.founder, "name": name, "cluster": genesis.name,
@@ -156,7 +156,7 @@ mod tests {
         let tunnel = tokio::spawn(async move { while tunnel.accept().await.is_ok() {} });
         assert_eq!(responding_agent(&client).await, "second");
 
-// The first agent is back, and the second is gone.
+        // The first agent is back, and the second is gone.
         other.abort();
         tunnel.abort();
         assert!(other.await.is_err() && tunnel.await.is_err());

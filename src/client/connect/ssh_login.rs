@@ -49,7 +49,7 @@ async fn log_in(
     let sudo = !target.destination.is_root();
     let mut host = OpenSshHost::connect(target.clone()).await;
 
-// The address may now belong to another member, whose host key is known too.
+    // The address may now belong to another member, whose host key is known too.
     let is_key_mismatch = |error: &HostError| {
         matches!(error.cause, SshCause::HostKeyChanged { .. } | SshCause::HostKeyNotRecorded)
     };
@@ -136,8 +136,8 @@ fn machine_target(
         }
     };
     if let Some((request_id, keys)) = recorded.filter(|(_, keys)| !keys.is_empty()) {
-target.host_key_alias = Some(request_id.to_string());
-target.host_keys = keys.to_vec();
+        target.host_key_alias = Some(request_id.to_string());
+        target.host_keys = keys.to_vec();
     }
     Some(target)
 }

@@ -3,7 +3,7 @@
 //! Three measures keep secrets out:
 //!
 //! - Only what this module lists goes in. That excludes key files, tickets, sealed (encrypted) values,
-//! notes and the logs of apps.
+//!   notes and the logs of apps.
 //! - String values in the settings are masked unless their key is known to be harmless.
 //! - All text is searched for the secrets that this host can read, and for common secret patterns.
 
@@ -47,7 +47,8 @@ const HARMLESS_KEYS: &str = "driver image modules name listen engine network lin
 
 /// The sections of the settings in which users choose the keys. Strings and numbers in them are always
 /// masked.
-const FREE_FORM_SECTIONS: [&str; 6] = ["user", "env", "environment", "variables", "options", "settings"];
+const FREE_FORM_SECTIONS: [&str; 6] =
+    ["user", "env", "environment", "variables", "options", "settings"];
 
 /// Substrings that mark the name of a variable or option as that of a secret.
 const SECRET_NAMES: [&str; 8] =
@@ -87,7 +88,8 @@ pub async fn write(
         Some(client) => timeout(RESPONSE_TIMEOUT, client.apps()).await.ok().and_then(Result::ok),
         None => None,
     };
-    let records: BTreeMap<_, _> = [MEMBERS, MACHINES, BACKUPS].map(|section| (section, &document[section])).into();
+    let records: BTreeMap<_, _> =
+        [MEMBERS, MACHINES, BACKUPS].map(|section| (section, &document[section])).into();
     let mut files = vec![
         ("doctor.json".to_owned(), json!(diagnosis)),
         ("status.json".to_owned(), json!(cluster.status)),
@@ -116,7 +118,8 @@ pub async fn write(
         redactor.redact_all(content);
     }
     let seconds = cluster.now.as_millis() / 1000;
-    write_archive(path, &files, seconds).map_err(|error| CommandError::file("write", path, &error))?;
+    write_archive(path, &files, seconds)
+        .map_err(|error| CommandError::file("write", path, &error))?;
     Ok(unread)
 }
 
@@ -143,14 +146,18 @@ async fn learn_secrets(
     targets: &Targets,
     redactor: &mut Redactor,
 ) -> Option<usize> {
-let connection = targets.connection.as_ref().ok()?;
-let document = targets.document.as_ref()?;
+    let connection = targets.connection.as_ref().ok()?;
+    let document = targets.document.as_ref()?;
 
     let requests = deploy::records(document).into_keys().map(|app| async move {
         timeout(RESPONSE_TIMEOUT, connection.client.call(&GetAppSecrets { app })).await.ok()?.ok()
     });
-    let app_secrets: BTreeMap<String, String> =
-        join_all(requests).await.into_iter().flatten().flat_map(|response| response.values).collect();
+    let app_secrets: BTreeMap<String, String> = join_all(requests)
+        .await
+        .into_iter()
+        .flatten()
+        .flat_map(|response| response.values)
+        .collect();
     let open = secrets::open(session, document, connection.status.cluster_id).ok();
 
     let mut unread = 0;
@@ -160,7 +167,7 @@ let document = targets.document.as_ref()?;
             unread += 1;
             continue;
         };
-// A revision's secret is a JSON object, in which each value is paired with its location.
+        // A revision's secret is a JSON object, in which each value is paired with its location.
         match serde_json::from_str::<BTreeMap<String, (String, String)>>(text) {
             Ok(values) => values.values().for_each(|(_, value)| redactor.learn(value)),
             Err(_) => redactor.learn(text),
@@ -191,33 +198,34 @@ fn write_archive(path: &Path, files: &[(String, Value)], modified_s: u64) -> io:
 /// Returns whether the name of a variable, option or field suggests that its value is secret.
 fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-// Host keys are public, and comparing them is one of the checks.
+    // Host keys are public, and comparing them is one of the checks.
     SECRET_NAMES.iter().any(|part| name.contains(part)) && name != "host_keys"
 }
 
 /// Masks known secrets and common secret patterns in text and JSON.
 #[derive(Default)]
 struct Redactor {
-/// The strings to mask, each with its length. Longer strings are masked first, because masking a shorter
-/// string inside one would leave the rest visible.
+    /// The strings to mask, each with its length. Longer strings are masked first, because masking a shorter
+    /// string inside one would leave the rest visible.
     known: BTreeSet<(usize, String)>,
 }
 
 impl Redactor {
-/// Adds each line and each long part of `secret` to the strings that are masked.
+    /// Adds each line and each long part of `secret` to the strings that are masked.
     fn learn(&mut self, secret: &str) {
-        let is_separator = |character: char| character.is_whitespace() || "=:@,;&?\"'".contains(character);
+        let is_separator =
+            |character: char| character.is_whitespace() || "=:@,;&?\"'".contains(character);
         let parts = secret.split(is_separator).filter(|part| part.len() >= MIN_PART_LENGTH);
         let lines = secret.lines().map(str::trim).filter(|line| line.len() >= MIN_SECRET_LENGTH);
         for text in lines.chain(parts) {
-// Mask both the plain form and the escaped form that logs use.
+            // Mask both the plain form and the escaped form that logs use.
             let forms = [text.to_owned(), text.replace('\\', "\\\\").replace('"', "\\\"")];
             self.known.extend(forms.map(|form| (form.len(), form)));
         }
     }
 
-/// Masks the settings in `value` that are not known to be harmless, and learns them as secrets. The flags
-/// describe the key under which `value` is stored.
+    /// Masks the settings in `value` that are not known to be harmless, and learns them as secrets. The flags
+    /// describe the key under which `value` is stored.
     fn mask_settings(&mut self, value: &mut Value, is_harmless: bool, is_free_form: bool) {
         match value {
             Value::Object(fields) => {
@@ -240,7 +248,7 @@ impl Redactor {
         }
     }
 
-/// Masks the secrets in every string inside `value`, and all strings whose key suggests a secret.
+    /// Masks the secrets in every string inside `value`, and all strings whose key suggests a secret.
     fn redact_all(&self, value: &mut Value) {
         match value {
             Value::Object(fields) => {
@@ -257,9 +265,9 @@ impl Redactor {
         }
     }
 
-/// Returns `text` with secret patterns and known secrets masked.
+    /// Returns `text` with secret patterns and known secrets masked.
     fn redact(&self, text: &str) -> String {
-// Patterns come first, because a mask in the middle of a pattern would hide it.
+        // Patterns come first, because a mask in the middle of a pattern would hide it.
         let mut text = mask_secret_patterns(text);
         for (_, secret) in self.known.iter().rev() {
             if text.contains(secret) {
@@ -277,8 +285,8 @@ fn is_own_key(key: &str) -> bool {
 
 /// Masks private keys, tickets, the logins and queries of URLs, and the rest of a line after `password=`.
 fn mask_secret_patterns(text: &str) -> String {
-let mut clean = String::new();
-let mut is_in_key = false;
+    let mut clean = String::new();
+    let mut is_in_key = false;
     for line in text.split_inclusive('\n') {
         let end = if line.ends_with('\n') { "\n" } else { "" };
         if is_in_key || line.contains("PRIVATE KEY-----") {
@@ -310,11 +318,11 @@ fn secret_value_offset(line: &str) -> Option<usize> {
                 ["Bearer", "-u", "--user"].contains(&name)
                     || (name.starts_with("--") && is_secret_name(name))
             }
-// This is a Rust module path in a log line, such as `raptor_agent::secrets:`.
+            // This is a Rust module path in a log line, such as `raptor_agent::secrets:`.
             ":" if before[..before.len() - name.len()].ends_with("::") => false,
             _ => is_secret_name(name) && !line[offset..].starts_with("::"),
         };
-if is_secret { Some(offset + 1) } else { None }
+        if is_secret { Some(offset + 1) } else { None }
     })
 }
 

@@ -61,35 +61,35 @@ const NO_AGENT: &str = "no agent answers";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Check {
-/// This host can log in to the machine.
+    /// This host can log in to the machine.
     Ssh,
-/// The machine's disks have free space.
+    /// The machine's disks have free space.
     Disk,
-/// The agent runs and responds.
+    /// The agent runs and responds.
     Agent,
-/// The machine's firewall blocks neither the mesh nor published ports.
+    /// The machine's firewall blocks neither the mesh nor published ports.
     Firewall,
-/// UDP connects the member to its neighbours in the mesh.
+    /// UDP connects the member to its neighbours in the mesh.
     Udp,
-/// NAT does not prevent direct links between members.
+    /// NAT does not prevent direct links between members.
     Nat,
-/// The member's links carry packets of the usual size.
+    /// The member's links carry packets of the usual size.
     Mtu,
-/// The machine's clock agrees with the clock of this host.
+    /// The machine's clock agrees with the clock of this host.
     Clock,
-/// The machine resolves its own host name and its `.raptor` name.
+    /// The machine resolves its own host name and its `.raptor` name.
     Names,
-/// The container engine responds and is supported.
+    /// The container engine responds and is supported.
     Docker,
-/// The member runs the same version of raptor as this host.
+    /// The member runs the same version of raptor as this host.
     Version,
-/// No two machines share an SSH host key.
+    /// No two machines share an SSH host key.
     HostKeys,
-/// The cluster has a recent backup.
+    /// The cluster has a recent backup.
     Backup,
-/// An operator has confirmed that the recovery key is saved.
+    /// An operator has confirmed that the recovery key is saved.
     RecoveryKey,
-/// `raptor status` reports no problem that the other checks do not cover.
+    /// `raptor status` reports no problem that the other checks do not cover.
     Status,
 }
 
@@ -97,15 +97,15 @@ pub enum Check {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-/// Something is broken.
+    /// Something is broken.
     Problem,
-/// The evidence for the check could not be collected.
+    /// The evidence for the check could not be collected.
     NotChecked,
-/// Something needs attention, although the cluster works.
+    /// Something needs attention, although the cluster works.
     Warning,
-/// The check passed.
+    /// The check passed.
     Ok,
-/// The check does not apply to this cluster.
+    /// The check does not apply to this cluster.
     NotApplicable,
 }
 
@@ -118,17 +118,17 @@ impl Verdict {
 /// The result of one check on one machine or on the whole cluster, with advice on fixing it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Finding {
-/// How serious the finding is.
+    /// How serious the finding is.
     pub result: Verdict,
-/// The check that produced the finding.
+    /// The check that produced the finding.
     pub check: Check,
-/// The name of the machine, or `None` if the finding is about the cluster.
+    /// The name of the machine, or `None` if the finding is about the cluster.
     pub node: Option<String>,
-/// A description of what is wrong.
+    /// A description of what is wrong.
     pub message: String,
-/// Advice on how to fix it. Empty if there is none.
+    /// Advice on how to fix it. Empty if there is none.
     pub remedy: String,
-/// A command that the user can run in this host's shell to fix or investigate it.
+    /// A command that the user can run in this host's shell to fix or investigate it.
     pub command: Option<String>,
 }
 
@@ -138,7 +138,7 @@ impl Finding {
         self
     }
 
-/// Sets the suggested command, and a remedy that quotes the command followed by its `effect`.
+    /// Sets the suggested command, and a remedy that quotes the command followed by its `effect`.
     fn command(&mut self, command: String, effect: &str) {
         self.remedy = format!("`{command}` {effect}");
         self.command = Some(command);
@@ -148,63 +148,63 @@ impl Finding {
 /// The report of `raptor doctor`.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Diagnosis {
-/// The worst verdict of each check.
+    /// The worst verdict of each check.
     pub checks: BTreeMap<Check, Verdict>,
-/// The findings that are not `ok`, worst first.
+    /// The findings that are not `ok`, worst first.
     pub findings: Vec<Finding>,
 }
 
 /// The evidence that `raptor doctor` has collected about a cluster.
 pub struct Cluster {
-/// The evidence from each machine, sorted by name.
+    /// The evidence from each machine, sorted by name.
     pub machines: Vec<Machine>,
-/// The name of the machine that the user selected, or `None` to report on all machines.
+    /// The name of the machine that the user selected, or `None` to report on all machines.
     pub only: Option<String>,
-/// The connected agent's status, including the problems of the whole cluster. `None` if no agent is
-/// reachable.
+    /// The connected agent's status, including the problems of the whole cluster. `None` if no agent is
+    /// reachable.
     pub status: Option<AgentStatus>,
-/// The replicated document, or `None` if no full member is reachable.
+    /// The replicated document, or `None` if no full member is reachable.
     pub document: Option<Value>,
-/// The merged configuration, or the error that prevented loading it.
+    /// The merged configuration, or the error that prevented loading it.
     pub config: Result<Config, CommandError>,
-/// The path of the cluster's recovery key, if the key is on this host.
+    /// The path of the cluster's recovery key, if the key is on this host.
     pub key_file: Option<PathBuf>,
-/// The start of a suggested command: `raptor`, followed by the options that select this cluster.
+    /// The start of a suggested command: `raptor`, followed by the options that select this cluster.
     pub raptor: String,
-/// The time at which the evidence was collected.
+    /// The time at which the evidence was collected.
     pub now: Timestamp,
 }
 
 /// The evidence that `raptor doctor` has collected about one machine.
 #[derive(Debug, Default)]
 pub struct Machine {
-/// The machine's name, membership and address.
+    /// The machine's name, membership and address.
     pub target: Target,
-/// The result of logging in over SSH, or `None` if no login was tried.
+    /// The result of logging in over SSH, or `None` if no login was tried.
     pub login: Option<Result<(), FailureCause>>,
-/// The `ssh` command line that logs in to the machine. Only set if its agent is unreachable.
+    /// The `ssh` command line that logs in to the machine. Only set if its agent is unreachable.
     pub login_command: Option<Vec<String>>,
-/// The complete sections of the output of `survey.sh`, by section name.
+    /// The complete sections of the output of `survey.sh`, by section name.
     pub survey: BTreeMap<String, String>,
-/// The reason why the survey is incomplete, or `None` if it finished.
+    /// The reason why the survey is incomplete, or `None` if it finished.
     pub failure: Option<String>,
-/// The status that the machine's own agent reported to the survey, or `None` if it did not respond.
+    /// The status that the machine's own agent reported to the survey, or `None` if it did not respond.
     pub agent: Option<AgentStatus>,
-/// A lower bound on how many seconds the machine's clock is ahead of this host's, or behind it if negative.
-/// `None` if the survey lacks the time.
+    /// A lower bound on how many seconds the machine's clock is ahead of this host's, or behind it if negative.
+    /// `None` if the survey lacks the time.
     pub clock_s: Option<i64>,
-/// The member's links and routes, or `None` if they could not be read.
+    /// The member's links and routes, or `None` if they could not be read.
     pub mesh: Option<MeshView>,
-/// Whether this host can reach the machine's published ports.
+    /// Whether this host can reach the machine's published ports.
     pub ports: PortCheck,
-/// The content of the machine's logs, by their file names in the bundle.
+    /// The content of the machine's logs, by their file names in the bundle.
     pub logs: BTreeMap<&'static str, String>,
 }
 
 impl Machine {
-/// Parses the output of `survey.sh`, which ran from `began` to `ended` by this host's clock.
-    pub fn set_survey(&mut self, text: &str, began: Timestamp, ended: Timestamp) {
-// Skip the last section, which is either the empty end marker or was cut off.
+    /// Parses the output of `survey.sh`, which ran from `began` to `ended` by this host's clock.
+    pub(crate) fn set_survey(&mut self, text: &str, began: Timestamp, ended: Timestamp) {
+        // Skip the last section, which is either the empty end marker or was cut off.
         for section in text.rsplit("\n=== ").skip(1) {
             let (name, body) = section.split_once('\n').unwrap_or((section, ""));
             self.survey.insert(name.to_owned(), body.trim().to_owned());
@@ -219,7 +219,7 @@ impl Machine {
         self.clock_s = bounds.map(|(most, least)| if most < 0 { most } else { least.max(0) });
     }
 
-/// Returns the text of a section of the survey, or `None` if the survey did not complete that section.
+    /// Returns the text of a section of the survey, or `None` if the survey did not complete that section.
     pub fn section(&self, name: &str) -> Option<&str> {
         self.survey.get(name).map(String::as_str)
     }
@@ -228,14 +228,14 @@ impl Machine {
         &self.target.name
     }
 
-/// Returns whether the machine's agent is unreachable, so that `raptor exec` cannot be used on it.
-    pub fn is_silent(&self) -> bool {
+    /// Returns whether the machine's agent is unreachable, so that `raptor exec` cannot be used on it.
+    pub(crate) fn is_silent(&self) -> bool {
         self.agent.is_none() || !self.target.is_alive()
     }
 
     /// Returns the problems that its agent reports. `shared` are the problems of the whole cluster.
     fn own_problems(&self, shared: &[Problem]) -> Vec<Problem> {
-// Ignore problems about members, because a member that is cut off reports all others as failed.
+        // Ignore problems about members, because a member that is cut off reports all others as failed.
         let reported = self.agent.iter().flat_map(|agent| &agent.details);
         let reported = reported.filter(|problem| problem.kind != ProblemKind::Member);
         if !self.target.member.as_ref().is_some_and(|member| member.role.is_worker()) {
@@ -264,31 +264,35 @@ impl Machine {
         reported.filter(is_new).map(marked).collect()
     }
 
-/// Returns whether this is a `local` member, which is a process without a machine of its own.
+    /// Returns whether this is a `local` member, which is a process without a machine of its own.
     fn is_process(&self) -> bool {
         self.target.member.as_ref().is_some_and(|member| member.compute_type == "local")
-            || self.section("machine").is_some_and(|file| file.contains(r#""compute_type": "local""#))
+            || self
+                .section("machine")
+                .is_some_and(|file| file.contains(r#""compute_type": "local""#))
     }
 
-/// Returns the UDP port on which the member listens for the mesh, if it is known.
+    /// Returns the UDP port on which the member listens for the mesh, if it is known.
     fn port(&self) -> Option<u16> {
         let own = self.agent.iter().flat_map(|agent| &agent.endpoints);
-        let file = self.section("machine").and_then(|text| serde_json::from_str::<Value>(text).ok());
+        let file =
+            self.section("machine").and_then(|text| serde_json::from_str::<Value>(text).ok());
         // Behind NAT the first endpoint has the router's port.
-        let listen = file.and_then(|file| file["listen"].as_str()?.rsplit(':').next()?.parse().ok());
+        let listen =
+            file.and_then(|file| file["listen"].as_str()?.rsplit(':').next()?.parse().ok());
         listen.filter(|port| *port != 0).or(own.last().map(std::net::SocketAddr::port))
     }
 
-/// Returns the machine's network devices with their MTUs. The device of the default route comes first.
+    /// Returns the machine's network devices with their MTUs. The device of the default route comes first.
     fn devices(&self) -> impl Iterator<Item = (&str, usize)> {
         let lines = self.section("devices").unwrap_or_default().lines();
-lines.filter_map(|line| {
-let (device, mtu) = line.split_once(' ')?;
-Some((device, mtu.parse().ok()?))
-})
+        lines.filter_map(|line| {
+            let (device, mtu) = line.split_once(' ')?;
+            Some((device, mtu.parse().ok()?))
+        })
     }
 
-/// Returns the reason why raptor cannot use the machine's container engine, if the survey shows one.
+    /// Returns the reason why raptor cannot use the machine's container engine, if the survey shows one.
     fn unsupported_engine(&self) -> Option<UnsupportedEngine> {
         match self.section("podman") {
             Some("no_client") => return Some(UnsupportedEngine::NoClient),
@@ -300,7 +304,7 @@ Some((device, mtu.parse().ok()?))
         EngineProfile::from_info(&info).err()
     }
 
-/// Returns the SSH host keys from the survey, or the recorded keys if the survey lacks them.
+    /// Returns the SSH host keys from the survey, or the recorded keys if the survey lacks them.
     fn host_keys(&self) -> Vec<&str> {
         let recorded = || self.target.host_keys.iter().map(String::as_str).collect();
         self.section("host_keys").map_or_else(recorded, |keys| keys.lines().collect())
@@ -335,7 +339,9 @@ pub fn diagnose(cluster: &Cluster) -> Diagnosis {
     }
 
     let mut findings = checker.findings;
-    findings.retain(|finding| cluster.only.is_none() || finding.node.is_none() || finding.node == cluster.only);
+    findings.retain(|finding| {
+        cluster.only.is_none() || finding.node.is_none() || finding.node == cluster.only
+    });
     findings.sort();
     findings.dedup();
 
@@ -356,7 +362,9 @@ pub fn diagnose(cluster: &Cluster) -> Diagnosis {
         RecoveryKey,
         Status,
     ];
-    let worst = |check| findings.iter().find(|finding| finding.check == check).map(|finding| finding.result);
+    let worst = |check| {
+        findings.iter().find(|finding| finding.check == check).map(|finding| finding.result)
+    };
     let mut checks: BTreeMap<Check, Verdict> =
         all.map(|check| (check, worst(check).unwrap_or(Verdict::NotApplicable))).into();
     // The row must agree with `raptor status`, even if a more precise finding has replaced the problem.
@@ -373,8 +381,8 @@ struct Checker<'a> {
 }
 
 impl<'a> Checker<'a> {
-/// Adds a finding about `machine`, or about the cluster if that is `None`. Returns the finding, so that the
-/// caller can add a remedy.
+    /// Adds a finding about `machine`, or about the cluster if that is `None`. Returns the finding, so that the
+    /// caller can add a remedy.
     fn add(
         &mut self,
         result: Verdict,
@@ -382,23 +390,23 @@ impl<'a> Checker<'a> {
         machine: Option<&Machine>,
         message: impl Into<String>,
     ) -> &mut Finding {
-let index = self.findings.len();
-self.findings.push(Finding {
-result,
-check,
-node: machine.map(|machine| machine.name().to_owned()),
-message: message.into(),
-remedy: String::new(),
-command: None,
-});
-&mut self.findings[index]
+        let index = self.findings.len();
+        self.findings.push(Finding {
+            result,
+            check,
+            node: machine.map(|machine| machine.name().to_owned()),
+            message: message.into(),
+            remedy: String::new(),
+            command: None,
+        });
+        &mut self.findings[index]
     }
 
     fn ok(&mut self, check: Check, machine: &Machine) {
         self.add(Verdict::Ok, check, Some(machine), "");
     }
 
-/// Records that the evidence for `check` is missing on `machine`.
+    /// Records that the evidence for `check` is missing on `machine`.
     fn not_checked(&mut self, check: Check, machine: &Machine) {
         let reason = match &machine.failure {
             Some(reason) => reason,
@@ -408,11 +416,11 @@ command: None,
         self.add(Verdict::NotChecked, check, Some(machine), reason);
     }
 
-/// Returns the command with which the user can run `script` on the machine, as the agent's user.
+    /// Returns the command with which the user can run `script` on the machine, as the agent's user.
     fn remote_command(&self, machine: &Machine, script: &str) -> String {
         let is_silent = machine.is_silent();
-let raptor = &self.cluster.raptor;
-let name = machine.name();
+        let raptor = &self.cluster.raptor;
+        let name = machine.name();
         let destination = match &machine.target.endpoint {
             Some(Endpoint::Unix(_)) => return script.to_owned(),
             Some(Endpoint::Ssh(ssh)) if is_silent => Some(&ssh.destination),
@@ -431,18 +439,20 @@ let name = machine.name();
         format!("{} {}", quote_all(login), hint_argument(remote))
     }
 
-/// Checks that this host can log in to the machine.
+    /// Checks that this host can log in to the machine.
     fn check_ssh(&mut self, machine: &Machine) {
-let name = machine.name();
-let is_alive = machine.target.is_alive();
+        let name = machine.name();
+        let is_alive = machine.target.is_alive();
         let cause = match &machine.login {
             None => return,
             Some(Ok(())) => return self.ok(Check::Ssh, machine),
             Some(Err(cause)) => cause,
         };
 
-        let start =
-            self.remote_command(machine, "service ssh start || systemctl start sshd || service sshd start");
+        let start = self.remote_command(
+            machine,
+            "service ssh start || systemctl start sshd || service sshd start",
+        );
         let record = format!("{} doctor {name} --record-host-keys", self.cluster.raptor);
         let result = if is_alive { Verdict::Warning } else { Verdict::Problem };
         let message = format!("this computer cannot log in to {name}: {}", cause.why);
@@ -456,10 +466,10 @@ let is_alive = machine.target.is_alive();
         }
     }
 
-/// Checks that the machine's agent runs and responds.
+    /// Checks that the machine's agent runs and responds.
     fn check_agent(&mut self, machine: &Machine) {
-let name = machine.name();
-let raptor = &self.cluster.raptor;
+        let name = machine.name();
+        let raptor = &self.cluster.raptor;
         if machine.agent.is_some() || (machine.target.is_alive() && machine.survey.is_empty()) {
             return self.ok(Check::Agent, machine);
         }
@@ -467,31 +477,31 @@ let raptor = &self.cluster.raptor;
             return self.not_checked(Check::Agent, machine);
         };
 
-let message;
-let command;
-let effect;
-if let Ok(pid) = process.parse::<u32>() {
-message = format!("the agent of {name} runs, but does not answer");
-command = self.remote_command(machine, &format!("kill -9 {pid}"));
-effect = "ends it, and another starts";
-} else {
-let error = machine.section("last_line").filter(|line| !line.is_empty());
-let error = error.map(|line| format!("; its log has: {line}")).unwrap_or_default();
-message = format!("the agent of {name} does not run{error}");
-command = if machine.target.is_here() {
-format!("{raptor} agent start")
-} else {
-self.remote_command(machine, "/usr/local/bin/raptor agent start")
-};
-effect = "starts it";
-}
+        let message;
+        let command;
+        let effect;
+        if let Ok(pid) = process.parse::<u32>() {
+            message = format!("the agent of {name} runs, but does not answer");
+            command = self.remote_command(machine, &format!("kill -9 {pid}"));
+            effect = "ends it, and another starts";
+        } else {
+            let error = machine.section("last_line").filter(|line| !line.is_empty());
+            let error = error.map(|line| format!("; its log has: {line}")).unwrap_or_default();
+            message = format!("the agent of {name} does not run{error}");
+            command = if machine.target.is_here() {
+                format!("{raptor} agent start")
+            } else {
+                self.remote_command(machine, "/usr/local/bin/raptor agent start")
+            };
+            effect = "starts it";
+        }
 
-let effect = format!("{effect}; `{raptor} agent logs {name}` may say why");
-self.add(Verdict::Problem, Check::Agent, Some(machine), message).command(command, &effect);
+        let effect = format!("{effect}; `{raptor} agent logs {name}` may say why");
+        self.add(Verdict::Problem, Check::Agent, Some(machine), message).command(command, &effect);
     }
 
-/// Checks the free space of a machine whose agent is down. A running agent watches its own disks, and
-/// [`Self::check_status`] adds what it reports.
+    /// Checks the free space of a machine whose agent is down. A running agent watches its own disks, and
+    /// [`Self::check_status`] adds what it reports.
     fn check_disk(&mut self, machine: &Machine) {
         let row = machine.section("disk").and_then(|text| text.lines().nth(1));
         match row.and_then(|row| row.split_whitespace().nth(3)?.parse::<u64>().ok()) {
@@ -505,8 +515,8 @@ self.add(Verdict::Problem, Check::Agent, Some(machine), message).command(command
         }
     }
 
-/// Reports a full disk. The suggested command only lists large files, because only the operator knows what
-/// may be deleted.
+    /// Reports a full disk. The suggested command only lists large files, because only the operator knows what
+    /// may be deleted.
     fn report_full_disk(&mut self, result: Verdict, machine: &Machine, message: &str) {
         let script =
             "du -axk / /var/lib/raptor /var/lib/docker 2>/dev/null | sort -nu | tail -n 20";
@@ -515,10 +525,10 @@ self.add(Verdict::Problem, Check::Agent, Some(machine), message).command(command
             .command(command, "lists what is largest; delete what you do not need");
     }
 
-/// Checks the machine's mesh links, which covers the firewall, UDP, NAT and MTU checks.
+    /// Checks the machine's mesh links, which covers the firewall, UDP, NAT and MTU checks.
     fn check_links(&mut self, machine: &'a Machine) {
-let name = machine.name();
-let machines = &self.cluster.machines;
+        let name = machine.name();
+        let machines = &self.cluster.machines;
         let checks = [Check::Firewall, Check::Udp, Check::Nat, Check::Mtu];
         let is_running = |other: &Machine| other.agent.is_some() || other.target.is_alive();
         let has_others = machines.iter().any(|other| other.name() != name && is_running(other));
@@ -555,35 +565,37 @@ let machines = &self.cluster.machines;
         }
     }
 
-/// Checks whether the firewall blocks the mesh's UDP port, on a machine that is known to lack a link.
+    /// Checks whether the firewall blocks the mesh's UDP port, on a machine that is known to lack a link.
     fn check_firewall(&mut self, result: Verdict, machine: &Machine) {
         let Some(port) = machine.section("nft").and(machine.port()) else {
             return self.not_checked(Check::Firewall, machine);
         };
         let listing = |kind: &str| machine.section(kind).unwrap_or_default();
-let Some(fix) = firewall::suspect(listing, port) else {
+        let Some(fix) = firewall::suspect(listing, port) else {
             return self.ok(Check::Firewall, machine);
         };
-let message = format!("{} on {} seems to block UDP port {port}", fix.firewall, machine.name());
-self.report_firewall(result, machine, message, &fix);
+        let message =
+            format!("{} on {} seems to block UDP port {port}", fix.firewall, machine.name());
+        self.report_firewall(result, machine, message, &fix);
     }
 
-/// Reports a firewall that blocks traffic, with the command that opens it.
+    /// Reports a firewall that blocks traffic, with the command that opens it.
     fn report_firewall(
         &mut self,
         result: Verdict,
         machine: &Machine,
         message: String,
-fix: &FirewallFix,
+        fix: &FirewallFix,
     ) {
-let is_persistent = ["ufw", "firewalld"].contains(&fix.firewall);
-let effect = if is_persistent { "opens it" } else { "opens it; add that to the saved rules too" };
-let command = self.remote_command(machine, &fix.command);
+        let is_persistent = ["ufw", "firewalld"].contains(&fix.firewall);
+        let effect =
+            if is_persistent { "opens it" } else { "opens it; add that to the saved rules too" };
+        let command = self.remote_command(machine, &fix.command);
         self.add(result, Check::Firewall, Some(machine), message).command(command, effect);
     }
 
-/// Tries to replace a `problem` that an agent reports with a finding that has a command to fix it. Returns
-/// whether the machine now has such a finding.
+    /// Tries to replace a `problem` that an agent reports with a finding that has a command to fix it. Returns
+    /// whether the machine now has such a finding.
     fn explain(&mut self, result: Verdict, machine: &Machine, problem: &Problem) -> bool {
         match problem.reason {
             Reason::EngineUnreachable | Reason::ModuleLacksEngine => {
@@ -597,8 +609,8 @@ let command = self.remote_command(machine, &fix.command);
         }
     }
 
-/// Raises the machine's finding about Docker to at least `result`. Returns `false` if there is no such
-/// finding with a command.
+    /// Raises the machine's finding about Docker to at least `result`. Returns `false` if there is no such
+    /// finding with a command.
     fn explain_engine(&mut self, result: Verdict, machine: &Machine) -> bool {
         let restarts_docker = |finding: &&mut Finding| {
             finding.check == Check::Docker
@@ -610,24 +622,30 @@ let command = self.remote_command(machine, &fix.command);
         true
     }
 
-/// Reports the firewall that drops packets from `interface`. Returns `false` if none can be identified.
+    /// Reports the firewall that drops packets from `interface`. Returns `false` if none can be identified.
     fn explain_firewall(&mut self, result: Verdict, machine: &Machine, interface: &str) -> bool {
-// The interface name comes from a member and goes into a shell command, so allow only plain names.
-        if !interface.chars().all(|character| character.is_ascii_alphanumeric() || "-_".contains(character)) {
+        // The interface name comes from a member and goes into a shell command, so allow only plain names.
+        if !interface
+            .chars()
+            .all(|character| character.is_ascii_alphanumeric() || "-_".contains(character))
+        {
             return false;
         }
         let listing = |kind: &str| machine.section(kind).unwrap_or_default();
-let Some(fix) = firewall::for_interface(listing, interface) else {
+        let Some(fix) = firewall::for_interface(listing, interface) else {
             return false;
         };
-        let message =
-format!("{} on {} blocks traffic from members on {interface}", fix.firewall, machine.name());
-self.report_firewall(result, machine, message, &fix);
+        let message = format!(
+            "{} on {} blocks traffic from members on {interface}",
+            fix.firewall,
+            machine.name()
+        );
+        self.report_firewall(result, machine, message, &fix);
         true
     }
 
-/// Checks that the member has a link to each of its neighbours on the rings. Members only dial those
-/// neighbours, so other missing links prove nothing.
+    /// Checks that the member has a link to each of its neighbours on the rings. Members only dial those
+    /// neighbours, so other missing links prove nothing.
     fn check_neighbours(&mut self, machine: &Machine, mesh: &MeshView) {
         for check in [Check::Firewall, Check::Udp, Check::Nat] {
             self.ok(check, machine);
@@ -637,7 +655,8 @@ self.report_firewall(result, machine, message, &fix);
         let views =
             self.cluster.machines.iter().filter_map(|other| other.mesh.as_ref()).filter(is_dialled);
         let alive = mesh.routes.iter().filter(|route| route.status == raptor_model::Status::Alive);
-        let on_rings = alive.filter(|route| route.link_mode == LinkMode::Full).map(|route| route.address);
+        let on_rings =
+            alive.filter(|route| route.link_mode == LinkMode::Full).map(|route| route.address);
         let rings = self.cluster.config.as_ref().map_or(1, |config| config.mesh.rings);
         let rings = RingTopology::new(rings, on_rings.chain([mesh.address]));
         let wanted = rings.neighbours(mesh.address, |_| true);
@@ -648,7 +667,9 @@ self.report_firewall(result, machine, message, &fix);
         });
 
         let is_behind_nat = |view: &MeshView| {
-            [NatKind::Easy, NatKind::Symmetric].iter().any(|kind| view.nat == Some(kind.to_string()))
+            [NatKind::Easy, NatKind::Symmetric]
+                .iter()
+                .any(|kind| view.nat == Some(kind.to_string()))
         };
         let (behind_nat, blocked): (Vec<&MeshView>, Vec<&MeshView>) =
             missing.partition(|other| is_behind_nat(mesh) && is_behind_nat(other));
@@ -676,84 +697,93 @@ self.report_firewall(result, machine, message, &fix);
         }
     }
 
-/// Returns the links from or to the machine `name` whose MTU is unusually small, keyed by the name of the
-/// member at the other end.
+    /// Returns the links from or to the machine `name` whose MTU is unusually small, keyed by the name of the
+    /// member at the other end.
     fn narrow_links(&self, name: &str) -> BTreeMap<&'a str, &'a LinkView> {
         let mut narrow = BTreeMap::new();
-        for mesh in self.cluster.machines.iter().filter_map(|it| it.mesh.as_ref()) {
+        for mesh in self.cluster.machines.iter().filter_map(|machine| machine.mesh.as_ref()) {
             for link in mesh.links.iter().filter(|link| link.mtu < USUAL_MTU) {
                 for (own, other) in [(&mesh.node, &link.node), (&link.node, &mesh.node)] {
-if own.as_str() == name {
-narrow.insert(other.as_str(), link);
-}
+                    if own.as_str() == name {
+                        narrow.insert(other.as_str(), link);
+                    }
                 }
             }
         }
         narrow
     }
 
-/// Checks for links whose MTU is unusually small, and blames the end that is the likely cause.
-fn check_mtu(&mut self, machine: &Machine) {
-self.ok(Check::Mtu, machine);
+    /// Checks for links whose MTU is unusually small, and blames the end that is the likely cause.
+    fn check_mtu(&mut self, machine: &Machine) {
+        self.ok(Check::Mtu, machine);
 
-let has_small_device = |machine: &Machine| machine.devices().any(|(_, mtu)| mtu < USUAL_MTU);
-let is_own_small = has_small_device(machine);
-let narrow = self.narrow_links(machine.name());
-let mut names = Vec::new();
-let mut least = USUAL_MTU;
-for (other, link) in &narrow {
-let is_other_small =
-self.cluster.machines.iter().any(|peer| peer.name() == *other && has_small_device(peer));
-// The end with more narrow links is nearer to the cause.
-let other_has_more = self.narrow_links(other).len() > narrow.len();
-let is_intended = link.mtu >= MIN_MTU && (is_own_small || is_other_small);
-if is_intended || (!is_own_small && (is_other_small || other_has_more)) {
-continue;
-}
+        let has_small_device =
+            |machine: &Machine| machine.devices().any(|(_, mtu)| mtu < USUAL_MTU);
+        let is_own_small = has_small_device(machine);
+        let narrow = self.narrow_links(machine.name());
+        let mut names = Vec::new();
+        let mut least = USUAL_MTU;
+        for (other, link) in &narrow {
+            let is_other_small = self
+                .cluster
+                .machines
+                .iter()
+                .any(|peer| peer.name() == *other && has_small_device(peer));
+            // The end with more narrow links is nearer to the cause.
+            let other_has_more = self.narrow_links(other).len() > narrow.len();
+            let is_intended = link.mtu >= MIN_MTU && (is_own_small || is_other_small);
+            if is_intended || (!is_own_small && (is_other_small || other_has_more)) {
+                continue;
+            }
 
-if self.cluster.now.since(link.since) < MTU_SEARCH_TIME {
-self.add(Verdict::NotChecked, Check::Mtu, Some(machine), "a link is too new");
-} else {
-names.push(*other);
-least = least.min(link.mtu);
-}
-}
-if names.is_empty() {
-return;
-}
+            if self.cluster.now.since(link.since) < MTU_SEARCH_TIME {
+                self.add(Verdict::NotChecked, Check::Mtu, Some(machine), "a link is too new");
+            } else {
+                names.push(*other);
+                least = least.min(link.mtu);
+            }
+        }
+        if names.is_empty() {
+            return;
+        }
 
-let name = machine.name();
-let others = names.join(", ");
-let message =
-format!("only packets of up to {least} bytes pass between {name} and {others}");
-let set_mtu =
-|device: &str, mtu| self.remote_command(machine, &format!("ip link set dev {device} mtu {mtu}"));
+        let name = machine.name();
+        let others = names.join(", ");
+        let message =
+            format!("only packets of up to {least} bytes pass between {name} and {others}");
+        let set_mtu = |device: &str, mtu| {
+            self.remote_command(machine, &format!("ip link set dev {device} mtu {mtu}"))
+        };
 
-if let Some((device, _)) = machine.devices().find(|(_, mtu)| *mtu < MIN_MTU) {
-let command = set_mtu(device, 1_500);
-let effect = "raises its MTU, if its network allows that; the mesh notices it within 10 minutes";
-self.add(Verdict::Warning, Check::Mtu, Some(machine), message).command(command, effect);
-} else if let Some((device, _)) = machine.devices().next()
-&& least >= MIN_MTU
-{
-let command = set_mtu(device, least);
-let effect = "keeps other programs from hanging, until the next boot";
-self.add(Verdict::Warning, Check::Mtu, Some(machine), message).command(command, effect);
-} else {
-let remedy = "raise the MTU of the tunnel or router on that path; the mesh notices that within 10 minutes";
-self.add(Verdict::Warning, Check::Mtu, Some(machine), message).remedy(remedy);
-}
+        if let Some((device, _)) = machine.devices().find(|(_, mtu)| *mtu < MIN_MTU) {
+            let command = set_mtu(device, 1_500);
+            let effect =
+                "raises its MTU, if its network allows that; the mesh notices it within 10 minutes";
+            self.add(Verdict::Warning, Check::Mtu, Some(machine), message).command(command, effect);
+        } else if let Some((device, _)) = machine.devices().next()
+            && least >= MIN_MTU
+        {
+            let command = set_mtu(device, least);
+            let effect = "keeps other programs from hanging, until the next boot";
+            self.add(Verdict::Warning, Check::Mtu, Some(machine), message).command(command, effect);
+        } else {
+            let remedy = "raise the MTU of the tunnel or router on that path; the mesh notices that within 10 minutes";
+            self.add(Verdict::Warning, Check::Mtu, Some(machine), message).remedy(remedy);
+        }
     }
 
-/// Checks the machine's clock. If all machines agree with each other, blames the clock of this host instead.
+    /// Checks the machine's clock. If all machines agree with each other, blames the clock of this host instead.
     fn check_clock(&mut self, machine: &Machine) {
         let Some(offset) = machine.clock_s else { return self.not_checked(Check::Clock, machine) };
-if offset.unsigned_abs() <= CLOCK_WARNING_S {
+        if offset.unsigned_abs() <= CLOCK_WARNING_S {
             return self.ok(Check::Clock, machine);
         }
 
-let offsets: Vec<i64> = self.cluster.machines.iter().filter_map(|other| other.clock_s).collect();
-if offsets.len() > 1 && offsets.iter().all(|other| other.abs_diff(offset) <= CLOCK_WARNING_S) {
+        let offsets: Vec<i64> =
+            self.cluster.machines.iter().filter_map(|other| other.clock_s).collect();
+        if offsets.len() > 1
+            && offsets.iter().all(|other| other.abs_diff(offset) <= CLOCK_WARNING_S)
+        {
             let message = "the clock of this computer differs from those of all members";
             self.add(Verdict::Warning, Check::Clock, None, message)
                 .remedy("switch on its automatic time; on Linux `timedatectl set-ntp true`");
@@ -762,20 +792,21 @@ if offsets.len() > 1 && offsets.iter().all(|other| other.abs_diff(offset) <= CLO
 
         let difference = format_duration(Duration::from_secs(offset.unsigned_abs()));
         let direction = if offset > 0 { "ahead of" } else { "behind" };
-        let message = format!("the clock of {} is {difference} {direction} this computer's", machine.name());
+        let message =
+            format!("the clock of {} is {difference} {direction} this computer's", machine.name());
         let (script, effect) = if machine.section("systemd") == Some("yes") {
             ("timedatectl set-ntp true".to_owned(), "keeps it right")
         } else {
             let script = format!("date -s @$(($(date +%s) - ({offset})))");
             (script, "corrects it, if run once; chrony keeps it right")
         };
-let is_far = offset.unsigned_abs() > CLOCK_PROBLEM_S;
+        let is_far = offset.unsigned_abs() > CLOCK_PROBLEM_S;
         let result = if is_far { Verdict::Problem } else { Verdict::Warning };
         let command = self.remote_command(machine, &script);
         self.add(result, Check::Clock, Some(machine), message).command(command, effect);
     }
 
-/// Checks that the machine resolves its `.raptor` name and its own host name.
+    /// Checks that the machine resolves its `.raptor` name and its own host name.
     fn check_names(&mut self, machine: &Machine) {
         let name = machine.name();
         let lacks_dns = |line: &str| line.starts_with("hosts:") && !line.contains("dns");
@@ -793,10 +824,10 @@ let is_far = offset.unsigned_abs() > CLOCK_PROBLEM_S;
                 }
                 Some("no") => {
                     let message = format!("programs on {name} cannot resolve {name}.raptor");
-                    let command =
-                        self.remote_command(machine, "sed -i '/^hosts:/s/$/ dns/' /etc/nsswitch.conf");
+                    let command = self
+                        .remote_command(machine, "sed -i '/^hosts:/s/$/ dns/' /etc/nsswitch.conf");
                     let finding = self.add(Verdict::Problem, Check::Names, Some(machine), message);
-// Only nsswitch.conf needs a command, because the agent repairs resolv.conf by itself.
+                    // Only nsswitch.conf needs a command, because the agent repairs resolv.conf by itself.
                     if machine.section("nsswitch").is_some_and(lacks_dns) {
                         finding.command(command, "lets them use DNS");
                     } else {
@@ -808,8 +839,8 @@ let is_far = offset.unsigned_abs() > CLOCK_PROBLEM_S;
         }
     }
 
-/// Reports published ports that this host cannot reach. That is only a warning, because the operator may
-/// block this host on purpose.
+    /// Reports published ports that this host cannot reach. That is only a warning, because the operator may
+    /// block this host on purpose.
     fn check_ports(&mut self, machine: &Machine) {
         let name = machine.name();
         if let Some(message) = machine.ports.warning(name) {
@@ -828,8 +859,8 @@ let is_far = offset.unsigned_abs() > CLOCK_PROBLEM_S;
         }
     }
 
-/// Checks the container engine. A failure is only a warning, because [`Self::check_status`] adds a problem if a
-/// service needs the engine.
+    /// Checks the container engine. A failure is only a warning, because [`Self::check_status`] adds a problem if a
+    /// service needs the engine.
     fn check_docker(&mut self, machine: &Machine) {
         let Some(output) = machine.section("docker") else {
             return self.not_checked(Check::Docker, machine);
@@ -855,11 +886,11 @@ let is_far = offset.unsigned_abs() > CLOCK_PROBLEM_S;
         }
     }
 
-/// Checks that the member runs the same build of raptor as this host.
+    /// Checks that the member runs the same build of raptor as this host.
     fn check_version(&mut self, machine: &Machine) {
-let gossiped = machine.target.member.as_ref().map(|member| &member.build);
-let build = machine.agent.as_ref().map(|agent| &agent.build).or(gossiped);
-match build.map(String::as_str).filter(|build| !build.is_empty()) {
+        let gossiped = machine.target.member.as_ref().map(|member| &member.build);
+        let build = machine.agent.as_ref().map(|agent| &agent.build).or(gossiped);
+        match build.map(String::as_str).filter(|build| !build.is_empty()) {
             None => self.not_checked(Check::Version, machine),
             Some(build) if build == BUILD => self.ok(Check::Version, machine),
             Some(build) => {
@@ -874,10 +905,10 @@ match build.map(String::as_str).filter(|build| !build.is_empty()) {
         }
     }
 
-/// Checks that no other machine has one of this machine's SSH host keys.
+    /// Checks that no other machine has one of this machine's SSH host keys.
     fn check_host_keys(&mut self, machine: &Machine) {
-let name = machine.name();
-let own = machine.host_keys();
+        let name = machine.name();
+        let own = machine.host_keys();
         let twins = self.cluster.machines.iter().filter(|other| {
             other.name() != name
                 && !other.is_process()
@@ -891,8 +922,8 @@ let own = machine.host_keys();
             );
             let script = "rm /etc/ssh/ssh_host_*_key* && ssh-keygen -A && \
                           { service ssh reload || systemctl reload sshd || service sshd reload; }";
-let renew = self.remote_command(machine, script);
-let raptor = &self.cluster.raptor;
+            let renew = self.remote_command(machine, script);
+            let raptor = &self.cluster.raptor;
             self.add(Verdict::Warning, Check::HostKeys, Some(machine), message).command(
                 format!("{renew} && {raptor} doctor {name} --record-host-keys"),
                 "gives it keys of its own",
@@ -904,15 +935,16 @@ let raptor = &self.cluster.raptor;
         }
     }
 
-/// Adds the problems that the agents report, and returns the worst verdict among them.
-///
-/// Every agent's report counts, because some problems are only known to the affected agent.
+    /// Adds the problems that the agents report, and returns the worst verdict among them.
+    ///
+    /// Every agent's report counts, because some problems are only known to the affected agent.
     fn check_status(&mut self) -> Verdict {
         let cluster = self.cluster;
         let result = if cluster.status.is_some() { Verdict::Ok } else { Verdict::NotChecked };
         self.add(result, Check::Status, None, NO_AGENT);
 
-        let is_selected = |machine: &&Machine| cluster.only.as_ref().is_none_or(|only| only == machine.name());
+        let is_selected =
+            |machine: &&Machine| cluster.only.as_ref().is_none_or(|only| only == machine.name());
         let shared = cluster.status.as_ref().map_or(&[][..], |status| status.details.as_slice());
         let mut all: BTreeSet<Problem> = shared.iter().cloned().collect();
         let ungrouped: Vec<Problem> =
@@ -927,15 +959,15 @@ let raptor = &self.cluster.raptor;
         let mut worst = Verdict::Ok;
         for problem in &all {
             if cluster.only.as_ref().is_none_or(|only| is_about(problem, only)) {
-self.add_reported_problem(problem);
+                self.add_reported_problem(problem);
                 worst = worst.min(Verdict::of(problem));
             }
         }
         worst
     }
 
-/// Adds a finding for a problem that an agent reports, unless a more precise finding explains it.
-fn add_reported_problem(&mut self, problem: &Problem) {
+    /// Adds a finding for a problem that an agent reports, unless a more precise finding explains it.
+    fn add_reported_problem(&mut self, problem: &Problem) {
         // A finding about a machine does not say which services suffer, so it cannot replace such a problem.
         let is_replaceable = problem.consequences.is_empty();
         if is_replaceable && self.has_found_why_unreachable(problem) {
@@ -999,7 +1031,7 @@ fn add_reported_problem(&mut self, problem: &Problem) {
         }
     }
 
-/// Checks that the cluster has a recent backup, and that its recovery key has been saved.
+    /// Checks that the cluster has a recent backup, and that its recovery key has been saved.
     fn check_recovery(&mut self) {
         let Cluster { raptor, key_file, now, .. } = self.cluster;
         let known = match (&self.cluster.document, &self.cluster.config) {
@@ -1018,7 +1050,8 @@ fn add_reported_problem(&mut self, problem: &Problem) {
         };
 
         let records = document[BACKUPS].as_object().into_iter().flatten();
-let times = records.filter_map(|(_, record)| serde_json::from_value(record["at"].clone()).ok());
+        let times =
+            records.filter_map(|(_, record)| serde_json::from_value(record["at"].clone()).ok());
         let limit = match Duration::from_millis(backup.every_ms) {
             every if every.is_zero() || backup.targets.is_empty() => MAX_MANUAL_BACKUP_AGE,
             every => every * 2 + BACKUP_GRACE_PERIOD,

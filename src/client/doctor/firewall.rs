@@ -5,156 +5,158 @@
 
 /// A firewall that seems to drop packets, and how to let them through.
 pub(crate) struct FirewallFix {
-/// The name of the firewall, such as `ufw` or `nftables`.
-pub firewall: &'static str,
-/// The shell command that allows the packets.
-pub command: String,
+    /// The name of the firewall, such as `ufw` or `nftables`.
+    pub firewall: &'static str,
+    /// The shell command that allows the packets.
+    pub command: String,
 }
 
 /// Finds the firewall that seems to block the UDP `port`. `listing` returns the rules that a tool, such as
 /// `ufw` or `nft`, has printed.
 pub(crate) fn suspect<'a>(listing: impl Fn(&str) -> &'a str, port: u16) -> Option<FirewallFix> {
-let ufw = listing("ufw");
-let firewalld = listing("firewalld");
+    let ufw = listing("ufw");
+    let firewalld = listing("firewalld");
 
-let has_ufw = ufw.starts_with("Status: active");
-if has_ufw && let Some(command) = ufw_command(ufw, port) {
-return Some(FirewallFix { firewall: "ufw", command });
-}
-if firewalld.contains("ports:") && !allows_port(firewalld.lines(), port) {
-let command =
-format!("firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload");
-return Some(FirewallFix { firewall: "firewalld", command });
-}
-if let Some(command) = iptables_command(listing("iptables"), port, has_ufw) {
-return Some(FirewallFix { firewall: "iptables", command });
-}
+    let has_ufw = ufw.starts_with("Status: active");
+    if has_ufw && let Some(command) = ufw_command(ufw, port) {
+        return Some(FirewallFix { firewall: "ufw", command });
+    }
+    if firewalld.contains("ports:") && !allows_port(firewalld.lines(), port) {
+        let command =
+            format!("firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload");
+        return Some(FirewallFix { firewall: "firewalld", command });
+    }
+    if let Some(command) = iptables_command(listing("iptables"), port, has_ufw) {
+        return Some(FirewallFix { firewall: "iptables", command });
+    }
 
-let command = nftables_command(listing("nft"), port)?;
-Some(FirewallFix { firewall: "nftables", command })
+    let command = nftables_command(listing("nft"), port)?;
+    Some(FirewallFix { firewall: "nftables", command })
 }
 
 /// Like [`suspect`], for a machine whose agent has found that packets from `interface` are dropped.
 pub(crate) fn for_interface<'a>(
-listing: impl Fn(&str) -> &'a str,
-interface: &str,
+    listing: impl Fn(&str) -> &'a str,
+    interface: &str,
 ) -> Option<FirewallFix> {
-let ufw = listing("ufw");
-let firewalld = listing("firewalld");
-if ufw.starts_with("Status: active") && !ufw.contains(&format!(" on {interface} ")) {
-let command = format!("ufw allow in on {interface}");
-return Some(FirewallFix { firewall: "ufw", command });
-}
-if firewalld.contains("ports:") {
-let trust = format!("firewall-cmd --permanent --zone=trusted --add-interface={interface}");
-let command = format!("{trust} && firewall-cmd --reload");
-return Some(FirewallFix { firewall: "firewalld", command });
-}
+    let ufw = listing("ufw");
+    let firewalld = listing("firewalld");
+    if ufw.starts_with("Status: active") && !ufw.contains(&format!(" on {interface} ")) {
+        let command = format!("ufw allow in on {interface}");
+        return Some(FirewallFix { firewall: "ufw", command });
+    }
+    if firewalld.contains("ports:") {
+        let trust = format!("firewall-cmd --permanent --zone=trusted --add-interface={interface}");
+        let command = format!("{trust} && firewall-cmd --reload");
+        return Some(FirewallFix { firewall: "firewalld", command });
+    }
 
-let drops_all_udp = |rule: &str| drops_udp(std::iter::once(rule), None, false);
-let is_input = |line: &&str| line.starts_with("-P INPUT ") || line.starts_with("-A INPUT ");
-let rules = listing("iptables");
-if rules.lines().filter(is_input).any(drops_all_udp)
-&& !rules.contains(&format!("-i {interface} -j ACC"))
-{
-let rule = format!("-I INPUT -i {interface} -j ACCEPT");
-let command = format!("iptables {rule} && ip6tables {rule}");
-return Some(FirewallFix { firewall: "iptables", command });
-}
+    let drops_all_udp = |rule: &str| drops_udp(std::iter::once(rule), None, false);
+    let is_input = |line: &&str| line.starts_with("-P INPUT ") || line.starts_with("-A INPUT ");
+    let rules = listing("iptables");
+    if rules.lines().filter(is_input).any(drops_all_udp)
+        && !rules.contains(&format!("-i {interface} -j ACC"))
+    {
+        let rule = format!("-I INPUT -i {interface} -j ACCEPT");
+        let command = format!("iptables {rule} && ip6tables {rule}");
+        return Some(FirewallFix { firewall: "iptables", command });
+    }
 
-let mut commands = Vec::new();
-for chain in parse_chains(listing("nft")) {
-if chain.hook == "input" && drops_udp(chain.rules.into_iter(), None, chain.drops_by_default) {
-commands.push(format!("nft insert rule {} iifname {interface} accept", chain.name));
-}
-}
-Some(FirewallFix { firewall: "nftables", command: join_commands(commands)? })
+    let mut commands = Vec::new();
+    for chain in parse_chains(listing("nft")) {
+        if chain.hook == "input" && drops_udp(chain.rules.into_iter(), None, chain.drops_by_default)
+        {
+            commands.push(format!("nft insert rule {} iifname {interface} accept", chain.name));
+        }
+    }
+    Some(FirewallFix { firewall: "nftables", command: join_commands(commands)? })
 }
 
 /// Returns whether some line of ufw or firewalld names the UDP `port`, and the first such line allows it.
 fn allows_port<'a>(lines: impl IntoIterator<Item = &'a str>, port: u16) -> bool {
-let entry = format!("{port}/udp");
-let rule = lines.into_iter().find(|line| line.split_whitespace().any(|word| word == entry));
-rule.is_some_and(|rule| !rule.contains("DENY") && !rule.contains("REJECT"))
+    let entry = format!("{port}/udp");
+    let rule = lines.into_iter().find(|line| line.split_whitespace().any(|word| word == entry));
+    rule.is_some_and(|rule| !rule.contains("DENY") && !rule.contains("REJECT"))
 }
 
 /// Returns whether UDP packets to `port` may be dropped before one of the `rules` accepts them. Without a
 /// `port`, only rules for all ports count. `drops_rest` is the result if no rule matches.
 fn drops_udp<'a>(
-rules: impl Iterator<Item = &'a str>,
-port: Option<u16>,
-drops_by_default: bool,
+    rules: impl Iterator<Item = &'a str>,
+    port: Option<u16>,
+    drops_by_default: bool,
 ) -> bool {
-for rule in rules.map(str::to_ascii_lowercase) {
-let words: Vec<&str> = rule.split([' ', '\t', ',']).collect();
-let has = |word: &str| words.contains(&word);
-let has_port = has("udp") && port.is_some_and(|port| has(&port.to_string()));
-if has_port && has("accept") {
-return false;
-}
+    for rule in rules.map(str::to_ascii_lowercase) {
+        let words: Vec<&str> = rule.split([' ', '\t', ',']).collect();
+        let has = |word: &str| words.contains(&word);
+        let has_port = has("udp") && port.is_some_and(|port| has(&port.to_string()));
+        if has_port && has("accept") {
+            return false;
+        }
 
-let is_for_others = ["tcp", "icmp", "icmpv6", "invalid"].into_iter().any(has)
-|| (rule.contains("port ") && !has_port);
-if (has("drop") || has("reject")) && !is_for_others {
-return true;
-}
-}
-drops_by_default
+        let is_for_others = ["tcp", "icmp", "icmpv6", "invalid"].into_iter().any(has)
+            || (rule.contains("port ") && !has_port);
+        if (has("drop") || has("reject")) && !is_for_others {
+            return true;
+        }
+    }
+    drops_by_default
 }
 
 /// Returns the command that opens the UDP `port` in ufw, or `None` if it is open in both directions.
 fn ufw_command(listing: &str, port: u16) -> Option<String> {
-let (outgoing, incoming): (Vec<&str>, Vec<&str>) = listing.lines().partition(|line| line.contains(" OUT "));
-let limits_outgoing = !outgoing.is_empty() || !listing.contains("allow (outgoing)");
+    let (outgoing, incoming): (Vec<&str>, Vec<&str>) =
+        listing.lines().partition(|line| line.contains(" OUT "));
+    let limits_outgoing = !outgoing.is_empty() || !listing.contains("allow (outgoing)");
 
-let mut commands = Vec::new();
-if !allows_port(incoming, port) {
-commands.push(format!("ufw allow {port}/udp"));
-}
-if limits_outgoing && !allows_port(outgoing, port) {
-commands.push(format!("ufw allow out {port}/udp"));
-}
-join_commands(commands)
+    let mut commands = Vec::new();
+    if !allows_port(incoming, port) {
+        commands.push(format!("ufw allow {port}/udp"));
+    }
+    if limits_outgoing && !allows_port(outgoing, port) {
+        commands.push(format!("ufw allow out {port}/udp"));
+    }
+    join_commands(commands)
 }
 
 /// Returns the command that opens the UDP `port` in iptables, or `None` if no rule seems to block it.
 fn iptables_command(listing: &str, port: u16, has_ufw: bool) -> Option<String> {
-let mut commands = Vec::new();
-for (chain, option) in [("INPUT", "dport"), ("OUTPUT", "sport")] {
-let prefix = format!("-A {chain} ");
-let rules = listing.lines().filter(|line| line.starts_with(&prefix));
-// The policies that ufw sets prove nothing, because its own chains accept packets first.
-let drops_by_default = !has_ufw && listing.contains(&format!("-P {chain} DROP"));
-if drops_udp(rules, Some(port), drops_by_default) {
-commands.push(format!("iptables -I {chain} -p udp --{option} {port} -j ACCEPT"));
-}
-}
-join_commands(commands)
+    let mut commands = Vec::new();
+    for (chain, option) in [("INPUT", "dport"), ("OUTPUT", "sport")] {
+        let prefix = format!("-A {chain} ");
+        let rules = listing.lines().filter(|line| line.starts_with(&prefix));
+        // The policies that ufw sets prove nothing, because its own chains accept packets first.
+        let drops_by_default = !has_ufw && listing.contains(&format!("-P {chain} DROP"));
+        if drops_udp(rules, Some(port), drops_by_default) {
+            commands.push(format!("iptables -I {chain} -p udp --{option} {port} -j ACCEPT"));
+        }
+    }
+    join_commands(commands)
 }
 
 /// Returns the command that opens the UDP `port` in nftables, or `None` if no chain seems to block it.
 fn nftables_command(listing: &str, port: u16) -> Option<String> {
-let mut commands = Vec::new();
-for chain in parse_chains(listing) {
-let field = match chain.hook {
-"input" => "dport",
-"output" => "sport",
-_ => continue,
-};
-if drops_udp(chain.rules.into_iter(), Some(port), chain.drops_by_default) {
-commands.push(format!("nft insert rule {} udp {field} {port} accept", chain.name));
-}
-}
-join_commands(commands)
+    let mut commands = Vec::new();
+    for chain in parse_chains(listing) {
+        let field = match chain.hook {
+            "input" => "dport",
+            "output" => "sport",
+            _ => continue,
+        };
+        if drops_udp(chain.rules.into_iter(), Some(port), chain.drops_by_default) {
+            commands.push(format!("nft insert rule {} udp {field} {port} accept", chain.name));
+        }
+    }
+    join_commands(commands)
 }
 
 /// A base chain of nftables.
 struct Chain<'a> {
-/// The chain's full name, as `FAMILY TABLE CHAIN`.
+    /// The chain's full name, as `FAMILY TABLE CHAIN`.
     name: String,
-/// The netfilter hook that the chain is attached to, such as `input`.
+    /// The netfilter hook that the chain is attached to, such as `input`.
     hook: &'a str,
-/// Whether the chain's policy drops the packets that no rule matches.
+    /// Whether the chain's policy drops the packets that no rule matches.
     drops_by_default: bool,
     rules: Vec<&'a str>,
 }
@@ -176,8 +178,8 @@ fn parse_chains(listing: &str) -> Vec<Chain<'_>> {
             if let Some(hook) = head.split_whitespace().nth(3)
                 && !["INPUT", "OUTPUT"].contains(&title)
             {
-let name = format!("{name} {title}");
-let drops_by_default = head.contains("policy drop");
+                let name = format!("{name} {title}");
+                let drops_by_default = head.contains("policy drop");
                 chains.push(Chain { name, hook, drops_by_default, rules: lines.collect() });
             }
         }
@@ -195,7 +197,7 @@ mod tests {
     use super::*;
 
     fn opening(kind: &str, rules: &str) -> Option<String> {
-suspect(|asked| if asked == kind { rules } else { "" }, 4863).map(|fix| fix.command)
+        suspect(|asked| if asked == kind { rules } else { "" }, 4863).map(|fix| fix.command)
     }
 
     #[test]
@@ -219,7 +221,8 @@ suspect(|asked| if asked == kind { rules } else { "" }, 4863).map(|fix| fix.comm
     #[test]
     fn blocked_interface_is_opened_in_the_firewall_that_drops_everything() {
         let opening = |kind: &str, rules: &str| {
-for_interface(|asked| if asked == kind { rules } else { "" }, "mesh").map(|fix| fix.command)
+            for_interface(|asked| if asked == kind { rules } else { "" }, "mesh")
+                .map(|fix| fix.command)
         };
         assert_eq!(opening("ufw", "Status: active\n").unwrap(), "ufw allow in on mesh");
         assert_eq!(opening("ufw", "Status: active\nAnywhere on mesh  ALLOW IN"), None);

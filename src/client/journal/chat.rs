@@ -27,7 +27,7 @@ pub struct JoinedChat {
     pub history: Vec<Event>,
     /// Delivers new notes and the users who are present. It may repeat notes of `history`.
     pub watch: ClusterWatch,
-/// Sends the user's own notes.
+    /// Sends the user's own notes.
     pub sender: NoteSender,
 }
 
@@ -37,7 +37,8 @@ pub struct JoinedChat {
 ///
 /// Fails if the member does not respond.
 pub async fn join(session: &Session, connection: Connection) -> Result<JoinedChat, CommandError> {
-    let filter = ListEvents { kind: Some(EventKind::Note), since: None, limit: Some(HISTORY_LENGTH) };
+    let filter =
+        ListEvents { kind: Some(EventKind::Note), since: None, limit: Some(HISTORY_LENGTH) };
     let history = feed::list(session, &connection, &filter).await?;
     let sender = NoteSender { client: watch::Sender::new(connection.client.clone()) };
 

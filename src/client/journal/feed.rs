@@ -39,18 +39,18 @@ fn warn_if_incomplete(session: &Session, status: &AgentStatus) {
 }
 
 fn incomplete_warning(status: &AgentStatus) -> Option<String> {
-if !status.is_journal_incomplete {
-return None;
-}
-Some(format!("warning: the journal of {} may lack events; see `raptor status`", status.name))
+    if !status.is_journal_incomplete {
+        return None;
+    }
+    Some(format!("warning: the journal of {} may lack events; see `raptor status`", status.name))
 }
 
 /// What has happened since the last call of [`EventFeed::next`].
 #[derive(Debug)]
 pub enum FeedUpdate {
-/// New events in the journal that match the feed's filter.
+    /// New events in the journal that match the feed's filter.
     Events(Vec<Event>),
-/// Members or services whose state has changed.
+    /// Members or services whose state has changed.
     Changes(Vec<StateChange>),
 }
 
@@ -61,9 +61,9 @@ pub struct EventFeed<'a> {
     filter: ListEvents,
     /// The ids of the events that the caller already has.
     listed: BTreeSet<String>,
-/// The last known states of the members, or `None` before the first update.
+    /// The last known states of the members, or `None` before the first update.
     members: Option<States>,
-/// The last known states of the services, or `None` before the first update.
+    /// The last known states of the services, or `None` before the first update.
     services: Option<States>,
     has_lost_member: bool,
 }
@@ -138,12 +138,12 @@ impl<'a> EventFeed<'a> {
 #[derive(Debug, Serialize)]
 pub struct StateChange {
     time: Timestamp,
-/// Either `member` or `service`. No journal event has these kinds.
+    /// Either `member` or `service`. No journal event has these kinds.
     kind: &'static str,
     subject: String,
-/// The previous state, or `None` if the subject did not exist.
+    /// The previous state, or `None` if the subject did not exist.
     before: Option<Value>,
-/// The new state, or `None` if the subject no longer exists.
+    /// The new state, or `None` if the subject no longer exists.
     after: Option<Value>,
 }
 

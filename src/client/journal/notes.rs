@@ -40,7 +40,8 @@ pub async fn show_new(session: &Session, connection: &Connection) {
     if session.dry_run || !session.ui.shows(MessageKind::Remark) {
         return;
     }
-    let request = ListEvents { kind: Some(EventKind::Note), since: None, limit: Some(SEARCHED_NOTES) };
+    let request =
+        ListEvents { kind: Some(EventKind::Note), since: None, limit: Some(SEARCHED_NOTES) };
     let Ok(Ok(notes)) = timeout(LIST_TIMEOUT, connection.client.call(&request)).await else {
         return;
     };
@@ -69,13 +70,13 @@ fn summary(new: &[Event]) -> Vec<String> {
 pub struct ShownNotes(PathBuf);
 
 impl ShownNotes {
-/// Returns the file for the current user and the cluster of `connection`.
+    /// Returns the file for the current user and the cluster of `connection`.
     pub fn of(session: &Session, connection: &Connection) -> Self {
         let name = format!("{}-{}", connection.status.cluster_id, escape(&operator()));
         Self(session.home.join("shown-notes").join(name))
     }
 
-/// Removes the notes that were already shown, and those that `operator` wrote, from `notes`.
+    /// Removes the notes that were already shown, and those that `operator` wrote, from `notes`.
     fn unseen(&self, mut notes: Vec<Event>, operator: &str) -> Vec<Event> {
         let text = fs::read_to_string(&self.0).unwrap_or_default();
         let ids: BTreeSet<&str> = text.lines().collect();
@@ -85,7 +86,7 @@ impl ShownNotes {
         notes
     }
 
-/// Marks `notes` as shown. If the file cannot be written, they will be shown again.
+    /// Marks `notes` as shown. If the file cannot be written, they will be shown again.
     pub fn add(&self, notes: &[Event]) {
         let _ = self.try_add(notes);
     }
@@ -96,12 +97,12 @@ impl ShownNotes {
         let ids = notes.iter().map(|note| escape(&note.content.id));
         let new: String =
             ids.filter(|id| !known.contains(id.as_str())).map(|id| id + "\n").collect();
-if new.is_empty() {
-return Ok(());
-}
+        if new.is_empty() {
+            return Ok(());
+        }
 
-let Some(directory) = self.0.parent() else { return Ok(()) };
-create_folder(directory)?;
+        let Some(directory) = self.0.parent() else { return Ok(()) };
+        create_folder(directory)?;
         text.push_str(&new);
         let lines: Vec<&str> = text.split_inclusive('\n').collect();
         if lines.len() > 2 * REMEMBERED_IDS {
@@ -138,9 +139,9 @@ mod tests {
     fn a_note_is_new_once_also_if_it_arrives_late_and_never_to_its_writer() {
         let home = tempfile::tempdir().unwrap();
         let shown = ShownNotes(home.path().join("a/b"));
-let late = note("a\nb", 1, "bob");
-let first = note("c", 5, "bob");
-let own = note("d", 6, "ann");
+        let late = note("a\nb", 1, "bob");
+        let first = note("c", 5, "bob");
+        let own = note("d", 6, "ann");
         let new = shown.unseen(vec![first.clone(), own.clone()], "ann");
         assert_eq!(new, std::slice::from_ref(&first));
         shown.add(&new);

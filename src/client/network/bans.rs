@@ -16,14 +16,14 @@ use crate::session::Session;
 /// A request to ban addresses, from the user or from a tool such as fail2ban.
 #[derive(Debug, Clone)]
 pub struct NewBans {
-/// The addresses to ban.
+    /// The addresses to ban.
     pub addresses: Vec<IpAddr>,
-/// How long the bans last.
+    /// How long the bans last.
     pub ttl: Duration,
-/// The reason for the bans, for other operators. It may be empty.
+    /// The reason for the bans, for other operators. It may be empty.
     pub reason: String,
-/// The tool that requests the bans, such as fail2ban, or `None` for the user. A tool's bans are not recorded
-/// in the journal.
+    /// The tool that requests the bans, such as fail2ban, or `None` for the user. A tool's bans are not recorded
+    /// in the journal.
     pub source: Option<String>,
 }
 
@@ -49,8 +49,8 @@ pub async fn add(
         ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
         reason,
         operator: journal::operator(),
-// A tool inherits `SSH_CONNECTION` from whoever started it, perhaps long ago.
-login: if source.is_none() { logins::ssh_client() } else { None },
+        // A tool inherits `SSH_CONNECTION` from whoever started it, perhaps long ago.
+        login: if source.is_none() { logins::ssh_client() } else { None },
         source,
         dry_run: session.dry_run,
     };
@@ -93,10 +93,11 @@ async fn record(
 ) {
     const MAX_LISTED_ADDRESSES: usize = 10;
     let Some(first) = addresses.first() else { return };
-    let named: Vec<String> = addresses.iter().take(MAX_LISTED_ADDRESSES).map(ToString::to_string).collect();
+    let named: Vec<String> =
+        addresses.iter().take(MAX_LISTED_ADDRESSES).map(ToString::to_string).collect();
     let others = addresses.len() - named.len();
     let more = if others == 0 { String::new() } else { format!(" and {others} more") };
     let text = format!("{verb} {}{more}{details}", named.join(", "));
-let event = AuditEvent::new(EventKind::Ban, &first.to_string(), &text);
-journal::record(session, client, vec![event]).await;
+    let event = AuditEvent::new(EventKind::Ban, &first.to_string(), &text);
+    journal::record(session, client, vec![event]).await;
 }

@@ -36,12 +36,12 @@ pub fn firewall_caveat(ports: &OpenPorts) -> &'static str {
 /// The result of connecting to a member's published ports from this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum PortCheck {
-/// Every port that should accept connections from this host did so.
+    /// Every port that should accept connections from this host did so.
     #[default]
     Passed,
-/// The member publishes ports, but this host is the member itself or has no direct route to it.
+    /// The member publishes ports, but this host is the member itself or has no direct route to it.
     NotTried,
-/// Connecting to these addresses failed or timed out.
+    /// Connecting to these addresses failed or timed out.
     Unreachable(Vec<SocketAddr>),
 }
 

@@ -24,7 +24,7 @@ pub struct PingAnswer<'a> {
     error: Option<String>,
     hops: Option<u8>,
     node: &'a Name,
-/// The round-trip time in milliseconds, or `None` if no response arrived.
+    /// The round-trip time in milliseconds, or `None` if no response arrived.
     pub rtt_ms: Option<f64>,
     sequence: u64,
 }
@@ -62,7 +62,7 @@ pub async fn ping<'a>(
 /// The packet loss and round-trip times of a series of pings to one member.
 #[derive(Debug, Serialize)]
 pub struct PingSummary {
-/// The fraction of the pings that were lost, from 0 to 1.
+    /// The fraction of the pings that were lost, from 0 to 1.
     loss: f64,
     node: Name,
     received: u64,
@@ -73,7 +73,7 @@ pub struct PingSummary {
 }
 
 impl PingSummary {
-/// Summarises `sent` pings, given the round-trip times of those that got a response.
+    /// Summarises `sent` pings, given the round-trip times of those that got a response.
     #[allow(clippy::cast_precision_loss)] // Counts of pings are far below 2^53.
     pub fn new(node: Name, sent: u64, rtts_ms: &[f64]) -> Self {
         let received = rtts_ms.len() as u64;
@@ -83,7 +83,11 @@ impl PingSummary {
             node,
             received,
             rtt_max_ms: rtts_ms().reduce(f64::max),
-rtt_mean_ms: if received == 0 { None } else { Some(rtts_ms().sum::<f64>() / received as f64) },
+            rtt_mean_ms: if received == 0 {
+                None
+            } else {
+                Some(rtts_ms().sum::<f64>() / received as f64)
+            },
             rtt_min_ms: rtts_ms().reduce(f64::min),
             sent,
         }
@@ -107,18 +111,18 @@ impl fmt::Display for PingSummary {
 /// One hop on the route to a member. The field names are part of the JSON output.
 #[derive(Debug, PartialEq, Serialize)]
 pub struct TraceHop {
-/// The number of links between the connected member and this hop.
+    /// The number of links between the connected member and this hop.
     #[serde(rename = "hop")]
     pub distance: u8,
-/// The name of the member that responded, or `None` if no member did.
+    /// The name of the member that responded, or `None` if no member did.
     pub node: Option<String>,
-/// The mesh address of the member that responded.
+    /// The mesh address of the member that responded.
     pub address: Option<Ipv6Addr>,
-/// The round-trip time of each probe in milliseconds, with `None` for a lost probe.
+    /// The round-trip time of each probe in milliseconds, with `None` for a lost probe.
     pub rtts_ms: Vec<Option<f64>>,
-/// Whether this hop is the target of the trace.
+    /// Whether this hop is the target of the trace.
     pub is_end: bool,
-/// The reason why the probe could not be sent, if it could not.
+    /// The reason why the probe could not be sent, if it could not.
     pub error: Option<String>,
 }
 
@@ -138,7 +142,8 @@ pub async fn trace(
     for distance in 1..=max_hops {
         let found = probe(client, member, distance, count).await?;
         let is_finished = found.iter().any(|hop| hop.is_end || hop.error.is_some());
-        unresponsive = if found.iter().all(|hop| hop.node.is_none()) { unresponsive + 1 } else { 0 };
+        unresponsive =
+            if found.iter().all(|hop| hop.node.is_none()) { unresponsive + 1 } else { 0 };
         hops.extend(found);
         if is_finished || unresponsive == MAX_UNRESPONSIVE_HOPS {
             break;
@@ -172,7 +177,7 @@ async fn probe(
             continue;
         };
         let name = answer.node.map_or_else(|| answer.address.to_string(), |name| name.to_string());
-// The route may change between probes, so another member may respond.
+        // The route may change between probes, so another member may respond.
         let known = hops.iter_mut().find(|hop| hop.address == Some(answer.address));
         match known {
             Some(hop) => hop.rtts_ms.push(Some(answer.rtt_ms)),

@@ -32,40 +32,40 @@ const MAX_CONCURRENT_TARGETS: usize = 4;
 /// The options of `raptor backup`.
 #[derive(Debug, Clone)]
 pub struct BackupOptions {
-/// The directories or URLs to write the backup to. If empty, the configured backup targets are used.
+    /// The directories or URLs to write the backup to. If empty, the configured backup targets are used.
     pub targets: Vec<String>,
 
-/// How many of this cluster's backups to keep at each target, or `None` for the `backup.keep` setting.
+    /// How many of this cluster's backups to keep at each target, or `None` for the `backup.keep` setting.
     pub keep: Option<u32>,
 
-/// The name of the cluster secret with the credentials: `USER:PASSWORD`, a token, or an S3 key id and secret.
+    /// The name of the cluster secret with the credentials: `USER:PASSWORD`, a token, or an S3 key id and secret.
     pub secret: Option<String>,
 
-/// The path of a file with the credentials, which only its owner may be able to read.
+    /// The path of a file with the credentials, which only its owner may be able to read.
     pub credentials_file: Option<PathBuf>,
 }
 
 /// The result of writing a backup of the cluster's document to one backup target.
 #[derive(Debug, Serialize)]
 pub struct BackupOutcome {
-/// The backup target, as it is shown to the user.
+    /// The backup target, as it is shown to the user.
     pub target: String,
-/// The file name of the new backup, or `None` if writing failed.
+    /// The file name of the new backup, or `None` if writing failed.
     pub name: Option<String>,
-/// The size of the new backup, or `None` if writing failed.
+    /// The size of the new backup, or `None` if writing failed.
     pub bytes: Option<usize>,
-/// The names of the old backups that were removed.
+    /// The names of the old backups that were removed.
     removed: Vec<String>,
-/// The reason why old backups could not be removed, or `None` if nothing failed.
+    /// The reason why old backups could not be removed, or `None` if nothing failed.
     pub left: Option<String>,
-/// The reason why the backup could not be written, or `None` if it was written.
+    /// The reason why the backup could not be written, or `None` if it was written.
     pub error: Option<String>,
 }
 
 /// The plan of `raptor backup`.
 #[derive(Debug, Serialize)]
 pub struct BackupPlan {
-/// The backup targets, as they are shown to the user.
+    /// The backup targets, as they are shown to the user.
     pub write_backup_to: Vec<String>,
 }
 
@@ -106,12 +106,12 @@ pub async fn plan_backup(
             record_backup(session, &connection.client, &document).await;
         }
 
-// Volumes only go to the configured targets.
-let targets = if options.targets.is_empty() {
-volume_targets(&document).into_iter().map(|(name, _)| name).collect()
-} else {
-Vec::new()
-};
+        // Volumes only go to the configured targets.
+        let targets = if options.targets.is_empty() {
+            volume_targets(&document).into_iter().map(|(name, _)| name).collect()
+        } else {
+            Vec::new()
+        };
         let volumes = back_up(&connection.client, &groups(&document), None, targets).await;
         Ok(Backups { archives: outcomes, volumes })
     }))
@@ -120,9 +120,9 @@ Vec::new()
 /// The result of `raptor backup`.
 #[derive(Debug)]
 pub struct Backups {
-/// The result of backing up the cluster's document, for each backup target.
+    /// The result of backing up the cluster's document, for each backup target.
     pub archives: Vec<BackupOutcome>,
-/// The results of backing up the volumes.
+    /// The results of backing up the volumes.
     pub volumes: Vec<VolumeBackup>,
 }
 
@@ -153,7 +153,7 @@ async fn record_backup(session: &Session, client: &ApiClient, document: &Value) 
 /// # Errors
 ///
 /// Fails if the cluster has no recovery key, or if the key on this host is unreadable.
-pub async fn write(
+pub(crate) async fn write(
     session: &Session,
     status: &AgentStatus,
     document: &Value,
@@ -210,7 +210,7 @@ pub async fn write(
 /// # Errors
 ///
 /// Fails if there is no target, if a URL is invalid, or if credentials cannot be read.
-pub fn targets(
+pub(crate) fn targets(
     session: &Session,
     options: &BackupOptions,
     config: &Config,
@@ -249,7 +249,11 @@ pub fn targets(
 }
 
 /// Returns the credentials and SSH settings with which a backup target is opened.
-pub fn access(session: &Session, config: &Config, credentials: Option<Credentials>) -> StoreAccess {
+pub(crate) fn access(
+    session: &Session,
+    config: &Config,
+    credentials: Option<Credentials>,
+) -> StoreAccess {
     StoreAccess {
         credentials,
         known_hosts: session.known_hosts(),
@@ -262,7 +266,7 @@ pub fn access(session: &Session, config: &Config, credentials: Option<Credential
 /// # Errors
 ///
 /// Fails if the file is missing, is not text, or is readable by other users.
-pub fn credentials(file: Option<&PathBuf>) -> Result<Option<Credentials>, CommandError> {
+pub(crate) fn credentials(file: Option<&PathBuf>) -> Result<Option<Credentials>, CommandError> {
     let Some(path) = file else { return Ok(None) };
     let content = identity_file::read_private(path)
         .map_err(|error| CommandError::caused(ErrorKind::User, &error))?

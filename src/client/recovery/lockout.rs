@@ -18,27 +18,27 @@ use crate::volumes::with_lost_data;
 /// The plan for evicting a stolen member with `raptor evict --stolen`.
 #[derive(Debug, Serialize)]
 pub struct LockoutPlan {
-/// The name of the cluster.
+    /// The name of the cluster.
     pub cluster: Name,
-/// The name of the stolen member.
+    /// The name of the stolen member.
     pub evict: Name,
-/// The records that the stolen member wrote, including the members that it admitted.
+    /// The records that the stolen member wrote, including the members that it admitted.
     pub findings: Vec<Finding>,
-/// Descriptions of the service data that is stored on the stolen member.
+    /// Descriptions of the service data that is stored on the stolen member.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<String>,
-/// Whether the stolen member is a worker, which has certificates but none of the cluster's keys.
+    /// Whether the stolen member is a worker, which has certificates but none of the cluster's keys.
     #[serde(skip)]
     pub is_worker: bool,
-/// Whether the member has already been evicted as stolen.
+    /// Whether the member has already been evicted as stolen.
     #[serde(skip)]
     pub is_repeated: bool,
-/// Whether the operator accepts the listed writes instead of removing them.
+    /// Whether the operator accepts the listed writes instead of removing them.
     pub acknowledge: bool,
 }
 
 impl LockoutPlan {
-/// Describes the plan for the user: the main action, followed by one indented line for each finding.
+    /// Describes the plan for the user: the main action, followed by one indented line for each finding.
     pub fn lines(&self) -> Vec<String> {
         let keys = if self.is_worker {
             "the certificates that it has"
@@ -98,7 +98,7 @@ pub async fn lock_out<'g>(
 
         let client = lockout.connection().client.clone();
         let locked_out = Box::pin(lockout.perform()).await?;
-// Ignore a failure here. It must not lose the report, and `raptor status` lists the orphans too.
+        // Ignore a failure here. It must not lose the report, and `raptor status` lists the orphans too.
         for orphan in current_orphans(&client).await.iter().flatten() {
             session.note(&orphan.to_string());
         }

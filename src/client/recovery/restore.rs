@@ -45,32 +45,32 @@ use crate::volumes::offsite::{Recoveries, groups, recover_all, volume_targets};
 #[derive(Debug, Clone)]
 #[allow(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct RestoreOptions {
-/// The path or URL of a single backup, or of a directory whose latest backup is used.
+    /// The path or URL of a single backup, or of a directory whose latest backup is used.
     pub target: String,
 
-/// The path of the recovery key, or `None` to try the keys in the home directory.
+    /// The path of the recovery key, or `None` to try the keys in the home directory.
     pub key: Option<PathBuf>,
 
-/// The compute type of the first machine. The default comes from the backup. For a drill it is `local`, or
-/// `docker` on macOS.
+    /// The compute type of the first machine. The default comes from the backup. For a drill it is `local`, or
+    /// `docker` on macOS.
     pub compute_type: Option<String>,
 
-/// The path of a file with the credentials for `target`, which only its owner may be able to read.
+    /// The path of a file with the credentials for `target`, which only its owner may be able to read.
     pub credentials_file: Option<PathBuf>,
 
-/// The path of the private SSH key for an SFTP target.
+    /// The path of the private SSH key for an SFTP target.
     pub identity: Option<PathBuf>,
 
-/// Whether to restore a backup even if nothing proves that a member of the cluster made it.
+    /// Whether to restore a backup even if nothing proves that a member of the cluster made it.
     pub allow_unverified: bool,
 
-/// Whether to restore even if the old cluster still exists. Changes made after the backup are lost.
+    /// Whether to restore even if the old cluster still exists. Changes made after the backup are lost.
     pub force: bool,
 
-/// Whether to destroy the old machines that the compute types still list, once the new cluster is created.
+    /// Whether to destroy the old machines that the compute types still list, once the new cluster is created.
     pub destroy_old: bool,
 
-/// Whether to only test the backup, in a separate cluster named `CLUSTER-drill` that does nothing by itself.
+    /// Whether to only test the backup, in a separate cluster named `CLUSTER-drill` that does nothing by itself.
     pub drill: bool,
 }
 
@@ -81,7 +81,7 @@ pub type ShowMachine = dyn Fn(&RunReport) -> Result<(), CommandError>;
 /// The result of performing a restore.
 #[derive(Debug)]
 pub enum RestoreOutcome {
-/// The backup was restored.
+    /// The backup was restored.
     Restored(Restored),
     /// The first machine was not created. [`ShowMachine`] has received the reason.
     NoMachine(ExitStatus),
@@ -92,14 +92,14 @@ pub enum RestoreOutcome {
 pub struct RestorePlan {
     cluster: Name,
     document_updates: u64,
-/// The file name of the backup.
+    /// The file name of the backup.
     from: String,
     made_at: Timestamp,
-/// Whether the backup goes into the running cluster or into a new cluster.
+    /// Whether the backup goes into the running cluster or into a new cluster.
     pub restore: RestoreKind,
-/// The id of the cluster that made the backup.
+    /// The id of the cluster that made the backup.
     restored_from: ClusterId,
-/// A one-line description of the backup for the user.
+    /// A one-line description of the backup for the user.
     #[serde(skip)]
     pub summary: String,
 }
@@ -108,26 +108,27 @@ pub struct RestorePlan {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestoreKind {
-/// The backup's document is written into the running cluster.
+    /// The backup's document is written into the running cluster.
     WriteDocument,
-/// A new cluster is created from the backup.
+    /// A new cluster is created from the backup.
     CreateCluster,
 }
 
 /// The state of the cluster after a successful restore.
 #[derive(Debug, Serialize)]
 pub struct Restored {
-/// The members of the restored cluster.
+    /// The members of the restored cluster.
     pub members: Vec<Member>,
-/// The number of machines of the old cluster that could not be destroyed.
+    /// The number of machines of the old cluster that could not be destroyed.
     pub left: usize,
-/// Instructions for inspecting and removing the drill's cluster, or `None` if this was not a drill.
+    /// Instructions for inspecting and removing the drill's cluster, or `None` if this was not a drill.
     pub drill: Option<String>,
-/// The results of recovering the apps' volumes from a backup target.
+    /// The results of recovering the apps' volumes from a backup target.
     pub apps: Recoveries,
 }
 
-/// Reads a backup, and plans its restore. The change holds a lock that excludes other restores in this home.
+/// Reads a backup, and plans its restore. The change holds a lock that excludes other restores in the same
+/// home directory.
 ///
 /// # Errors
 ///
@@ -144,7 +145,7 @@ pub async fn plan_restore(
     let mut session = session.clone();
     session.cluster = Some(cluster.clone());
 
-// A second restore in the same home directory must see the cluster that the first has created.
+    // A second restore in the same home directory must see the cluster that the first has created.
     let lock = if session.dry_run { None } else { Some(RestoreLock::take(&session).await?) };
     let destination = find_destination(&session, &backup, &options).await?;
 
@@ -225,9 +226,9 @@ async fn perform(
     }
     mark_finished(&connection.client).await?;
 
-let members = connection.client.members().await?;
-let drill = if options.drill { Some(drill_next_steps(&session)) } else { None };
-Ok(RestoreOutcome::Restored(Restored { members, left, drill, apps }))
+    let members = connection.client.members().await?;
+    let drill = if options.drill { Some(drill_next_steps(&session)) } else { None };
+    Ok(RestoreOutcome::Restored(Restored { members, left, drill, apps }))
 }
 
 /// Removes the marker of an unfinished restore from the document, if there is one.
@@ -261,7 +262,7 @@ async fn find_unfinished(
         let has_new_apps = records(&document).keys().any(|app| !backed_up.contains_key(app));
         is_same_backup && !has_data && !has_new_apps
     };
-Ok(if can_continue { Some(unfinished) } else { None })
+    Ok(if can_continue { Some(unfinished) } else { None })
 }
 
 /// Recovers the volumes of all apps from a backup target. Prefers the target that the backup came from, if
@@ -302,20 +303,21 @@ async fn confirm_backup(
     Archive { content, .. }: &Archive,
     adds_machine: bool,
 ) -> Result<(), CommandError> {
-let is_used = |setting: &Setting| adds_machine && trust::is_for_adding(setting);
-trust::confirmed(session, Some(&content.document), is_used).await?;
+    let is_used = |setting: &Setting| adds_machine && trust::is_for_adding(setting);
+    trust::confirmed(session, Some(&content.document), is_used).await?;
 
-let directory = Home::new(&session.home).modules_folder();
-let mut new_files = Vec::new();
-for (name, encoded) in &content.modules {
-if directory.join(name).exists() {
-continue;
-}
-let text = BASE64.decode(encoded.as_bytes()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-let value = text.map_or_else(|| json!({"base64": encoded}), Value::from);
-new_files.push(Setting::new(&["module_files", name], value));
-}
-trust::ask(session, new_files).await
+    let directory = Home::new(&session.home).modules_folder();
+    let mut new_files = Vec::new();
+    for (name, encoded) in &content.modules {
+        if directory.join(name).exists() {
+            continue;
+        }
+        let text =
+            BASE64.decode(encoded.as_bytes()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+        let value = text.map_or_else(|| json!({"base64": encoded}), Value::from);
+        new_files.push(Setting::new(&["module_files", name], value));
+    }
+    trust::ask(session, new_files).await
 }
 
 /// A lock that allows only one restore at a time in a home directory.
@@ -333,7 +335,7 @@ impl RestoreLock {
 }
 
 impl Drop for RestoreLock {
-/// Removes the directories of the lock if they are empty, so that a rejected restore leaves nothing behind.
+    /// Removes the directories of the lock if they are empty, so that a rejected restore leaves nothing behind.
     fn drop(&mut self) {
         let _ = std::fs::remove_dir(self.home.recovery_folder());
         let _ = std::fs::remove_dir(self.home.root());
@@ -351,12 +353,12 @@ async fn create_cluster(
 ) -> Result<Result<Connection, ExitStatus>, CommandError> {
     let document = &backup.archive.content.document;
     session.assumed_document = Some(Arc::new(document.clone()));
-// Check the configuration before anything is created, because it may need something that this host lacks.
+    // Check the configuration before anything is created, because it may need something that this host lacks.
     configuration::loaded(session, Some(document))?;
 
     let home = Home::new(&session.home);
     let name = session.cluster.clone().unwrap_or_else(|| backup.archive.head.cluster.clone());
-// Continue an interrupted restore, which may already have created its machine.
+    // Continue an interrupted restore, which may already have created its machine.
     let earlier = PendingCluster::load(&home, &name)?;
     let mut founding = match earlier {
         Some(earlier) => earlier,
@@ -367,7 +369,7 @@ async fn create_cluster(
     recovery_key::keep(&home, founding.cluster_id(), &name, &backup.key)
         .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
 
-let for_drill = if options.drill { Some(DRILL_COMPUTE_TYPE.to_owned()) } else { None };
+    let for_drill = if options.drill { Some(DRILL_COMPUTE_TYPE.to_owned()) } else { None };
     let mut addition = Addition::for_spawn(session).await?;
     let unfinished = UnfinishedRestore { backup: backup.name.clone(), has_document: false };
     addition.first_write = Some(WriteRequest {
@@ -390,27 +392,23 @@ let for_drill = if options.drill { Some(DRILL_COMPUTE_TYPE.to_owned()) } else { 
 }
 
 /// Writes the backup's document into the connected cluster. The parts that create machines are written last.
-///
-/// # Errors
-///
-/// Fails if the secrets in the backup cannot be encrypted for the members, or if the agent rejects a write.
-pub async fn write(
+async fn write(
     session: &Session,
     connection: &Connection,
     backup: &Backup,
     is_new_cluster: bool,
 ) -> Result<(), CommandError> {
-let head = &backup.archive.head;
-let now = wall_clock();
+    let head = &backup.archive.head;
+    let now = wall_clock();
     let writer = connection.status.node;
     let members = connection.client.members().await?;
-let ancestors = if is_new_cluster {
-let mut ancestors = head.ancestors.clone();
-ancestors.insert(head.cluster_id, now);
-Some(ancestors)
-} else {
-None
-};
+    let ancestors = if is_new_cluster {
+        let mut ancestors = head.ancestors.clone();
+        ancestors.insert(head.cluster_id, now);
+        Some(ancestors)
+    } else {
+        None
+    };
     let members = members.into_iter().map(|member| member.id).chain([writer]).collect();
     let target = backups::RestoreTarget { writer, members, ancestors };
 
@@ -455,7 +453,7 @@ fn drill_name(cluster: &Name) -> Name {
 /// Turns off in `document` everything that members do by themselves: pauses the rules, removes hooks,
 /// backup targets and notification targets, and orders no certificates from others.
 fn disable_automation(session: &Session, document: &mut Value) -> Result<(), CommandError> {
-// Hooks in the user's own configuration file would run too.
+    // Hooks in the user's own configuration file would run too.
     let own = configuration::loaded(session, None)?.config.hooks;
     disable_in_document(document, own.keys());
     Ok(())
@@ -519,18 +517,18 @@ const MAX_CONCURRENT_DESTROYS: usize = 8;
 /// Where a backup is restored to, and what remains of the old cluster.
 #[derive(Default)]
 struct RestoreDestination {
-/// A connection to the running cluster, or `None` if a new cluster must be created.
+    /// A connection to the running cluster, or `None` if a new cluster must be created.
     living: Option<Connection>,
-/// The interrupted restore that created the running cluster, if this command continues it.
+    /// The interrupted restore that created the running cluster, if this command continues it.
     unfinished: Option<UnfinishedRestore>,
-/// The machines of the old cluster that drivers still list, each with its driver.
+    /// The machines of the old cluster that drivers still list, each with its driver.
     old: Vec<(Arc<dyn Driver>, Machine)>,
-/// Whether `contexts.json` lists the old cluster, which must then be forgotten.
+    /// Whether `contexts.json` lists the old cluster, which must then be forgotten.
     is_known: bool,
 }
 
 impl RestoreDestination {
-/// Forgets the old cluster. Asks for confirmation first if its machines are going to be destroyed.
+    /// Forgets the old cluster. Asks for confirmation first if its machines are going to be destroyed.
     async fn give_up_old(
         &self,
         session: &Session,
@@ -585,13 +583,15 @@ async fn find_destination(
     }
 
     let document = Some(&backup.archive.content.document);
-    trust::confirmed(session, document, |setting| trust::is_for_drivers(setting) || setting.section() == "ssh")
-        .await?;
+    trust::confirmed(session, document, |setting| {
+        trust::is_for_drivers(setting) || setting.section() == "ssh"
+    })
+    .await?;
     session.detail("looking for machines of the old cluster");
     let survivors = survivors::find(session, &backup.archive, &backup.key).await;
 
-let cluster = &head.cluster;
-let made_at = head.created_at;
+    let cluster = &head.cluster;
+    let made_at = head.created_at;
     if !options.force {
         for reason in truncate_list(&survivors.unchecked) {
             session.note(&format!("could not check {reason}"));
@@ -699,8 +699,10 @@ async fn destroy_old_machines(session: &Session, old: Vec<(Arc<dyn Driver>, Mach
         let failed = driver.destroy(machine).await.err()?;
         Some(format!("cannot destroy {}: {}", machine.name, with_causes(&failed)))
     });
-    let left: Vec<_> =
-        futures_util::stream::iter(destroying).buffer_unordered(MAX_CONCURRENT_DESTROYS).collect().await;
+    let left: Vec<_> = futures_util::stream::iter(destroying)
+        .buffer_unordered(MAX_CONCURRENT_DESTROYS)
+        .collect()
+        .await;
     let left: Vec<String> = left.into_iter().flatten().collect();
     for message in &left {
         session.alert(message);
@@ -710,11 +712,11 @@ async fn destroy_old_machines(session: &Session, old: Vec<(Arc<dyn Driver>, Mach
 }
 
 /// A backup that has been read and decrypted.
-pub struct Backup {
-/// The file name of the backup.
+struct Backup {
+    /// The file name of the backup.
     name: String,
     archive: Archive,
-/// The recovery key that decrypted the backup.
+    /// The recovery key that decrypted the backup.
     key: AgeIdentity,
 }
 

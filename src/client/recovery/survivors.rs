@@ -52,9 +52,9 @@ const MAX_CHECKS: usize = 256;
 /// The machines that remain of a cluster.
 #[derive(Default)]
 pub struct Survivors {
-/// The machines that still exist.
+    /// The machines that still exist.
     pub found: Vec<Survivor>,
-/// One message for each machine or compute type that could not be checked.
+    /// One message for each machine or compute type that could not be checked.
     pub unchecked: Vec<String>,
     /// The machines that a driver still lists, with that driver.
     pub machines: Vec<(Arc<dyn Driver>, Machine)>,
@@ -62,7 +62,7 @@ pub struct Survivors {
 
 /// A machine of the old cluster that still exists.
 pub struct Survivor {
-/// The name and state of the machine, for the user.
+    /// The name and state of the machine, for the user.
     pub description: String,
     /// Whether the machine is known to be switched off.
     pub is_stopped: bool,
@@ -81,8 +81,8 @@ enum SurvivorCheck {
 /// Looks for all machines that remain of the cluster that made `archive`. `key` decrypts the secrets that
 /// drivers and SSH logins need.
 pub async fn find(session: &Session, archive: &Archive, key: &AgeIdentity) -> Survivors {
-let document = &archive.content.document;
-let cluster = archive.head.cluster_id;
+    let document = &archive.content.document;
+    let cluster = archive.head.cluster_id;
     let mut survivors = Survivors::default();
     let config = configuration::loaded(session, Some(document)).map(|loaded| loaded.config);
     let config = config.unwrap_or_else(|error| {
@@ -101,19 +101,23 @@ let cluster = archive.head.cluster_id;
         !is_listed(&listings, **request_id) && !is_gone(&listings, record)
     };
     let undecided: Vec<_> = records.iter().filter(needs_check).collect();
-let other_members = members_without_access(document, &records);
+    let other_members = members_without_access(document, &records);
 
     let checks = undecided.iter().take(MAX_CHECKS).map(|(request_id, record)| async {
-        let check = timeout(CHECK_TIMEOUT, check_machine(login.as_ref(), **request_id, record)).await;
+        let check =
+            timeout(CHECK_TIMEOUT, check_machine(login.as_ref(), **request_id, record)).await;
         check.unwrap_or_else(|_| {
             SurvivorCheck::Unchecked(format!("{}: no answer in time", record.name))
         })
     });
-    let machines = futures_util::stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect::<Vec<_>>();
-let checks = other_members.iter().take(MAX_CHECKS).map(check_mesh_address);
-    let members = futures_util::stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect::<Vec<_>>();
+    let machines =
+        futures_util::stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect::<Vec<_>>();
+    let checks = other_members.iter().take(MAX_CHECKS).map(check_mesh_address);
+    let members =
+        futures_util::stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect::<Vec<_>>();
     let (machines, members) = tokio::join!(machines, members);
-let skipped = undecided.len().saturating_sub(MAX_CHECKS) + other_members.len().saturating_sub(MAX_CHECKS);
+    let skipped =
+        undecided.len().saturating_sub(MAX_CHECKS) + other_members.len().saturating_sub(MAX_CHECKS);
 
     // Ignore errors of compute types that the backup does not mention.
     let is_named = |compute_type: &str| {
@@ -129,31 +133,31 @@ let skipped = undecided.len().saturating_sub(MAX_CHECKS) + other_members.len().s
             Err(_) => {}
         }
     }
-survivors.add_checks(machines.into_iter().chain(members));
-    if left_out > 0 {
-        survivors.unchecked.push(format!("{left_out} more machines: too many to check"));
+    survivors.add_checks(machines.into_iter().chain(members));
+    if skipped > 0 {
+        survivors.unchecked.push(format!("{skipped} more machines: too many to check"));
     }
     survivors
 }
 
 impl Survivors {
-/// Adds the machines that a driver lists.
+    /// Adds the machines that a driver lists.
     fn add_listed(&mut self, compute_type: &str, listing: DriverListing) {
         for machine in listing.machines {
             let state = if machine.running { "is running" } else { "is stopped" };
-let name = &machine.name;
-let id = &machine.id;
+            let name = &machine.name;
+            let id = &machine.id;
             self.found.push(Survivor {
                 description: format!("{name} {state} ({compute_type}, {id})"),
                 is_stopped: !machine.running,
                 is_listed: true,
             });
-self.machines.push((Arc::clone(&listing.driver), machine));
+            self.machines.push((Arc::clone(&listing.driver), machine));
         }
     }
 
-/// Adds the results of checking single machines.
-fn add_checks(&mut self, checks: impl Iterator<Item = SurvivorCheck>) {
+    /// Adds the results of checking single machines.
+    fn add_checks(&mut self, checks: impl Iterator<Item = SurvivorCheck>) {
         for check in checks {
             match check {
                 SurvivorCheck::Found(description) => {
@@ -182,11 +186,11 @@ async fn check_machine(
                 record.lifecycle.driver_scope.as_deref().and_then(|scope| scope.split_once(':'));
             check_local(name.as_str(), home, scope.map(|(host, _)| host))
         }
-(Some(MachineAccess::Ssh { .. }), Ok(login)) => login.check(request_id, record).await,
+        (Some(MachineAccess::Ssh { .. }), Ok(login)) => login.check(request_id, record).await,
         (Some(MachineAccess::Ssh { .. }), Err(error)) => {
             SurvivorCheck::Unchecked(format!("{name}: {error}"))
         }
-// The machine was only requested, or its member is checked at its mesh address.
+        // The machine was only requested, or its member is checked at its mesh address.
         (None, _) => SurvivorCheck::Gone,
     }
 }
@@ -223,13 +227,13 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The result of asking the driver of one compute type for its machines.
 struct DriverResult {
     compute_type: String,
-listing: anyhow::Result<DriverListing>,
+    listing: anyhow::Result<DriverListing>,
 }
 
 /// The machines of the cluster that one driver lists.
 struct DriverListing {
     driver: Arc<dyn Driver>,
-/// Identifies the set of machines that the driver can see, such as those of one host. `None` if unknown.
+    /// Identifies the set of machines that the driver can see, such as those of one host. `None` if unknown.
     scope: Option<String>,
     machines: Vec<Machine>,
 }
@@ -241,13 +245,16 @@ async fn list_with_all_drivers(
     secrets: &SecretLookup,
     cluster: ClusterId,
 ) -> Vec<DriverResult> {
-let requests = config.compute_types.keys().map(|compute_type| async {
-let request = list_with_driver(session, config, compute_type, Arc::clone(secrets), cluster);
-let listing = timeout(LIST_TIMEOUT, request).await;
-let timed_out = |_| Err(anyhow!("no answer within {} s", LIST_TIMEOUT.as_secs()));
-DriverResult { compute_type: compute_type.clone(), listing: listing.unwrap_or_else(timed_out) }
-});
-futures_util::future::join_all(requests).await
+    let requests = config.compute_types.keys().map(|compute_type| async {
+        let request = list_with_driver(session, config, compute_type, Arc::clone(secrets), cluster);
+        let listing = timeout(LIST_TIMEOUT, request).await;
+        let timed_out = |_| Err(anyhow!("no answer within {} s", LIST_TIMEOUT.as_secs()));
+        DriverResult {
+            compute_type: compute_type.clone(),
+            listing: listing.unwrap_or_else(timed_out),
+        }
+    });
+    futures_util::future::join_all(requests).await
 }
 
 async fn list_with_driver(
@@ -265,30 +272,30 @@ async fn list_with_driver(
 
 /// Returns whether some driver lists the machine that was created for `request_id`.
 fn is_listed(results: &[DriverResult], request_id: RequestId) -> bool {
-let mut machines =
-results.iter().flat_map(|result| &result.listing).flat_map(|listing| &listing.machines);
-machines.any(|machine| machine.request_id == request_id)
+    let mut machines =
+        results.iter().flat_map(|result| &result.listing).flat_map(|listing| &listing.machines);
+    machines.any(|machine| machine.request_id == request_id)
 }
 
 /// Returns whether a machine that no driver lists is certainly gone. If not, the machine itself must be
 /// checked.
 fn is_gone(results: &[DriverResult], record: &MachineRecord) -> bool {
-// A driver with another scope sees other machines, so its list says nothing about this machine.
-results.iter().any(|result| {
-let scope = result.listing.as_ref().ok().and_then(|listing| listing.scope.as_ref());
-result.compute_type == record.compute_type
-&& scope.is_some()
-&& scope == record.lifecycle.driver_scope.as_ref()
-})
+    // A driver with another scope sees other machines, so its list says nothing about this machine.
+    results.iter().any(|result| {
+        let scope = result.listing.as_ref().ok().and_then(|listing| listing.scope.as_ref());
+        result.compute_type == record.compute_type
+            && scope.is_some()
+            && scope == record.lifecycle.driver_scope.as_ref()
+    })
 }
 
 /// Logs in to the old machines as the cluster's members would, with the SSH keys in the backup.
 struct BackupLogin {
     executor: MachineExecutor,
-/// The path of this host's own key for spawned machines.
+    /// The path of this host's own key for spawned machines.
     own_key: PathBuf,
     cluster: ClusterId,
-/// A temporary directory for host keys, so that the check leaves nothing in the home directory.
+    /// A temporary directory for host keys, so that the check leaves nothing in the home directory.
     _host_keys: TempDir,
 }
 
@@ -326,13 +333,13 @@ impl BackupLogin {
     }
 
     /// Checks whether the machine of `record` still belongs to the cluster.
-async fn check(&self, request_id: RequestId, record: &MachineRecord) -> SurvivorCheck {
+    async fn check(&self, request_id: RequestId, record: &MachineRecord) -> SurvivorCheck {
         let Some(MachineAccess::Ssh { destination, via, identity_file, host_keys }) =
             &record.access
         else {
             return SurvivorCheck::Gone;
         };
-// The path is from the host that created or added the machine, so it may not exist here.
+        // The path is from the host that created or added the machine, so it may not exist here.
         let identity_file = identity_file.clone().filter(|path| path.exists());
         let title = record.name.to_string();
         let mut target = if is_existing_host(&record.compute_type) {
@@ -340,16 +347,22 @@ async fn check(&self, request_id: RequestId, record: &MachineRecord) -> Survivor
             self.executor.adopted_login(title, request_id, destination, via, host_keys)
         } else {
             let own = identity_file.clone().or_else(|| Some(self.own_key.clone()));
-self.executor.spawned_login(title, request_id, destination.clone(), own, host_keys.clone())
+            self.executor.spawned_login(
+                title,
+                request_id,
+                destination.clone(),
+                own,
+                host_keys.clone(),
+            )
         };
         target.identity_file = identity_file.or(target.identity_file);
         self.check_target(target).await
     }
 
-/// Logs in to `target`, and checks whether it runs or has an agent of the cluster.
+    /// Logs in to `target`, and checks whether it runs or has an agent of the cluster.
     async fn check_target(&self, target: SshTarget) -> SurvivorCheck {
-let name = target.name.clone();
-let destination = target.destination.clone();
+        let name = target.name.clone();
+        let destination = target.destination.clone();
         let host: Arc<dyn Host> = match OpenSshHost::connect(target).await {
             Ok(host) => Arc::new(host),
             Err(error) => return classify_login_failure(&name, &destination, &error.cause),
@@ -364,7 +377,7 @@ let destination = target.destination.clone();
             Some(status) if status.cluster_id == self.cluster => {
                 return SurvivorCheck::Found(format!("{name} is running ({destination})"));
             }
-// The machine has been added to another cluster.
+            // The machine has been added to another cluster.
             Some(_) => return SurvivorCheck::Gone,
             None => {}
         }
@@ -389,12 +402,16 @@ let destination = target.destination.clone();
 }
 
 /// Decides what a failed login says about whether the machine still exists.
-fn classify_login_failure(name: &str, destination: &SshDestination, cause: &SshCause) -> SurvivorCheck {
+fn classify_login_failure(
+    name: &str,
+    destination: &SshDestination,
+    cause: &SshCause,
+) -> SurvivorCheck {
     match cause {
         SshCause::LoginRefused { .. } => {
             SurvivorCheck::Found(format!("{name} answers, but refuses the login ({destination})"))
         }
-// Another machine now has this address.
+        // Another machine now has this address.
         SshCause::HostKeyNotRecorded => SurvivorCheck::Gone,
         _ => SurvivorCheck::Unchecked(format!("{name} ({destination}): {}", chain(cause))),
     }
@@ -444,11 +461,10 @@ async fn is_listening(address: SocketAddr) -> Option<bool> {
     socket.send(&[0]).await.ok()?;
     match timeout(UDP_TIMEOUT, socket.recv(&mut [0; 1])).await {
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Some(false),
-        Ok(Err(_)) => None,
         Ok(Ok(_)) => Some(true),
-// This host would have reported a closed port.
-Err(_) if is_here => Some(true),
-Err(_) => None,
+        // This host would have reported a closed port.
+        Err(_) if is_here => Some(true),
+        Ok(Err(_)) | Err(_) => None,
     }
 }
 

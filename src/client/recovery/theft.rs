@@ -44,44 +44,44 @@ use crate::secrets;
 use crate::session::Session;
 
 /// An eviction of a stolen member in progress, with the cluster state that it is based on.
-pub struct Lockout<'g> {
+pub(crate) struct Lockout<'g> {
     session: &'g Session,
     connection: Connection,
     document: Value,
-/// Which member wrote each part of `document`.
+    /// Which member wrote each part of `document`.
     authorship: Authorship,
-/// The id of the member that the operator has reported stolen.
+    /// The id of the member that the operator has reported stolen.
     node: NodeId,
-/// The record of the member that the operator has reported stolen.
+    /// The record of the member that the operator has reported stolen.
     pub member: MemberRecord,
-/// The reported member, and those of the members it admitted that the operator has evicted too.
+    /// The reported member, and those of the members it admitted that the operator has evicted too.
     stolen: BTreeSet<NodeId>,
-/// The time of the theft, or `None` if the operator did not give it.
+    /// The time of the theft, or `None` if the operator did not give it.
     since: Option<Timestamp>,
-/// Whether the operator accepts all remaining writes of the stolen members.
+    /// Whether the operator accepts all remaining writes of the stolen members.
     acknowledges: bool,
 }
 
 /// The report of evicting a stolen member.
 #[derive(Debug, Default, Serialize)]
 pub struct LockedOut {
-/// The name of the stolen member.
+    /// The name of the stolen member.
     pub evicted: String,
-/// Descriptions of the other members that were evicted, and of the records that were removed.
+    /// Descriptions of the other members that were evicted, and of the records that were removed.
     pub removed: Vec<String>,
-/// Descriptions of the stolen members' writes that remain in effect and still need the operator's review.
+    /// Descriptions of the stolen members' writes that remain in effect and still need the operator's review.
     pub unacknowledged: Vec<String>,
-/// The document paths of the stolen members' writes that the operator has accepted.
+    /// The document paths of the stolen members' writes that the operator has accepted.
     pub acknowledged: Vec<String>,
-/// The keys, tickets and certificates that were revoked or replaced.
+    /// The keys, tickets and certificates that were revoked or replaced.
     pub replaced: Vec<String>,
     /// The spare hosts that are not used until they are added again.
     pub quarantined: BTreeSet<String>,
-/// The path of the new recovery key, or `None` if the key was not replaced.
+    /// The path of the new recovery key, or `None` if the key was not replaced.
     pub recovery_key: Option<PathBuf>,
-/// The names of the members that remain in the cluster.
+    /// The names of the members that remain in the cluster.
     pub members: Vec<Name>,
-/// Whether a full member was stolen, so that the thief could run commands as root on all members.
+    /// Whether a full member was stolen, so that the thief could run commands as root on all members.
     pub had_root: bool,
 }
 
@@ -112,7 +112,8 @@ fn find_member(
     name_or_id: &str,
 ) -> Result<(NodeId, MemberRecord), CommandError> {
     let named = all.iter().filter(|(_, member)| member.name.as_str() == name_or_id);
-    let by_id: Vec<_> = all.iter().filter(|(node, _)| node.to_string().starts_with(name_or_id)).collect();
+    let by_id: Vec<_> =
+        all.iter().filter(|(node, _)| node.to_string().starts_with(name_or_id)).collect();
     let found = named.clone().max_by_key(|(_, member)| (!member.evicted, member.added_at));
     if let Some((new, _)) = found.filter(|(_, member)| !member.evicted)
         && let Some((old, _)) = named.clone().find(|(_, member)| member.stolen)
@@ -127,19 +128,21 @@ fn find_member(
         )));
     }
 
-if let Some((node, member)) = found {
-return Ok((*node, member.clone()));
-}
-if let [(node, member)] = by_id[..] {
-return Ok((*node, member.clone()));
-}
+    if let Some((node, member)) = found {
+        return Ok((*node, member.clone()));
+    }
+    if let [(node, member)] = by_id[..] {
+        return Ok((*node, member.clone()));
+    }
 
-let known = all.values().map(|member| member.name.as_str());
-Err(CommandError::unknown("member", name_or_id, known, "`raptor members` lists all members"))
+    let known = all.values().map(|member| member.name.as_str());
+    Err(CommandError::unknown("member", name_or_id, known, "`raptor members` lists all members"))
 }
 
 /// Reads the document, and which member wrote each part of it.
-async fn read_state(Connection { client, .. }: &Connection) -> Result<(Value, Authorship), CommandError> {
+async fn read_state(
+    Connection { client, .. }: &Connection,
+) -> Result<(Value, Authorship), CommandError> {
     Ok((client.document().await?, client.call(&GetAuthorship).await?))
 }
 
@@ -157,13 +160,13 @@ fn may_plant_key(change: &AuthoredChange) -> bool {
 }
 
 impl<'g> Lockout<'g> {
-/// Finds the stolen member and reads the cluster's state through another member. `since` is how long ago the
-/// theft happened.
-///
-/// # Errors
-///
-/// Fails if the member is unknown, if no other member is reachable, or if `acknowledges` is set before the
-/// member has been evicted as stolen.
+    /// Finds the stolen member and reads the cluster's state through another member. `since` is how long ago the
+    /// theft happened.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member is unknown, if no other member is reachable, or if `acknowledges` is set before the
+    /// member has been evicted as stolen.
     pub async fn prepare(
         session: &'g Session,
         name_or_id: &str,
@@ -197,10 +200,10 @@ impl<'g> Lockout<'g> {
         let mut stolen = authorship.descendants(node);
         stolen.retain(|other| *other == node || is_marked(other));
 
-let since = since.map(|elapsed| {
-let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-Timestamp::from_millis(wall_clock().as_millis().saturating_sub(elapsed_ms))
-});
+        let since = since.map(|elapsed| {
+            let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+            Timestamp::from_millis(wall_clock().as_millis().saturating_sub(elapsed_ms))
+        });
         Ok(Self {
             session,
             connection,
@@ -214,14 +217,14 @@ Timestamp::from_millis(wall_clock().as_millis().saturating_sub(elapsed_ms))
         })
     }
 
-/// Describes the service data that is stored on the stolen member.
+    /// Describes the service data that is stored on the stolen member.
     pub fn data(&self) -> Vec<String> {
         let mut data =
             data_by_member(&records_with_removed(&self.document), &machines(&self.document));
         data.remove(&self.node).into_iter().collect()
     }
 
-/// Returns the connection that the lockout uses, which never leads to the reported member.
+    /// Returns the connection that the lockout uses, which never leads to the reported member.
     pub fn connection(&self) -> &Connection {
         &self.connection
     }
@@ -234,8 +237,8 @@ Timestamp::from_millis(wall_clock().as_millis().saturating_sub(elapsed_ms))
         Review { document, authorship, stolen, since: since.unwrap_or_default(), reviewed }
     }
 
-/// Returns the writes of the stolen members, each with what to do about it. The connected member is never
-/// proposed for eviction.
+    /// Returns the writes of the stolen members, each with what to do about it. The connected member is never
+    /// proposed for eviction.
     pub fn findings(&self) -> Vec<Finding> {
         let mut findings = self.review().findings();
         for finding in &mut findings {
@@ -252,36 +255,38 @@ Timestamp::from_millis(wall_clock().as_millis().saturating_sub(elapsed_ms))
             }
         }
 
-// A write to a setting that this host does not trust could let the thief back in.
-let untrusted = trust::untrusted(self.session, &self.document[CONFIG]).unwrap_or_default();
+        // A write to a setting that this host does not trust could let the thief back in.
+        let untrusted = trust::untrusted(self.session, &self.document[CONFIG]).unwrap_or_default();
         for finding in &mut findings {
             let Ok(record) = finding.path.parse::<FieldPath>() else { continue };
-let mut paths = untrusted.iter().map(|setting| setting.path.under(&FieldPath::root().join(CONFIG)));
-finding.is_way_in |=
-paths.any(|path| path.relative_to(&record).or(record.relative_to(&path)).is_some());
+            let mut paths =
+                untrusted.iter().map(|setting| setting.path.under(&FieldPath::root().join(CONFIG)));
+            finding.is_way_in |=
+                paths.any(|path| path.relative_to(&record).or(record.relative_to(&path)).is_some());
         }
         findings
     }
 
-/// Returns whether the stolen member's writes probably include its rightful owner's work.
-///
-/// That is the case if it founded the cluster or admitted the connected member, and the operator has not said
-/// when it was stolen. Evicting every member that it admitted could then destroy the cluster.
-    pub fn has_done_owners_work(&self) -> bool {
-let status = &self.connection.status;
-let stolen = json!(self.node);
+    /// Returns whether the stolen member's writes probably include its rightful owner's work.
+    ///
+    /// That is the case if it founded the cluster or admitted the connected member, and the operator has not said
+    /// when it was stolen. Evicting every member that it admitted could then destroy the cluster.
+    pub(crate) fn has_done_owners_work(&self) -> bool {
+        let status = &self.connection.status;
+        let stolen = json!(self.node);
         let admitter = &self.document[MEMBERS][status.node.to_string()]["added_by"];
         self.since.is_none() && (status.genesis.founder == self.node || *admitter == stolen)
     }
 
-/// Evicts the stolen member, removes the writes that the operator agrees to remove, and replaces the keys
-/// that the thief knows.
-///
-/// # Errors
-///
-/// Fails if a write to the document fails, or if the operator presses Ctrl-C.
+    /// Evicts the stolen member, removes the writes that the operator agrees to remove, and replaces the keys
+    /// that the thief knows.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a write to the document fails, or if the operator presses Ctrl-C.
     pub async fn perform(mut self) -> Result<LockedOut, CommandError> {
-let mut report = LockedOut { evicted: self.member.name.to_string(), ..LockedOut::default() };
+        let mut report =
+            LockedOut { evicted: self.member.name.to_string(), ..LockedOut::default() };
         let mut is_new_theft = self.evict(self.node).await?;
 
         let mut asked = BTreeSet::new();
@@ -318,9 +323,15 @@ let mut report = LockedOut { evicted: self.member.name.to_string(), ..LockedOut:
         }
 
         let members = admitted_members(&self.document, &self.authorship);
-        report.had_root =
-            self.stolen.iter().any(|node| members.get(node).is_some_and(|member| !member.role.is_worker()));
-        report.members = members.into_values().filter(|member| !member.evicted).map(|member| member.name).collect();
+        report.had_root = self
+            .stolen
+            .iter()
+            .any(|node| members.get(node).is_some_and(|member| !member.role.is_worker()));
+        report.members = members
+            .into_values()
+            .filter(|member| !member.evicted)
+            .map(|member| member.name)
+            .collect();
         self.revoke_access(is_new_theft, &mut report).await?;
 
         let mut marks = Vec::new();
@@ -334,11 +345,11 @@ let mut report = LockedOut { evicted: self.member.name.to_string(), ..LockedOut:
             marks.push(fields::member(*node).reviewed().set(&ids));
         }
         self.write(&format!("review what {} wrote", self.member.name), marks).await?;
-        Ok(done)
+        Ok(report)
     }
 
-/// Returns the next finding to offer for eviction or removal, skipping the paths in `asked`. Evictions come
-/// first.
+    /// Returns the next finding to offer for eviction or removal, skipping the paths in `asked`. Evictions come
+    /// first.
     fn next_removal(&self, asked: &BTreeSet<String>) -> Option<Finding> {
         self.findings()
             .into_iter()
@@ -346,12 +357,13 @@ let mut report = LockedOut { evicted: self.member.name.to_string(), ..LockedOut:
             .min_by_key(|finding| finding.remedy == Remedy::Remove)
     }
 
-/// Evicts `node` as stolen. Returns `true` if it is a full member that was not marked as stolen before.
+    /// Evicts `node` as stolen. Returns `true` if it is a full member that was not marked as stolen before.
     async fn evict(&mut self, node: NodeId) -> Result<bool, CommandError> {
         self.stolen.insert(node);
         agent::forget_stolen(self.session, &self.connection.status.cluster, node);
-        let Some(member) =
-            admitted_members(&self.document, &self.authorship).remove(&node).filter(|member| !member.stolen)
+        let Some(member) = admitted_members(&self.document, &self.authorship)
+            .remove(&node)
+            .filter(|member| !member.stolen)
         else {
             return Ok(false);
         };
@@ -359,19 +371,19 @@ let mut report = LockedOut { evicted: self.member.name.to_string(), ..LockedOut:
         let record =
             MemberRecord { evicted: true, stolen: true, reviewed: [].into(), ..member.clone() };
         let marks = [fields::member(node).set(&record)];
-let name = member.name.as_str();
-let client = &self.connection.client;
+        let name = member.name.as_str();
+        let client = &self.connection.client;
         let request =
             WriteRequest { note: format!("evict {name} as stolen"), changes: marks.into() };
         let event = AuditEvent::new(EventKind::Machine, name, &format!("evicted {name} as stolen"));
         journal::write_document(self.session, client, &request, Some(event)).await?;
 
-// The stolen member may have written more while the operator was reading.
+        // The stolen member may have written more while the operator was reading.
         (self.document, self.authorship) = read_state(&self.connection).await?;
         Ok(!member.role.is_worker())
     }
 
-/// Writes `changes` to the document, if there are any, and reads the document again.
+    /// Writes `changes` to the document, if there are any, and reads the document again.
     async fn write(&mut self, note: &str, changes: Vec<FieldChange>) -> Result<(), CommandError> {
         if !changes.is_empty() {
             let request = WriteRequest { note: note.to_owned(), changes };
@@ -381,7 +393,7 @@ let client = &self.connection.client;
         Ok(())
     }
 
-/// Returns the cluster's secrets, with those that a stolen member knows marked as stolen.
+    /// Returns the cluster's secrets, with those that a stolen member knows marked as stolen.
     fn secrets(&self) -> SecretRecords {
         let stolen = admitted_members(&self.document, &self.authorship)
             .into_iter()
@@ -391,28 +403,34 @@ let client = &self.connection.client;
         records
     }
 
-/// Revokes or replaces the tickets, keys and secrets that the thief knows or has written. If `is_new_theft`
-/// is true, all of them count as compromised.
-    async fn revoke_access(&mut self, is_new_theft: bool, report: &mut LockedOut) -> Result<(), CommandError> {
+    /// Revokes or replaces the tickets, keys and secrets that the thief knows or has written. If `is_new_theft`
+    /// is true, all of them count as compromised.
+    async fn revoke_access(
+        &mut self,
+        is_new_theft: bool,
+        report: &mut LockedOut,
+    ) -> Result<(), CommandError> {
         let written: Vec<Vec<String>> = self
             .review()
             .changes()
             .filter(|change| may_plant_key(change))
             .map(|change| change.path.clone())
             .collect();
-        let is_new_theft = is_new_theft || (report.had_root && is_stolen(&self.secrets(), PROOF_SECRET));
+        let is_new_theft =
+            is_new_theft || (report.had_root && is_stolen(&self.secrets(), PROOF_SECRET));
         let is_compromised = |keys: &[&str]| {
-is_new_theft || written.iter().any(|path| path.iter().zip(keys).all(|(key, other)| key == other))
+            is_new_theft
+                || written.iter().any(|path| path.iter().zip(keys).all(|(key, other)| key == other))
         };
 
         let entries = |section| self.document[section].as_object().cloned().unwrap_or_default();
-let tickets = entries(TICKETS);
-let keys = entries(SSH_KEYS);
+        let tickets = entries(TICKETS);
+        let keys = entries(SSH_KEYS);
         let tickets = tickets.keys().filter(|id| is_compromised(&[TICKETS, id]));
         let mut changes: Vec<_> = tickets.map(|id| fields::ticket(id).unset()).collect();
-if !changes.is_empty() {
-report.replaced.push("all tickets".to_owned());
-}
+        if !changes.is_empty() {
+            report.replaced.push("all tickets".to_owned());
+        }
 
         let home = Home::new(&self.session.home);
         let own_key = std::fs::read_to_string(spawned_key_file(&home).with_extension("pub"))
@@ -434,12 +452,13 @@ report.replaced.push("all tickets".to_owned());
         }
         self.write("revoke tickets and SSH keys", changes).await?;
 
-        let exposures = self.exposures(|name| name != PROOF_SECRET && is_compromised(&[SECRETS, name]));
+        let exposures =
+            self.exposures(|name| name != PROOF_SECRET && is_compromised(&[SECRETS, name]));
         self.write("note which secrets the thief knows", exposures).await?;
         let secrets = self.secrets();
 
         if is_compromised(&[RECOVERY]) || is_compromised(&[SECRETS, PROOF_SECRET]) {
-// The members wait for the new recovery key, so that they encrypt no new secret for the old key.
+            // The members wait for the new recovery key, so that they encrypt no new secret for the old key.
             secrets::replace_recovery_key(self.session, &self.connection, &self.document).await?;
             report.recovery_key = Some(home.recovery_file(self.connection.status.cluster_id));
             report.replaced.push("the recovery key".to_owned());
@@ -454,7 +473,7 @@ report.replaced.push("all tickets".to_owned());
             && (is_compromised(&[SECRETS, CLUSTER_KEY])
                 || report.replaced.iter().any(|replaced| replaced == CLUSTER_KEY))
         {
-// Remove the secret first, because a value with a future date would stay the current value.
+            // Remove the secret first, because a value with a future date would stay the current value.
             let removal = fields::secret(CLUSTER_KEY).unset();
             if let Some(secrets) = self.document[SECRETS].as_object_mut() {
                 secrets.remove(CLUSTER_KEY);
@@ -472,8 +491,8 @@ report.replaced.push("all tickets".to_owned());
         Ok(())
     }
 
-/// Replaces the SSH key of the spare hosts, and returns the hosts that stay quarantined. `written` are the
-/// paths that stolen members have changed.
+    /// Replaces the SSH key of the spare hosts, and returns the hosts that stay quarantined. `written` are the
+    /// paths that stolen members have changed.
     async fn replace_pool_key(
         &self,
         mut pool: Pool<'_>,
@@ -484,7 +503,7 @@ report.replaced.push("all tickets".to_owned());
         }
 
         // A host that the thief has listed would become a full member. But the owner may have added hosts
-// through the stolen member too, and then this host trusts the list.
+        // through the stolen member too, and then this host trusts the list.
         let untrusted = trust::untrusted(self.session, &self.document[CONFIG])?;
         let is_known =
             untrusted.iter().all(|setting| setting.path.keys() != ["compute_types", POOL]);
@@ -499,10 +518,10 @@ report.replaced.push("all tickets".to_owned());
         pool.lock_out(|host| may_hide_host || is_suspect(host)).await
     }
 
-/// Returns whether the thief has written the field that ties a stolen member to its spare host, so that any
-/// spare host may be the stolen one.
-///
-/// The founder is exempt: it writes its own record, but never comes from the pool.
+    /// Returns whether the thief has written the field that ties a stolen member to its spare host, so that any
+    /// spare host may be the stolen one.
+    ///
+    /// The founder is exempt: it writes its own record, but never comes from the pool.
     fn has_forged_origin(&self) -> bool {
         let founder = self.connection.status.genesis.founder;
         self.stolen.iter().filter(|node| **node != founder).any(|node| {
@@ -514,34 +533,34 @@ report.replaced.push("all tickets".to_owned());
         })
     }
 
-/// Returns the changes that mark the secrets selected by `is_known` as known to the thief. The members
-/// replace their own keys when they see these marks.
-///
-/// A full member also knows the secrets of which it is not a recipient, because it had root on their
-/// recipients.
-fn exposures(&self, is_known: impl Fn(&str) -> bool) -> Vec<FieldChange> {
-let now = wall_clock();
-let mut changes = Vec::new();
-for (name, record) in &secrets::records(&self.document) {
-let name = name.as_str();
-if !is_known(name) {
-continue;
-}
-let Some((id, value)) = record.current() else { continue };
+    /// Returns the changes that mark the secrets selected by `is_known` as known to the thief. The members
+    /// replace their own keys when they see these marks.
+    ///
+    /// A full member also knows the secrets of which it is not a recipient, because it had root on their
+    /// recipients.
+    fn exposures(&self, is_known: impl Fn(&str) -> bool) -> Vec<FieldChange> {
+        let now = wall_clock();
+        let mut changes = Vec::new();
+        for (name, record) in &secrets::records(&self.document) {
+            let name = name.as_str();
+            if !is_known(name) {
+                continue;
+            }
+            let Some((id, value)) = record.current() else { continue };
 
-if record.is_managed(name) && value.set_at > now.after(MAX_CLOCK_SKEW) {
-changes.push(fields::secret(name).unset());
-} else {
-let exposure = SecretExposure {
-name: self.member.name.clone(),
-value: id.to_owned(),
-reason: STOLEN_REASON.to_owned(),
-at: now,
-};
-let field = fields::secret(name).values().entry(id).exposed().entry(&self.node);
-changes.push(field.set(&exposure));
-}
-}
+            if record.is_managed(name) && value.set_at > now.after(MAX_CLOCK_SKEW) {
+                changes.push(fields::secret(name).unset());
+            } else {
+                let exposure = SecretExposure {
+                    name: self.member.name.clone(),
+                    value: id.to_owned(),
+                    reason: STOLEN_REASON.to_owned(),
+                    at: now,
+                };
+                let field = fields::secret(name).values().entry(id).exposed().entry(&self.node);
+                changes.push(field.set(&exposure));
+            }
+        }
         changes
     }
 }
@@ -551,7 +570,7 @@ changes.push(field.set(&exposure));
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 impl Finding {
-/// Describes the finding in one line, with the note and the age of its last write.
+    /// Describes the finding in one line, with the note and the age of its last write.
     pub fn describe(&self) -> String {
         format!(
             "{} ({:?}, {} ago)",

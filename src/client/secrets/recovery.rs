@@ -22,11 +22,11 @@ use crate::session::Session;
 /// A cluster's recovery key, and where it is stored on this host.
 #[derive(Debug, Serialize)]
 pub struct RecoveryKey {
-/// The path of the private key, or `None` if it is not in the home directory.
+    /// The path of the private key, or `None` if it is not in the home directory.
     pub path: Option<PathBuf>,
-/// The public key, or `None` if the cluster has no recovery key.
+    /// The public key, or `None` if the cluster has no recovery key.
     pub public: Option<String>,
-/// The public keys of the cluster's other recovery keys, which are not in the home directory.
+    /// The public keys of the cluster's other recovery keys, which are not in the home directory.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<String>,
 }
@@ -34,10 +34,10 @@ pub struct RecoveryKey {
 /// The recovery keys in the home directory. The JSON output only describes the first.
 #[derive(Debug, Serialize)]
 pub struct KeptKeys {
-/// The first of the keys.
+    /// The first of the keys.
     #[serde(flatten)]
     pub first: RecoveryKey,
-/// The paths of all the keys.
+    /// The paths of all the keys.
     #[serde(skip)]
     pub paths: Vec<PathBuf>,
 }
@@ -45,9 +45,9 @@ pub struct KeptKeys {
 /// The plan for replacing the recovery key.
 #[derive(Debug, Serialize)]
 pub struct NewKeyPlan {
-/// A description of the change.
+    /// A description of the change.
     pub note: &'static str,
-/// The path at which the new private key will be stored.
+    /// The path at which the new private key will be stored.
     pub path: PathBuf,
 }
 
@@ -73,7 +73,9 @@ pub fn kept_recovery_keys(
     }
     let Some(first) = kept.first() else {
         let directory = home.recovery_folder();
-        return Err(error.with_detail(format!("there is no recovery key in {}", directory.display())));
+        return Err(
+            error.with_detail(format!("there is no recovery key in {}", directory.display()))
+        );
     };
     let first = RecoveryKey {
         others: Vec::new(),
@@ -99,7 +101,7 @@ pub async fn find_recovery_key(
     let own = ours.map(|key| key.recipient()).filter(|key| known.contains(key));
     let public = own.as_ref().or(known.first());
     Ok(RecoveryKey {
-path: if own.is_some() { Some(path) } else { None },
+        path: if own.is_some() { Some(path) } else { None },
         public: public.map(ToString::to_string),
         others: known.iter().filter(|key| Some(*key) != public).map(ToString::to_string).collect(),
     })

@@ -33,59 +33,59 @@ pub type AskValue = fn(&Name) -> Result<Zeroizing<String>, CommandError>;
 /// One row of `raptor secret ls`, which describes a secret without its value.
 #[derive(Debug, Serialize)]
 pub struct SecretRow {
-/// The name of the secret.
+    /// The name of the secret.
     pub name: Name,
-/// The selector of the members that may read the secret.
+    /// The selector of the members that may read the secret.
     pub select: String,
-/// The description that the user gave the secret.
+    /// The description that the user gave the secret.
     pub note: String,
-/// When the current value was set, or `None` if the secret has no value.
+    /// When the current value was set, or `None` if the secret has no value.
     pub set_at: Option<Timestamp>,
-/// The names of the members that can decrypt the current value.
+    /// The names of the members that can decrypt the current value.
     pub holders: Vec<String>,
-/// Whether a recovery key can decrypt the current value.
+    /// Whether a recovery key can decrypt the current value.
     pub recoverable: bool,
-/// The members that know the value but may no longer read it. If there are any, the secret should be rotated.
+    /// The members that know the value but may no longer read it. If there are any, the secret should be rotated.
     pub rotate: Vec<FormerHolder>,
 }
 
 /// A member that knows the current value of a secret, but is no longer one of its recipients.
 #[derive(Debug, Serialize)]
 pub struct FormerHolder {
-/// When the member lost its access.
+    /// When the member lost its access.
     pub at: Timestamp,
-/// The id of the member.
+    /// The id of the member.
     pub id: NodeId,
-/// The name of the member.
+    /// The name of the member.
     pub node: String,
-/// The reason why the member lost its access.
+    /// The reason why the member lost its access.
     pub reason: String,
 }
 
 /// The plan for storing a new value of a secret.
 #[derive(Debug, Serialize)]
 pub struct SetPlan {
-/// A description of the change, such as "rotate secret db".
+    /// A description of the change, such as "rotate secret db".
     pub note: String,
-/// The name of the secret.
+    /// The name of the secret.
     pub secret: Name,
-/// The selector of the members that may read the new value.
+    /// The selector of the members that may read the new value.
     pub select: String,
 }
 
 /// The plan for decrypting a secret.
 #[derive(Debug, Serialize)]
 pub struct ReadPlan {
-/// The name of the secret.
+    /// The name of the secret.
     pub read: Name,
 }
 
 /// The result of a change to a secret.
 #[derive(Debug, Serialize)]
 pub struct SecretChanged {
-/// A description of the change, as the document's log records it.
+    /// A description of the change, as the document's log records it.
     pub done: String,
-/// The name of the secret if the user gave it a new value, and `None` for other changes.
+    /// The name of the secret if the user gave it a new value, and `None` for other changes.
     #[serde(skip)]
     pub set: Option<Name>,
 }
@@ -329,7 +329,7 @@ impl Update {
         }
     }
 
-/// Returns the change that writes `record`. A rotation only writes the values.
+    /// Returns the change that writes `record`. A rotation only writes the values.
     fn change(self, name: &Name, record: &SecretRecord) -> FieldChange {
         match self {
             Self::Create | Self::Replace => secrets::change(name, record),
@@ -354,7 +354,7 @@ fn replace_value(
     let plan =
         SetPlan { note: note.clone(), secret: name.clone(), select: record.select.to_string() };
     PlannedChange::new(plan, async move {
-// The connected member may be a stolen one, which is cut off and does not know why.
+        // The connected member may be a stolen one, which is cut off and does not know why.
         warn_if_cut_off(session, &connection);
         let old = secrets::open(session, &document, connection.status.cluster_id)
             .ok()
@@ -371,7 +371,7 @@ fn replace_value(
         };
         let mut record =
             secrets::with_value(session, &connection, &document, &name, record, ask).await?;
-if is_same && let Some(old) = secrets::records(&document).get(&name) {
+        if is_same && let Some(old) = secrets::records(&document).get(&name) {
             keep_exposures(session, old, &mut record);
         }
 

@@ -31,39 +31,39 @@ use crate::{configuration, journal, secrets};
 
 /// A file to add, and the options of `raptor artefact add`.
 pub struct NewArtefact {
-/// The path of the file to add, where `-` means standard input.
+    /// The path of the file to add, where `-` means standard input.
     pub file: PathBuf,
-/// The name of the artefact, or `None` to derive it from the file name or the binary's architecture.
+    /// The name of the artefact, or `None` to derive it from the file name or the binary's architecture.
     pub name: Option<Name>,
-/// If set, the file must be a raptor binary for this architecture.
+    /// If set, the file must be a raptor binary for this architecture.
     pub target: Option<String>,
-/// The name of the secret with which to encrypt the file, or `None` to store it unencrypted.
+    /// The name of the secret with which to encrypt the file, or `None` to store it unencrypted.
     pub seal: Option<Name>,
 }
 
 /// One row of `raptor artefact ls`.
 #[derive(Debug, Serialize)]
 pub struct ArtefactRow {
-/// The size of the stored file.
+    /// The size of the stored file.
     pub bytes: u64,
-/// The name of the artefact.
+    /// The name of the artefact.
     pub name: String,
-/// The name of the secret with which the file is encrypted, or `None` if it is not encrypted.
+    /// The name of the secret with which the file is encrypted, or `None` if it is not encrypted.
     pub sealed_with: Option<String>,
-/// The SHA-256 digest of the stored file, in hexadecimal.
+    /// The SHA-256 digest of the stored file, in hexadecimal.
     pub sha256: String,
-/// The architecture if the file is a raptor binary, and `None` otherwise.
+    /// The architecture if the file is a raptor binary, and `None` otherwise.
     pub target: Option<String>,
-/// The version if the file is a raptor binary, and `None` otherwise.
+    /// The version if the file is a raptor binary, and `None` otherwise.
     pub version: Option<String>,
 }
 
 /// The plan for adding an artefact.
 #[derive(Debug, Serialize)]
 pub struct AddPlan {
-/// The name that the artefact gets.
+    /// The name that the artefact gets.
     pub artefact: Name,
-/// The path of the file to add.
+    /// The path of the file to add.
     pub file: PathBuf,
 }
 
@@ -94,8 +94,8 @@ pub fn remove<'a>(
 ) -> Result<ConfigWrite<'a>, CommandError> {
     find_artefact(&artefacts(session, &source)?, name)?;
     let change = FieldChange::Unset { path: settings::artefacts().join(name.as_str()) };
-let edit = ConfigEdit::new(vec![change], Some(format!("remove artefact {name}")));
-write::plan_with(session, source, edit)
+    let edit = ConfigEdit::new(vec![change], Some(format!("remove artefact {name}")));
+    write::plan_with(session, source, edit)
 }
 
 fn artefacts(
@@ -130,22 +130,24 @@ pub fn add(
     source: ConfigSource,
     artefact: NewArtefact,
 ) -> Result<PlannedChange<'_, AddPlan, Written>, CommandError> {
-let NewArtefact { file, name, mut target, seal } = artefact;
-let mut bytes = files::read_bounded(InputFile::open(session, &file)?.path(), ARTEFACT_BYTES_MAX)
-.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    let NewArtefact { file, name, mut target, seal } = artefact;
+    let mut bytes =
+        files::read_bounded(InputFile::open(session, &file)?.path(), ARTEFACT_BYTES_MAX)
+            .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
 
-let mut version = None;
-if target.is_some() || (seal.is_none() && program::is_raptor(&bytes)) {
-let binary = read_binary(&file, bytes, target.as_deref())?;
-if binary.version != BUILD {
-session.note(&format!(
-"this is raptor {}: raptor {BUILD} will not install it on machines", binary.version
-));
-}
-bytes = binary.bytes;
-target = Some(binary.architecture.to_owned());
-version = Some(binary.version);
-}
+    let mut version = None;
+    if target.is_some() || (seal.is_none() && program::is_raptor(&bytes)) {
+        let binary = read_binary(&file, bytes, target.as_deref())?;
+        if binary.version != BUILD {
+            session.note(&format!(
+                "this is raptor {}: raptor {BUILD} will not install it on machines",
+                binary.version
+            ));
+        }
+        bytes = binary.bytes;
+        target = Some(binary.architecture.to_owned());
+        version = Some(binary.version);
+    }
 
     let name = match (name, &target) {
         (Some(name), _) => name,
@@ -179,11 +181,11 @@ version = Some(binary.version);
                     file_body(InspectReader::new(std::io::Cursor::new(bytes), transfer.counter()));
                 let sending = connection.client.upload(&request, body);
                 transfer
-                    .show(session, (name.as_str(), "sending"), Some(artefact.bytes), sending)
+                    .show(session, name.as_str(), "sending", Some(artefact.bytes), sending)
                     .await?;
             }
-// Without a cluster, keep the file on this host. Members get a raptor binary when a machine needs it, and
-// any other file when it is added again.
+            // Without a cluster, keep the file on this host. Members get a raptor binary when a machine needs it, and
+            // any other file when it is added again.
             None => ArtefactStore::new(&Home::new(&session.home))
                 .keep(&bytes)
                 .map(drop)
@@ -203,11 +205,7 @@ version = Some(binary.version);
 
 /// Parses the content of `file` as a raptor binary or release archive, for the architecture `target` if
 /// given.
-fn read_binary(
-    file: &Path,
-    bytes: Vec<u8>,
-    target: Option<&str>,
-) -> Result<Program, CommandError> {
+fn read_binary(file: &Path, bytes: Vec<u8>, target: Option<&str>) -> Result<Program, CommandError> {
     Program::read(bytes, target).map_err(|error| {
         CommandError::user(format!("{}: {error}", file.display())).with_hint(
             "add raptor-ARCHITECTURE-linux.tar.gz of a release, or what `cargo build --release --target TARGET` \

@@ -17,9 +17,9 @@ use crate::settings::write::{self, ConfigEdit, ConfigWrite};
 
 /// The writable layer of the configuration, as a text for the user to edit.
 pub struct EditableConfig {
-/// The values of the layer when editing started.
+    /// The values of the layer when editing started.
     before: Value,
-/// The text to open in the editor. It only has comments if the layer is the user's file.
+    /// The text to open in the editor. It only has comments if the layer is the user's file.
     pub text: String,
 }
 
@@ -57,7 +57,7 @@ impl EditableConfig {
         source: &ConfigSource,
         file: &Path,
     ) -> Result<Edited, CommandError> {
-let edited = read_edited(file, &self.before)?;
+        let edited = read_edited(file, &self.before)?;
         // Without a cluster, the write itself validates before it replaces the file.
         if let Some(document) = &source.document {
             let known = configuration::problems(session, document)?;
@@ -77,7 +77,7 @@ let edited = read_edited(file, &self.before)?;
         source: &ConfigSource,
         edited: &Edited,
     ) -> Result<Option<CommandError>, CommandError> {
-Ok(conflict_error(&self.before, &source.own_layer(session)?, &edited.changes))
+        Ok(conflict_error(&self.before, &source.own_layer(session)?, &edited.changes))
     }
 
     /// Plans to write what the user has edited.
@@ -126,17 +126,21 @@ pub async fn merge_file<'a>(
 
 /// Returns an error if somebody else has changed, between `before` and `current`, a value that `changes`
 /// would overwrite.
-fn conflict_error(before: &Value, current: &Value, changes: &[FieldChange]) -> Option<CommandError> {
+fn conflict_error(
+    before: &Value,
+    current: &Value,
+    changes: &[FieldChange],
+) -> Option<CommandError> {
     let mut error: Option<CommandError> = None;
     for change in changes {
         let path = change.path();
-let old = path.find(before);
-let new = path.find(current);
+        let old = path.find(before);
+        let new = path.find(current);
         let wanted = match change {
             FieldChange::Set { value, .. } => Some(value),
             FieldChange::SetExact { .. } | FieldChange::Unset { .. } => None,
         };
-// Nothing is lost if the other user has set the same value.
+        // Nothing is lost if the other user has set the same value.
         if old == new || new == wanted {
             continue;
         }
@@ -201,7 +205,7 @@ fn diff_objects(
         let path = parent.join(key);
         match (before.get(key), value) {
             (Some(same), value) if same == value => {}
-// Removing its last key would remove the object too, so an empty object is set as a whole.
+            // Removing its last key would remove the object too, so an empty object is set as a whole.
             (Some(Value::Object(before)), Value::Object(after)) if !after.is_empty() => {
                 diff_objects(&path, before, after, changes);
             }
@@ -220,12 +224,18 @@ fn patch_changes(patch: &Value) -> Vec<FieldChange> {
 }
 
 /// Adds the changes for the part of a patch at the path `parent` to `changes`.
-fn collect_patch_changes(parent: &FieldPath, layer: &Map<String, Value>, changes: &mut Vec<FieldChange>) {
+fn collect_patch_changes(
+    parent: &FieldPath,
+    layer: &Map<String, Value>,
+    changes: &mut Vec<FieldChange>,
+) {
     for (key, value) in layer {
         let path = parent.join(key);
         match value {
             Value::Null => changes.push(FieldChange::Unset { path }),
-            Value::Object(inner) if !inner.is_empty() => collect_patch_changes(&path, inner, changes),
+            Value::Object(inner) if !inner.is_empty() => {
+                collect_patch_changes(&path, inner, changes);
+            }
             // An empty object removes nothing.
             Value::Object(_) => {}
             value => changes.push(FieldChange::Set { path, value: value.clone() }),
@@ -245,7 +255,7 @@ mod tests {
         let before = json!({"mesh": {"rings": 4}, "user": {"a": 1, "b": 1}});
         let mine = json!({"mesh": {"rings": 5}, "user": {"b": 1, "c": 2}});
         let changes = diff(&before, &mine);
-let overtaken = |found: Value| conflict_error(&before, &found, &changes);
+        let overtaken = |found: Value| conflict_error(&before, &found, &changes);
         assert!(overtaken(before.clone()).is_none());
         // Changes of other values, or to the same value.
         let found = json!({"mesh": {"rings": 5, "port_mapping": true}, "user": {"a": 1, "b": 9}});

@@ -55,7 +55,7 @@ pub async fn revert<'a>(
     })?;
 
     let note = note.unwrap_or_else(|| format!("revert {id}: {}", entry.note));
-// The earlier values come from a member, so this host does not trust them.
+    // The earlier values come from a member, so this host does not trust them.
     let edit = ConfigEdit { is_own: false, ..ConfigEdit::new(changes, Some(note)) };
     write::plan_with(session, source, edit)
 }

@@ -13,16 +13,16 @@ use crate::error::CommandError;
 use crate::session::Session;
 use crate::settings::source::ConfigSource;
 
-/// A hook that `raptor` is about to run at the user's request.
+/// A hook that is about to run at the user's request.
 #[derive(Debug, Serialize)]
 pub struct PlannedHook {
-/// The shell command that the hook runs.
+    /// The shell command that the hook runs.
     pub command: String,
-/// The event that normally triggers the hook.
+    /// The event that normally triggers the hook.
     pub event: HookEvent,
-/// The name of the hook.
+    /// The name of the hook.
     pub hook: String,
-/// The shell command that decides whether the hook runs for an event.
+    /// A command that must exit with status 0 for the hook to run. If it is empty, the hook always runs.
     pub predicate: String,
 }
 

@@ -21,7 +21,7 @@ use crate::settings::write::{self, ConfigEdit, ConfigWrite};
 /// The location from which modules are installed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ModuleSource {
-Directory(PathBuf),
+    Directory(PathBuf),
     Git { url: String, revision: Option<String> },
 }
 
@@ -45,7 +45,7 @@ pub async fn install<'a>(
     let mut names = Vec::new();
     let mut changes = Vec::new();
     for (name, inline) in &modules {
-// A dry run prints the plan, which has the same information.
+        // A dry run prints the plan, which has the same information.
         if !session.dry_run {
             session.note(&format!("{name}: {}", describe(inline)));
         }
@@ -81,8 +81,8 @@ pub async fn remove<'a>(
     let note = format!("remove module {module}");
     let change = FieldChange::Unset { path: settings::modules().join(module) };
     let lines = vec![format!("{note}\n")];
-let edit = ConfigEdit { lines, ..ConfigEdit::new(vec![change], Some(note)) };
-write::plan_with(session, source, edit)
+    let edit = ConfigEdit { lines, ..ConfigEdit::new(vec![change], Some(note)) };
+    write::plan_with(session, source, edit)
 }
 
 /// Describes a packed module by its number of files, its digest and its Git revision.
@@ -123,15 +123,15 @@ fn installed(
 /// One installed module, as it is listed for the user.
 #[derive(Debug, Serialize)]
 pub struct ModuleRow {
-/// The kind of the module, such as `provisioning`.
+    /// The kind of the module, such as `provisioning`.
     pub kind: Option<String>,
-/// The name of the module.
+    /// The name of the module.
     pub name: String,
-/// The Git commit from which the module was installed, or `None` if it came from a directory.
+    /// The Git commit from which the module was installed, or `None` if it came from a directory.
     pub revision: Option<String>,
-/// The SHA-256 digest of the module's files.
+    /// The SHA-256 digest of the module's files.
     pub sha256: Option<String>,
-/// The directory or Git URL from which the module was installed.
+    /// The directory or Git URL from which the module was installed.
     pub source: Option<String>,
 }
 
@@ -164,7 +164,7 @@ fn resolve_source(module: &str, home: &Home) -> Result<ModuleSource, CommandErro
         }
     }
 
-// Look for the revision after the last slash, because `git@host:path` has another `@`.
+    // Look for the revision after the last slash, because `git@host:path` has another `@`.
     let (prefix, name) = module.rsplit_once('/').unwrap_or(("", module));
     let (name, revision) = match name.split_once('@') {
         Some((name, revision)) => (name, Some(revision.to_owned())),
@@ -184,7 +184,10 @@ fn resolve_source(module: &str, home: &Home) -> Result<ModuleSource, CommandErro
     if prefix.is_empty() || prefix.contains(['/', '.']) {
         let directory = home.modules_folder();
         return Err(CommandError::user(format!("there is no module {module:?}")).with_hint(
-            format!("use a folder, a name in {}, OWNER/REPOSITORY, or a git URL", directory.display()),
+            format!(
+                "use a folder, a name in {}, OWNER/REPOSITORY, or a git URL",
+                directory.display()
+            ),
         ));
     }
     Ok(ModuleSource::Git { url: format!("https://github.com/{prefix}/{name}.git"), revision })
@@ -192,18 +195,24 @@ fn resolve_source(module: &str, home: &Home) -> Result<ModuleSource, CommandErro
 
 /// Fetches and packs the modules at `origin`.
 fn fetch(origin: &ModuleSource) -> Result<Vec<(String, InlineModule)>, CommandError> {
-match origin {
-ModuleSource::Directory(directory) => pack_modules(directory, &directory.display().to_string(), None),
-ModuleSource::Git { url, revision } => {
-let (clone, commit) = clone_repository(url, revision.as_deref())?;
-pack_modules(clone.path(), &without_credentials(url), Some(&commit))
-}
-}
+    match origin {
+        ModuleSource::Directory(directory) => {
+            pack_modules(directory, &directory.display().to_string(), None)
+        }
+        ModuleSource::Git { url, revision } => {
+            let (clone, commit) = clone_repository(url, revision.as_deref())?;
+            pack_modules(clone.path(), &without_credentials(url), Some(&commit))
+        }
+    }
 }
 
 /// Packs the modules in `directory`, and returns each with its name. `source` and `revision` record where
 /// they came from.
-fn pack_modules(directory: &Path, source: &str, revision: Option<&str>) -> Result<Vec<(String, InlineModule)>, CommandError> {
+fn pack_modules(
+    directory: &Path,
+    source: &str,
+    revision: Option<&str>,
+) -> Result<Vec<(String, InlineModule)>, CommandError> {
     let found =
         found_in(directory).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
     if found.is_empty() {
@@ -250,16 +259,22 @@ fn clone_repository(url: &str, revision: Option<&str>) -> Result<(TempDir, Strin
             git(&["-C", &path, "rev-parse", "--quiet", "--verify", "--end-of-options", &name], url)
                 .ok()
         })
-        .ok_or_else(|| CommandError::user(format!("{} has no {wanted:?}", without_credentials(url))))?;
+        .ok_or_else(|| {
+            CommandError::user(format!("{} has no {wanted:?}", without_credentials(url)))
+        })?;
     let commit = commit.lines().last().unwrap_or_default().to_owned();
 
-    git(&[&no_hooks[..], &["-C", &path, "checkout", "--quiet", "--detach", &commit]].concat(), url)?;
+    git(
+        &[&no_hooks[..], &["-C", &path, "checkout", "--quiet", "--detach", &commit]].concat(),
+        url,
+    )?;
     Ok((directory, commit))
 }
 
 /// Runs Git and returns its standard output. `url` is only used in error messages.
 fn git(arguments: &[&str], url: &str) -> Result<String, CommandError> {
-    let failed = |reason: &str| CommandError::user(format!("git, {}: {reason}", without_credentials(url)));
+    let failed =
+        |reason: &str| CommandError::user(format!("git, {}: {reason}", without_credentials(url)));
     let mut command = Command::new("git");
     command.args(arguments).env("GIT_TERMINAL_PROMPT", "0");
     let output = command

@@ -51,8 +51,8 @@ pub async fn add<'a>(
 
     let change =
         FieldChange::Set { path: settings::rule(name.as_str()), value: without_nulls(json!(rule)) };
-let edit = ConfigEdit::new(vec![change], Some(format!("add rule {name}")));
-write::plan_with(session, source, edit)
+    let edit = ConfigEdit::new(vec![change], Some(format!("add rule {name}")));
+    write::plan_with(session, source, edit)
 }
 
 /// Plans to remove the rule `name`. Its machines stay.
@@ -127,14 +127,14 @@ pub async fn scale<'a>(
     let records = source.client()?.machines().await?;
     let all_expire =
         !records.is_empty() && records.values().all(|record| record.lifecycle.expires_at.is_some());
-if !has_ended && let Some(end) = rule.expires_at {
-session.note(&format!("rule {name} and the machines that it creates end at {end}"));
-} else if all_expire {
-session.note(&format!(
+    if !has_ended && let Some(end) = rule.expires_at {
+        session.note(&format!("rule {name} and the machines that it creates end at {end}"));
+    } else if all_expire {
+        session.note(&format!(
 "warning: all machines have a lifetime, but rule {name} has none: it replaces them, and the cluster \
              runs on. `raptor spawn --keep {count} --ttl TIME` adds a rule that ends"
 ));
-}
+    }
 
     write::plan_with(session, source, ConfigEdit::new(changes, Some(note)))
 }

@@ -21,9 +21,9 @@ pub(crate) const CONFIG_SECTIONS: [&str; 2] = [CLUSTER, CONFIG];
 /// The place where the configuration is stored: the cluster's document, or this host's file if there is no
 /// cluster.
 pub struct ConfigSource {
-/// The connection to a member, or `None` if there is no cluster.
+    /// The connection to a member, or `None` if there is no cluster.
     pub(crate) connection: Option<Connection>,
-/// The [`CONFIG_SECTIONS`] of the document, or `None` if there is no cluster.
+    /// The [`CONFIG_SECTIONS`] of the document, or `None` if there is no cluster.
     pub(crate) document: Option<Value>,
 }
 

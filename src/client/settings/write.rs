@@ -34,16 +34,16 @@ pub type ConfigWrite<'a> = Prepared<'a, WritePlan, Written>;
 /// Changes of the configuration that have not been validated yet.
 pub(crate) struct ConfigEdit {
     pub(crate) changes: Vec<FieldChange>,
-/// The description of the changes for the document's log.
+    /// The description of the changes for the document's log.
     pub(crate) note: String,
-/// The plan as it is shown to the user. Each line ends with a line break.
+    /// The plan as it is shown to the user. Each line ends with a line break.
     pub(crate) lines: Vec<String>,
-/// Whether this user has chosen the values, so that this host trusts them.
+    /// Whether this user has chosen the values, so that this host trusts them.
     pub(crate) is_own: bool,
 }
 
 impl ConfigEdit {
-/// Creates an edit with values that the user has chosen. Without a `note`, the changes are summarised.
+    /// Creates an edit with values that the user has chosen. Without a `note`, the changes are summarised.
     pub(crate) fn new(changes: Vec<FieldChange>, note: Option<String>) -> Self {
         let note = note.unwrap_or_else(|| summary(&changes));
         Self { lines: describe(&changes), changes, note, is_own: true }
@@ -53,10 +53,10 @@ impl ConfigEdit {
 /// The plan for a write to the configuration.
 #[derive(Debug, Serialize)]
 pub struct WritePlan {
-/// The changes, and their note for the log.
+    /// The changes, and their note for the log.
     #[serde(flatten)]
     pub request: WriteRequest,
-/// The plan as it is shown to the user. Each line ends with a line break.
+    /// The plan as it is shown to the user. Each line ends with a line break.
     #[serde(skip)]
     pub lines: Vec<String>,
 }
@@ -64,9 +64,9 @@ pub struct WritePlan {
 /// The result of a write to the configuration.
 #[derive(Debug, Serialize)]
 pub struct Written {
-/// The note that describes the write, or `None` if nothing had to be changed.
+    /// The note that describes the write, or `None` if nothing had to be changed.
     pub written: Option<String>,
-/// The message that tells the user where the change was saved.
+    /// The message that tells the user where the change was saved.
     #[serde(skip)]
     pub message: String,
 }
@@ -137,7 +137,8 @@ pub(crate) fn plan_with(
             warn_if_cut_off(session, &connection);
             let event = AuditEvent::config_change(&request.note);
             journal::write_document(session, &connection.client, &request, Some(event)).await?;
-            for problem in configuration::problems(session, &after)?.iter().take(MAX_SHOWN_PROBLEMS) {
+            for problem in configuration::problems(session, &after)?.iter().take(MAX_SHOWN_PROBLEMS)
+            {
                 session
                     .note(&format!("still invalid: {}", configuration_problems::to_text(problem)));
             }
@@ -162,10 +163,15 @@ fn warn_if_still_in_file(session: &Session, changes: &[FieldChange]) -> Result<(
 }
 
 /// Returns `changes`, preceded by the removal of each invalid value that is where a change needs an object.
-fn with_obstacles_removed(changes: Vec<FieldChange>, layer: &Value, known: &[Problem]) -> Vec<FieldChange> {
+fn with_obstacles_removed(
+    changes: Vec<FieldChange>,
+    layer: &Value,
+    known: &[Problem],
+) -> Vec<FieldChange> {
     let mut blocked = BTreeSet::new();
     for change in changes.iter().filter(|change| !matches!(change, FieldChange::Unset { .. })) {
-        let ancestors = std::iter::successors(Some(change.path().parent()), |path| Some(path.parent()));
+        let ancestors =
+            std::iter::successors(Some(change.path().parent()), |path| Some(path.parent()));
         blocked.extend(ancestors.take_while(|path| !path.is_root()).filter(|path| {
             let is_in_the_way = path.find(layer).is_some_and(|value| !value.is_object());
             is_in_the_way && known.iter().any(|problem| problem.path == *path)
@@ -194,7 +200,9 @@ pub(crate) fn validate_document(
         }
         let in_document = fields::config_change(change);
         change.check().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-        in_document.apply(&mut after).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
+        in_document
+            .apply(&mut after)
+            .map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
     }
     configuration::check_document(session, document, known, &after)?;
     Ok(after)

@@ -23,25 +23,25 @@ use crate::session::Session;
 /// Where the binaries of an upgrade come from.
 #[derive(Debug, PartialEq, Eq)]
 pub enum BinarySource {
-/// The running binary, and binaries of the same version for other architectures.
+    /// The running binary, and binaries of the same version for other architectures.
     ThisBinary,
     /// The signed release of this version.
     Release(String),
-/// The binaries or release archives that the user has named.
+    /// The binaries or release archives that the user has named.
     Files(Vec<PathBuf>),
-/// The binaries of the last upgrade, which the members already have.
+    /// The binaries of the last upgrade, which the members already have.
     LastUpgrade,
 }
 
 impl BinarySource {
-/// Chooses the source from the values of `--to`.
-///
-/// Without any value, this never downgrades a member, and never reverses an interrupted upgrade.
-pub fn of(words: &[String], view: &UpgradeView) -> Result<Self, CommandError> {
-fn version(word: &str) -> Option<&str> {
-let version = word.strip_prefix('v').unwrap_or(word);
-if is_version(version) && !Path::new(word).is_file() { Some(version) } else { None }
-}
+    /// Chooses the source from the values of `--to`.
+    ///
+    /// Without any value, this never downgrades a member, and never reverses an interrupted upgrade.
+    pub fn of(words: &[String], view: &UpgradeView) -> Result<Self, CommandError> {
+        fn version(word: &str) -> Option<&str> {
+            let version = word.strip_prefix('v').unwrap_or(word);
+            if is_version(version) && !Path::new(word).is_file() { Some(version) } else { None }
+        }
 
         match words {
             [] => {}
@@ -83,9 +83,9 @@ if is_version(version) && !Path::new(word).is_file() { Some(version) } else { No
 #[derive(Default)]
 pub struct TargetBinaries {
     pub version: String,
-/// The digest and size of each binary, by architecture.
+    /// The digest and size of each binary, by architecture.
     pub programs: BTreeMap<String, ProgramFile>,
-/// The binaries that the members do not have yet, by their SHA-256 digest.
+    /// The binaries that the members do not have yet, by their SHA-256 digest.
     pub uploads: BTreeMap<String, Program>,
 }
 
@@ -99,8 +99,8 @@ pub struct BinarySearch<'a> {
 }
 
 impl BinarySearch<'_> {
-/// Finds a binary for each architecture. Fails unless there is one for every full member that will upgrade,
-/// even if that member is unreachable.
+    /// Finds a binary for each architecture. Fails unless there is one for every full member that will upgrade,
+    /// even if that member is unreachable.
     pub async fn find(&self, source: &BinarySource) -> Result<TargetBinaries, CommandError> {
         let mut target = match (source, &self.view.upgrade) {
             (BinarySource::Files(files), _) => read_files(self.session, files)?,
@@ -108,15 +108,22 @@ impl BinarySearch<'_> {
                 TargetBinaries { version: version.clone(), ..TargetBinaries::default() }
             }
             (BinarySource::LastUpgrade, Some(Upgrade { version, programs, .. })) => {
-                TargetBinaries { version: version.clone(), programs: programs.clone(), ..TargetBinaries::default() }
+                TargetBinaries {
+                    version: version.clone(),
+                    programs: programs.clone(),
+                    ..TargetBinaries::default()
+                }
             }
             _ if own_architecture().is_some() => read_files(self.session, &[OWN_PROGRAM.into()])?,
             _ => TargetBinaries { version: BUILD.to_owned(), ..TargetBinaries::default() },
         };
 
         let mut needed = BTreeMap::<&str, Vec<&UpgradeMember>>::new();
-        for member in
-            self.view.members.iter().filter(|member| !member.build.is_empty() && member.obstacle().is_none())
+        for member in self
+            .view
+            .members
+            .iter()
+            .filter(|member| !member.build.is_empty() && member.obstacle().is_none())
         {
             needed.entry(&member.architecture).or_default().push(member);
         }
@@ -124,9 +131,16 @@ impl BinarySearch<'_> {
             if !target.programs.contains_key(architecture) {
                 match self.find_for_architecture(source, &target.version, architecture).await {
                     Ok(program) => target.add(program),
-// A worker could invent an architecture. Without a binary, it reports that it is skipped.
+                    // A worker could invent an architecture. Without a binary, it reports that it is skipped.
                     Err(_) if members.iter().all(|member| member.role.is_worker()) => {}
-                    Err(error) => return Err(missing_binary_error(&target.version, architecture, &members, &error)),
+                    Err(error) => {
+                        return Err(missing_binary_error(
+                            &target.version,
+                            architecture,
+                            &members,
+                            &error,
+                        ));
+                    }
                 }
             }
         }
@@ -137,7 +151,7 @@ impl BinarySearch<'_> {
         Ok(target)
     }
 
-/// Downloads the binary for one architecture, from the cluster's artefacts or from a release.
+    /// Downloads the binary for one architecture, from the cluster's artefacts or from a release.
     async fn find_for_architecture(
         &self,
         source: &BinarySource,
@@ -151,7 +165,8 @@ impl BinarySearch<'_> {
 
         let mut artefacts = self.config.artefacts.values();
         let artefact = artefacts.find(|artefact| {
-            artefact.target.as_deref() == Some(architecture) && artefact.version.as_deref() == Some(version)
+            artefact.target.as_deref() == Some(architecture)
+                && artefact.version.as_deref() == Some(version)
         });
         let stored = match source {
             BinarySource::ThisBinary => artefact.map(|artefact| &artefact.sha256),
@@ -167,8 +182,7 @@ impl BinarySearch<'_> {
             return Program::read(bytes, Some(architecture)).map_err(MissingBinary::Unusable);
         }
 
-        let release =
-            Release::of(version, &self.config.release).ok_or(MissingBinary::NoRelease)?;
+        let release = Release::of(version, &self.config.release).ok_or(MissingBinary::NoRelease)?;
         let fetched = release.fetch(architecture, self.progress, architecture).await;
         match &fetched {
             Ok(_) => self.progress.done(architecture, "downloaded; its signature is valid"),
@@ -199,8 +213,8 @@ enum MissingBinary {
 
 impl TargetBinaries {
     fn add(&mut self, program: Program) {
-let sha256 = digest_of(&program.bytes);
-let bytes = program.bytes.len() as u64;
+        let sha256 = digest_of(&program.bytes);
+        let bytes = program.bytes.len() as u64;
         self.programs
             .insert(program.architecture.to_owned(), ProgramFile { sha256: sha256.clone(), bytes });
         self.uploads.insert(sha256, program);
@@ -306,15 +320,16 @@ mod tests {
     #[test]
     fn without_a_target_an_upgrade_is_resumed_and_no_member_is_downgraded() {
         let mut view = view(BUILD, "x86_64", 1);
-        let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+        let words =
+            |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
         assert_eq!(
             BinarySource::of(&words(&["v1.2.0"]), &view).unwrap(),
             BinarySource::Release("1.2.0".to_owned())
         );
         assert!(BinarySource::of(&words(&["1.2.0", "./raptor"]), &view).is_err());
         assert_eq!(BinarySource::of(&[], &view).unwrap(), BinarySource::ThisBinary);
-let version = BUILD.to_owned();
-let batches = vec![vec![key(1).node_id()]];
+        let version = BUILD.to_owned();
+        let batches = vec![vec![key(1).node_id()]];
         view.upgrade = Some(Upgrade { id: "u".to_owned(), version, batches, ..Upgrade::default() });
         assert_eq!(BinarySource::of(&[], &view).unwrap(), BinarySource::LastUpgrade);
         view.upgrade.as_mut().unwrap().stopped = Some("pi: it crashed".to_owned());
@@ -336,8 +351,8 @@ let batches = vec![vec![key(1).node_id()]];
 
     #[tokio::test]
     async fn architecture_of_a_member_that_is_away_must_not_be_missing() {
-let client = ApiClient::new(Path::new("/nowhere")).unwrap();
-let config = Config::default();
+        let client = ApiClient::new(Path::new("/nowhere")).unwrap();
+        let config = Config::default();
         let view = view("0.0.1", "armv7", 1);
         let session = Session::new("/nowhere");
         let search = BinarySearch {

@@ -79,8 +79,8 @@ async fn local_agent_is_used_unless_another_cluster_is_requested() {
 #[tokio::test]
 async fn unreachable_members_are_skipped_and_the_one_that_answers_moves_first() {
     let home = tempfile::tempdir().unwrap();
-let dead = home.path().join("dead.sock");
-let alive = home.path().join("alive.sock");
+    let dead = home.path().join("dead.sock");
+    let alive = home.path().join("alive.sock");
     drop(std::os::unix::net::UnixListener::bind(&dead).unwrap());
     let genesis = genesis("lab");
     serve(&alive, &genesis);
@@ -98,12 +98,12 @@ let alive = home.path().join("alive.sock");
 #[tokio::test]
 async fn endpoint_that_hangs_does_not_hold_up_the_next() {
     let home = tempfile::tempdir().unwrap();
-let hung = home.path().join("hung.sock");
-let alive = home.path().join("alive.sock");
+    let hung = home.path().join("hung.sock");
+    let alive = home.path().join("alive.sock");
     let _silent = std::os::unix::net::UnixListener::bind(&hung).unwrap();
     serve(&alive, &genesis("lab"));
-let session = Session::new(home.path());
-let known = [unix(&hung), unix(&alive)];
+    let session = Session::new(home.path());
+    let known = [unix(&hung), unix(&alive)];
     let mut attempts = Vec::new();
     let wanted = WantedAgent { members: None, check_agent: &|_| Ok(()) };
     let found = connect_to_first(&session, &known, Duration::ZERO, wanted, &mut attempts).await;
@@ -114,8 +114,8 @@ let known = [unix(&hung), unix(&alive)];
 #[tokio::test]
 async fn member_without_the_document_is_only_used_if_it_is_alone() {
     let home = tempfile::tempdir().unwrap();
-let empty = home.path().join("empty.sock");
-let full = home.path().join("full.sock");
+    let empty = home.path().join("empty.sock");
+    let full = home.path().join("full.sock");
     let genesis = genesis("lab");
     serve_with(&empty, &genesis, Value::Null);
     let mut contexts = Contexts::default();
@@ -133,15 +133,15 @@ let full = home.path().join("full.sock");
 #[tokio::test]
 async fn endpoints_learnt_from_a_member_still_work_when_it_is_gone() {
     let home = tempfile::tempdir().unwrap();
-let known = home.path().join("known.sock");
-let other = home.path().join("b");
+    let known = home.path().join("known.sock");
+    let other = home.path().join("b");
     let genesis = genesis("lab");
     let record = |node: u64, home: &Path| {
         json!({"name": "m", "compute_type": "local", "server_type": "bare",
             "created_at": "2026-11-21T07:30:00Z", "node": key(node).node_id(),
             "access": {"kind": "local", "home": home}})
     };
-// The first machine is a member, and the second is still joining.
+    // The first machine is a member, and the second is still joining.
     let document = json!({
         "members": {key(1).node_id().to_string(): {"name": "m"}},
         "machines": {"aaaaaaaaaaaaaaaa": record(1, &other),
@@ -166,8 +166,8 @@ let other = home.path().join("b");
 #[tokio::test]
 async fn connection_error_names_every_unreachable_member_with_its_cause() {
     let home = tempfile::tempdir().unwrap();
-let gone = home.path().join("gone.sock");
-let other = home.path().join("other.sock");
+    let gone = home.path().join("gone.sock");
+    let other = home.path().join("other.sock");
     let mut twin = genesis("lab");
     twin.nonce = 2;
     serve(&other, &twin);
@@ -224,8 +224,8 @@ async fn member_that_is_cut_off_is_not_used_if_another_answers() {
         serve_status(&socket, status, json!({}));
         unix(&socket)
     };
-let cut_off = member(1, 1);
-let healthy = member(2, 2);
+    let cut_off = member(1, 1);
+    let healthy = member(2, 2);
     for endpoint in [&healthy, &cut_off] {
         contexts.remember(&genesis.name, Some(&genesis), endpoint);
     }

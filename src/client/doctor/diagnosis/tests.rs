@@ -18,10 +18,10 @@ fn at(seconds: u64) -> Timestamp {
 
 /// Returns a healthy member with links to the two others.
 fn machine(number: u8) -> Machine {
-let name = NAMES[usize::from(number)];
-let id = key(number.into()).node_id();
-let endpoint = format!("10.0.0.{number}:4863");
-let since = at(NOW_S - 100);
+    let name = NAMES[usize::from(number)];
+    let id = key(number.into()).node_id();
+    let endpoint = format!("10.0.0.{number}:4863");
+    let since = at(NOW_S - 100);
     let others = (0..3).filter(|other| *other != number).map(|other| {
         let id = key(other.into()).node_id();
         json!({
@@ -50,8 +50,8 @@ let since = at(NOW_S - 100);
         ..Target::default()
     };
     let mesh = Some(serde_json::from_value(mesh).unwrap());
-let login = Some(Ok(()));
-let login_command = Some(vec!["ssh".to_owned(), name.to_owned()]);
+    let login = Some(Ok(()));
+    let login_command = Some(vec!["ssh".to_owned(), name.to_owned()]);
     let mut machine = Machine { target, login, login_command, mesh, ..Machine::default() };
     let survey = format!(
         "\n=== first_time\n{NOW_S}\n=== process\n7\n=== status\n{all}\n=== host_keys\nssh-ed25519 {name}\n\
@@ -92,8 +92,8 @@ fn findings_after(change: impl FnOnce(&mut Cluster)) -> Vec<String> {
     let mut cluster = healthy_cluster();
     change(&mut cluster);
     let line = |Finding { result, check, node, command, .. }| {
-let node = Option::unwrap_or_default(node);
-let command = Option::unwrap_or_default(command);
+        let node = Option::unwrap_or_default(node);
+        let command = Option::unwrap_or_default(command);
         format!("{result:?} {check:?} {node}: {command}")
     };
     diagnose(&cluster).findings.into_iter().map(line).collect()
@@ -111,7 +111,8 @@ fn what_could_not_be_seen_is_never_ok() {
     let login = Some(Err("no answer".to_owned().into()));
     let machine =
         Machine { target: Target::at("box".parse().unwrap()), login, ..Machine::default() };
-    let cluster = Cluster { machines: vec![machine], status: None, document: None, ..healthy() };
+    let cluster =
+        Cluster { machines: vec![machine], status: None, document: None, ..healthy_cluster() };
     for (check, result) in diagnose(&cluster).checks {
         let expected = if check == Check::Ssh { Verdict::Problem } else { Verdict::NotChecked };
         assert_eq!(result, expected, "{check:?}");
@@ -262,8 +263,8 @@ fn narrow_path_is_named_at_its_end_unless_the_device_knows_it() {
 #[test]
 fn slow_answer_is_no_wrong_clock_and_the_odd_one_is_blamed() {
     let offset = |first: u64, last: u64| {
-let mut machine = Machine::default();
-let text = "\n=== first_time\nA\n=== last_time\nB\n=== end";
+        let mut machine = Machine::default();
+        let text = "\n=== first_time\nA\n=== last_time\nB\n=== end";
         let text = text.replace('A', &first.to_string()).replace('B', &last.to_string());
         machine.set_survey(&text, at(100), at(140));
         machine.clock_s.unwrap()
@@ -274,11 +275,11 @@ let text = "\n=== first_time\nA\n=== last_time\nB\n=== end";
         set_section(cluster, "systemd", "yes");
     });
     assert_eq!(one, ["Problem Clock two: raptor exec two 'timedatectl set-ntp true'"]);
-let all = findings_after(|cluster| {
-for machine in &mut cluster.machines {
-machine.clock_s = Some(300);
-}
-});
+    let all = findings_after(|cluster| {
+        for machine in &mut cluster.machines {
+            machine.clock_s = Some(300);
+        }
+    });
     assert_eq!(all, ["Warning Clock : "]);
 }
 
@@ -294,7 +295,9 @@ fn faults_of_one_machine_have_their_commands() {
         let found = findings_after(|cluster| set_section(cluster, section, text));
         assert!(found[0].starts_with(expected), "{found:?}");
     }
-    let older = findings_after(|cluster| cluster.machines[1].agent.as_mut().unwrap().build = "0.0.1".to_owned());
+    let older = findings_after(|cluster| {
+        cluster.machines[1].agent.as_mut().unwrap().build = "0.0.1".to_owned();
+    });
     assert_eq!(older, ["Warning Version two: raptor upgrade"]);
 
     let after_failed_login = |cause| {
@@ -317,9 +320,14 @@ fn backup_ages_by_its_schedule_and_a_new_recovery_key_must_be_saved_again() {
         findings_after(|cluster| cluster.config.as_mut().unwrap().backup = hourly),
         ["Warning Backup : raptor backup"]
     );
-    let replaced = findings_after(|cluster| cluster.document.as_mut().unwrap()["recovery"] = json!({"age2": {}}));
+    let replaced = findings_after(|cluster| {
+        cluster.document.as_mut().unwrap()["recovery"] = json!({"age2": {}});
+    });
     assert_eq!(replaced, ["Warning RecoveryKey : raptor secret recovery --saved"]);
-    assert_eq!(findings_after(|cluster| cluster.document = Some(json!({"throwaway": true}))), [""; 0]);
+    assert_eq!(
+        findings_after(|cluster| cluster.document = Some(json!({"throwaway": true}))),
+        [""; 0]
+    );
 }
 
 #[test]
@@ -338,14 +346,18 @@ fn firewall_is_not_ok_if_published_ports_are_unreachable_or_untried() {
 
 #[test]
 fn unsupported_engine_is_not_ok() {
-    let findings =
-        findings_after(|cluster| set_section(cluster, "engine", r#"{"SecurityOptions": ["name=userns"]}"#));
+    let findings = findings_after(|cluster| {
+        set_section(cluster, "engine", r#"{"SecurityOptions": ["name=userns"]}"#);
+    });
     assert_eq!(findings, ["Warning Docker two: "]);
 }
 
 #[test]
 fn podman_without_its_socket_or_a_client_is_not_ok() {
     for state in ["no_socket", "no_client"] {
-        assert_eq!(findings_after(|cluster| set_section(cluster, "podman", state)), ["Warning Docker two: "]);
+        assert_eq!(
+            findings_after(|cluster| set_section(cluster, "podman", state)),
+            ["Warning Docker two: "]
+        );
     }
 }

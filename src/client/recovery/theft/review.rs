@@ -24,19 +24,19 @@ const MAX_EPOCH: u64 = 1 << 32;
 /// The writes of stolen members to one record of the document.
 #[derive(Debug, Clone, Serialize)]
 pub struct Finding {
-/// The path of the record in the document.
+    /// The path of the record in the document.
     pub path: String,
-/// A description of what raptor will do about the record, or of what the operator should check.
+    /// A description of what raptor will do about the record, or of what the operator should check.
     pub summary: String,
     /// The time of the last write, by the thief's clock.
     pub at: Timestamp,
-/// The note that accompanied the last write.
+    /// The note that accompanied the last write.
     pub note: String,
-/// The action that raptor proposes.
+    /// The action that raptor proposes.
     #[serde(skip)]
     pub remedy: Remedy,
-/// Whether the record could let the thief back in or destroy a machine. Such a record is quick to write again
-/// if it was the owner's.
+    /// Whether the record could let the thief back in or destroy a machine. Such a record is quick to write again
+    /// if it was the owner's.
     #[serde(skip)]
     pub is_way_in: bool,
     /// The ids of the writes.
@@ -47,7 +47,7 @@ pub struct Finding {
 /// What to do about a record that a stolen member has written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Remedy {
-/// Evict this member, which a stolen member has admitted.
+    /// Evict this member, which a stolen member has admitted.
     Evict(NodeId),
     /// Remove the whole record.
     Remove,
@@ -56,13 +56,13 @@ pub enum Remedy {
 }
 
 /// The inputs for reviewing what stolen members have written to the document.
-pub struct Review<'r> {
+pub(crate) struct Review<'r> {
     pub document: &'r Value,
     pub authorship: &'r Authorship,
     pub stolen: &'r BTreeSet<NodeId>,
-/// The time of the theft. Earlier writes count as those of the rightful owner.
+    /// The time of the theft. Earlier writes count as those of the rightful owner.
     pub since: Timestamp,
-/// The ids of the writes that an operator has already reviewed, as [`reviewed`] returns them.
+    /// The ids of the writes that an operator has already reviewed, as [`reviewed`] returns them.
     pub reviewed: BTreeSet<String>,
 }
 
@@ -74,21 +74,22 @@ pub(crate) fn reviewed(
     document: &Value,
     authorship: &Authorship,
     stolen: NodeId,
-connected: NodeId,
+    connected: NodeId,
 ) -> BTreeSet<String> {
-let id = stolen.to_string();
-let suspects = authorship.descendants(stolen);
-let path = [MEMBERS, &id, "reviewed"];
-let written = authorship.changes.iter().find(|change| change.path == path);
-let is_trusted = written.is_some_and(|change| change.author == connected || !suspects.contains(&change.author));
-if !is_trusted {
-return BTreeSet::new();
+    let id = stolen.to_string();
+    let suspects = authorship.descendants(stolen);
+    let path = [MEMBERS, &id, "reviewed"];
+    let written = authorship.changes.iter().find(|change| change.path == path);
+    let is_trusted = written
+        .is_some_and(|change| change.author == connected || !suspects.contains(&change.author));
+    if !is_trusted {
+        return BTreeSet::new();
+    }
+
+    serde_json::from_value(document[MEMBERS][&id]["reviewed"].clone()).unwrap_or_default()
 }
 
-serde_json::from_value(document[MEMBERS][&id]["reviewed"].clone()).unwrap_or_default()
-}
-
-/// If `path` lies in a record that makes members run a program, send data away, pin a volume or destroy a
+/// If `path` lies in a record that makes members run a command, send data away, pin a volume or destroy a
 /// machine, returns the number of keys in the path of that record.
 fn removable_depth(path: &[&str]) -> Option<usize> {
     match path {
@@ -115,7 +116,7 @@ fn changed_secrets<'a>(changes: &[&'a AuthoredChange]) -> Vec<&'a str> {
 }
 
 impl Review<'_> {
-/// Returns the writes of the stolen members since the theft that have not been reviewed.
+    /// Returns the writes of the stolen members since the theft that have not been reviewed.
     pub fn changes(&self) -> impl Iterator<Item = &AuthoredChange> {
         self.authorship.changes.iter().filter(|change| {
             self.stolen.contains(&change.author)
@@ -124,8 +125,8 @@ impl Review<'_> {
         })
     }
 
-/// Returns one finding for each record that the stolen members have written. Tickets and keys are left out,
-/// because they are revoked or replaced in any case.
+    /// Returns one finding for each record that the stolen members have written. Tickets and keys are left out,
+    /// because they are revoked or replaced in any case.
     pub fn findings(&self) -> Vec<Finding> {
         let mut by_record: BTreeMap<Vec<&str>, Vec<&AuthoredChange>> = BTreeMap::new();
         for change in self.changes() {
@@ -136,7 +137,7 @@ impl Review<'_> {
         by_record.iter().filter_map(|(record, changes)| self.finding(record, changes)).collect()
     }
 
-/// Returns the path of the record under which `change` is reported, or `None` if it needs no review.
+    /// Returns the path of the record under which `change` is reported, or `None` if it needs no review.
     fn record_of<'a>(&'a self, change: &'a AuthoredChange) -> Option<Vec<&'a str>> {
         let mut path: Vec<&str> = change.path.iter().map(String::as_str).collect();
         let depth = match path[..] {
@@ -171,8 +172,8 @@ impl Review<'_> {
         certificates.any(|(host, _)| secret_name(host) == secret)
     }
 
-/// Returns whether `path` lies in a generation that blocks its volume, or in a check, which could hide a
-/// fork.
+    /// Returns whether `path` lies in a generation that blocks its volume, or in a check, which could hide a
+    /// fork.
     fn is_harmful_history(&self, path: &[&str]) -> bool {
         let [VOLUMES, app, "histories", key, section, id, ..] = *path else { return false };
         let Some(entry) = self.document[VOLUMES][app]["histories"][key][section].get(id) else {
@@ -188,7 +189,7 @@ impl Review<'_> {
         }
     }
 
-/// Builds the finding for the `changes` to one record. Returns `None` if there are no changes.
+    /// Builds the finding for the `changes` to one record. Returns `None` if there are no changes.
     fn finding(&self, record: &[&str], changes: &[&AuthoredChange]) -> Option<Finding> {
         let path = record.iter().fold(FieldPath::root(), |path, key| path.join(*key));
         let exists = path.find(self.document).is_some();
@@ -216,7 +217,7 @@ impl Review<'_> {
                 let mut machines = self.document[MACHINES].as_object().into_iter().flatten();
                 !machines.any(|(_, machine)| machine["node"] == node.to_string())
             }
-// For a setting, the caller knows whether this host trusts it.
+            // For a setting, the caller knows whether this host trusts it.
             Remedy::Remove => !record.starts_with(&[CONFIG]),
             Remedy::Check => false,
         };
