@@ -1,5 +1,7 @@
-//! The command line. A module of `commands` has the arguments of one command, calls `raptor_client`, and renders
-//! the result. It returns an `Outcome`: a result, or a plan with the work that performs it.
+//! The command line.
+//!
+//! Each module in `commands` defines the arguments of one command, calls `raptor_client`, and renders the result.
+//! A command returns an `Outcome`, which is either a result, or a plan together with the work that performs it.
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -14,7 +16,7 @@ use raptor_machines::ssh::shell::quote;
 use crate::cli::arguments::Arguments;
 use crate::cli::output::colour::Colour;
 
-// The doc comments of arguments are help texts, and a terminal would show backticks as they are.
+// The doc comments of arguments are help texts, where names such as `WebDAV` should not get backticks.
 #[allow(clippy::doc_markdown)]
 pub mod arguments;
 mod clone3_fallback;
@@ -23,7 +25,7 @@ pub(crate) mod commands;
 pub mod embedded;
 #[allow(clippy::doc_markdown)]
 pub(crate) mod global_options;
-mod help;
+pub mod help;
 mod internal;
 pub(crate) mod outcome;
 pub(crate) mod output;
@@ -36,7 +38,9 @@ mod web;
 pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
     let words: Vec<OsString> = words.into_iter().collect();
     let is_empty = |name: &str| std::env::var_os(name).is_some_and(|value| value.is_empty());
-    // The layout of the help copies every global option into every command, so only help and errors get it.
+
+    // The help layout copies every global option into every command. That takes time, so it is only applied after the
+    // plain parser has failed or found `--help`.
     let parsed = command(is_empty)
         .try_get_matches_from(&words)
         .or_else(|_| help::lay_out(command(is_empty)).try_get_matches_from(&words));
@@ -52,24 +56,25 @@ pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
             return ExitStatus::USAGE.into();
         }
         Err(mut error) => {
-            help::improve(&mut error, &Arguments::command(), &words);
+            help::improve_suggestions(&mut error, &Arguments::command(), &words);
             if error.use_stderr() && wants_json(&words) {
-                return report(&usage_error(&error), true).into();
+                return report_error(&usage_error(&error), true).into();
             }
-            // Help and version also arrive here. They go to standard output, and are no failure.
+            // clap reports `--help` and `--version` as errors too. It prints those to standard output, with exit code 0.
             let _ = error.print();
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
         }
     };
+
     let as_json = arguments.global.format().is_json();
     let status = match commands::run(arguments) {
         Ok(status) => status,
-        Err(error) => report(&error.with_options(&options), as_json),
+        Err(error) => report_error(&error.with_options(&options), as_json),
     };
     status.into()
 }
 
-/// The command line. An empty environment variable counts as not set.
+/// Builds the argument parser. Ignores `RAPTOR_CLUSTER` and `RAPTOR_HOME` if `is_empty` says that they are empty.
 fn command(is_empty: impl Fn(&str) -> bool) -> clap::Command {
     let mut command = without_empty_names(Arguments::command());
     for (argument, variable) in [("cluster", "RAPTOR_CLUSTER"), ("home", "RAPTOR_HOME")] {
@@ -81,10 +86,10 @@ fn command(is_empty: impl Fn(&str) -> bool) -> clap::Command {
     command
 }
 
-/// Refuses empty names and ids, which a script gets from a variable that is not set.
+/// Makes `command` reject empty names and IDs, which a script passes when one of its variables is not set.
 fn without_empty_names(command: clap::Command) -> clap::Command {
     let text = clap::builder::ValueParser::string().type_id();
-    let refuse = |argument: clap::Arg| {
+    let reject_empty = |argument: clap::Arg| {
         let is_name = argument.is_positional()
             && !argument.is_last_set()
             && argument.get_id() != "words"
@@ -96,10 +101,10 @@ fn without_empty_names(command: clap::Command) -> clap::Command {
             argument
         }
     };
-    command.mut_args(refuse).mut_subcommands(without_empty_names)
+    command.mut_args(reject_empty).mut_subcommands(without_empty_names)
 }
 
-/// True if `words`, which could not be parsed, ask for JSON.
+/// Returns whether the command line `words`, which could not be parsed, asks for JSON output.
 fn wants_json(words: &[OsString]) -> bool {
     let words: Vec<&str> = words.iter().map_while(|word| word.to_str()).collect();
     let own = words.split(|word| *word == "--").next().unwrap_or_default();
@@ -107,7 +112,7 @@ fn wants_json(words: &[OsString]) -> bool {
         || own.windows(2).any(|pair| ["-o", "--output"].contains(&pair[0]) && pair[1] == "json")
 }
 
-/// What clap says about an invalid command line, without its formatting for people.
+/// Converts a clap error into a usage error that has only the message and the hint, without clap's layout.
 fn usage_error(error: &clap::Error) -> CommandError {
     let text = error.render().to_string();
     let mut parts = text.trim_start_matches("error: ").split("\n\n").map(str::trim);
@@ -117,7 +122,7 @@ fn usage_error(error: &clap::Error) -> CommandError {
     CommandError::usage(message).with_hint(hint.unwrap_or("`--help` shows what the command takes"))
 }
 
-/// The help of the command that `words` start with.
+/// Renders the short help of the command that `words` names.
 fn help(words: &[OsString]) -> String {
     let mut command = help::lay_out(Arguments::command());
     command.build();
@@ -129,19 +134,22 @@ fn help(words: &[OsString]) -> String {
     command.render_help().to_string()
 }
 
-/// The options of this call that a suggested command needs, too: home folder and cluster.
+/// Returns the `--home` and `-c` options of this invocation, so that commands suggested in hints can repeat them.
 fn repeated_options(matches: &clap::ArgMatches) -> String {
-    let given = [("home", "--home"), ("cluster", "-c")].into_iter().filter(|(option, _)| {
-        matches.value_source(option) == Some(clap::parser::ValueSource::CommandLine)
-    });
-    let options = given.filter_map(|(option, written)| {
-        let value = matches.get_raw(option)?.next()?.to_str()?;
-        Some(format!("{written} {} ", quote(value)))
-    });
-    options.collect()
+    let mut options = String::new();
+    for (id, flag) in [("home", "--home"), ("cluster", "-c")] {
+        if matches.value_source(id) == Some(clap::parser::ValueSource::CommandLine)
+            && let Some(value) = matches.get_raw(id).and_then(|mut values| values.next())
+            && let Some(value) = value.to_str()
+        {
+            options.extend([flag, " ", &quote(value), " "]);
+        }
+    }
+    options
 }
 
-fn report(error: &CommandError, as_json: bool) -> ExitStatus {
+/// Prints `error` to standard error, and returns its exit status.
+fn report_error(error: &CommandError, as_json: bool) -> ExitStatus {
     let text = Colour::of_stderr().labels(&output::clean(&error.render(as_json)));
     // If standard error is closed, nobody can read the error.
     let _ = std::io::stderr().write_all(text.as_bytes());
@@ -179,7 +187,7 @@ mod tests {
             let error = parse(words).unwrap_err();
             assert!(error.to_string().contains("a value is required for"), "{words:?}: {error}");
         }
-        // Arguments of programs may be empty.
+        // The arguments of a remote command may be empty.
         for words in [
             &["raptor", "exec", "--", "printf", ""][..],
             &["raptor", "ssh", "a", "--", ""],
@@ -219,26 +227,32 @@ mod tests {
         assert!(text.contains("`raptor --home /a agent start`"), "{text}");
     }
 
-    /// Every command that `command --help` shows, with its full name.
-    fn every(command: &clap::Command, words: &str, shown: &mut Vec<(String, clap::Command)>) {
+    /// Adds every visible subcommand of `command` to `shown`, recursively, each with its full name.
+    fn collect_visible(
+        command: &clap::Command,
+        words: &str,
+        shown: &mut Vec<(String, clap::Command)>,
+    ) {
         for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
             let words = format!("{words} {}", inner.get_name());
             shown.push((words.clone(), inner.clone()));
-            every(inner, &words, shown);
+            collect_visible(inner, &words, shown);
         }
     }
 
     #[test]
     fn long_help_has_examples() {
         let mut shown = Vec::new();
-        every(&command(|_| false), "raptor", &mut shown);
+        collect_visible(&command(|_| false), "raptor", &mut shown);
         assert!(shown.len() > 60, "{}", shown.len());
-        let lacks = |(words, command): &(String, clap::Command)| {
-            let end = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
-            let is_there = end.starts_with("Examples:\n") && end.contains(words.as_str());
-            (!is_there).then(|| words.clone())
-        };
-        let without: Vec<String> = shown.iter().filter_map(lacks).collect();
+        let mut without = Vec::new();
+        for (words, command) in &shown {
+            let examples =
+                command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+            if !examples.starts_with("Examples:\n") || !examples.contains(words.as_str()) {
+                without.push(words);
+            }
+        }
         assert!(without.is_empty(), "{without:#?}");
     }
 }

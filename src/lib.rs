@@ -1,7 +1,7 @@
-//! The command line of raptor: arguments in, one value out, printed in one place.
+//! The command line of raptor: parses the arguments, runs a command, and prints its result.
 //!
-//! It is the only crate that prints or asks a person. It must not hold logic that an agent needs too; that
-//! belongs to the crates below it (`ARCHITECTURE.md`).
+//! This is the only crate that prints or prompts the user. Logic that an agent needs too belongs in the
+//! lower crates (see `ARCHITECTURE.md`).
 
 pub mod cli;
 

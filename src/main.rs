@@ -1,4 +1,4 @@
-//! The `raptor` program.
+//! The entry point of the `raptor` binary.
 
 use std::process::ExitCode;
 

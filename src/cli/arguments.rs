@@ -1,4 +1,4 @@
-//! The command line as types. The doc comments are the help texts.
+//! The top-level definition of the command line. clap turns the doc comments into help texts.
 
 use clap::{Parser, Subcommand};
 
@@ -6,9 +6,9 @@ use crate::cli::commands;
 use crate::cli::commands::agent::AgentCommand;
 use crate::cli::global_options::GlobalArguments;
 
-/// Join Linux machines into one cluster that repairs itself.
+/// Turn Linux machines into a self-healing cluster that runs Docker Compose files
 ///
-/// Every machine has a full copy of the cluster's configuration. One running machine is enough to
+/// Every full member has a complete copy of the cluster's configuration. One running member is enough to
 /// replace the others.
 #[derive(Debug, Parser)]
 #[command(
@@ -17,12 +17,13 @@ use crate::cli::global_options::GlobalArguments;
     arg_required_else_help = true,
     max_term_width = 100,
     after_long_help = "Examples:
-  raptor spawn --count 3               a cluster of three machines on this computer
-  raptor slave root@10.0.0.7           add an existing machine
-  raptor members                       list the members
-  raptor exec -- uname -a              run a program on all of them
-  raptor deploy                        run the Compose file in this folder
-  raptor destroy --all                 remove everything"
+  raptor spawn --count 3        Create a trial cluster of three members on this host
+  raptor slave root@10.0.0.7    Add an existing machine over SSH
+  raptor members                List the members of the cluster
+  raptor deploy                 Deploy the Compose file in the current directory
+  raptor status                 Check the cluster for problems
+  raptor exec -- uname -a       Run a command on every member
+  raptor destroy --all          Delete the cluster and the machines that raptor created"
 )]
 pub struct Arguments {
     #[command(flatten)]
@@ -31,7 +32,8 @@ pub struct Arguments {
     pub command: Command,
 }
 
-// No doc comments here: they would hide those of the arguments. `help.rs` has the order of `--help`.
+// The variants have no doc comments, because those would override the help texts on the argument types.
+// `help::GROUPS` defines the order in `--help`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     Spawn(commands::spawn::SpawnArguments),
@@ -100,7 +102,7 @@ pub enum Command {
     Completion(commands::about::CompletionArguments),
     Version(commands::about::VersionArguments),
 
-    // Short forms of `net`, `module` and `agent start`.
+    // Hidden shortcuts for subcommands of `net`, `module` and `agent`.
     #[command(hide = true)]
     Mesh(commands::net::LinksArguments),
     #[command(hide = true)]

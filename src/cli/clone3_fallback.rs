@@ -1,34 +1,34 @@
-//! Makes threads work under container engines that refuse newer system calls.
+//! Makes threads work under old container engines that reject the `clone3` system call.
 //!
-//! The C library starts threads and programs with `clone3`. It only falls back to the older call if the
-//! error is "no such call". Engines before Docker 20.10.10 return "not permitted" instead (moby/moby
-//! #42680).
+//! The C library starts threads and processes with `clone3`, and only falls back to `clone` if that fails with
+//! `ENOSYS`. Engines before Docker 20.10.10 return `EPERM` instead (moby/moby#42680).
 
 use std::io;
 
 use rustix::io::Errno;
 
-/// Makes sure that threads can be started. If they cannot, the process gets a filter that answers
-/// `clone3` with "no such call". Programs that it starts then cannot gain privileges (`sudo`). Call this
-/// before any other thread runs.
+/// Ensures that this process can start threads. Call this before any other thread runs.
+///
+/// If `clone3` fails with `EPERM`, installs a seccomp filter that makes it fail with `ENOSYS`. Child processes then
+/// cannot gain privileges, for example with `sudo`.
 pub fn enable() -> io::Result<()> {
-    match start_one() {
+    match start_test_thread() {
         Err(error) if error.raw_os_error() == Some(Errno::PERM.raw_os_error()) => {
             apply_filter().map_err(io::Error::other)?;
-            start_one()
+            start_test_thread()
         }
         outcome => outcome,
     }
 }
 
-fn start_one() -> io::Result<()> {
+fn start_test_thread() -> io::Result<()> {
     let thread = std::thread::Builder::new().spawn(|| ())?;
     // The thread does nothing that could fail.
     let _ = thread.join();
     Ok(())
 }
 
-/// `seccompiler` knows only 64-bit Linux.
+/// Always fails, because `seccompiler` only supports 64-bit Linux.
 #[cfg(not(all(target_os = "linux", target_pointer_width = "64")))]
 fn apply_filter() -> Result<(), Errno> {
     Err(Errno::PERM)

@@ -1,4 +1,4 @@
-//! The table of commands, and what happens before each: options, logging, configuration, Ctrl-C.
+//! Dispatches a parsed command to its handler, after setting up logging, the configuration and Ctrl-C handling.
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -75,6 +75,7 @@ pub(crate) mod ui;
 pub(crate) mod upgrade;
 pub(crate) mod volume;
 
+/// Returns the handler of `command`, together with the setup that the handler needs.
 fn entry(command: Command) -> Entry {
     match command {
         Command::Spawn(arguments) => Entry::interruptible(arguments, spawn::run),
@@ -96,11 +97,11 @@ fn entry(command: Command) -> Entry {
         Command::Services(arguments) => Entry::new(arguments, services::services),
         Command::Logs(arguments) => Entry::new(arguments, services::logs),
         Command::Service(command) => Entry {
-            handles_interrupt: command.waits(),
+            handles_interrupt: command.waits_for_cluster(),
             ..Entry::interruptible(command, service::run)
         },
         Command::Volume(command) => Entry {
-            handles_interrupt: command.waits(),
+            handles_interrupt: command.waits_for_cluster(),
             ..Entry::interruptible(command, volume::run)
         },
         Command::Image(command) => Entry::new(command, image::run),
@@ -119,22 +120,24 @@ fn entry(command: Command) -> Entry {
 
         Command::Upgrade(arguments) => Entry::interruptible(arguments, upgrade::run),
         Command::Net(command) => net_entry(command),
-        Command::Mesh(it) => net_entry(NetCommand::Links(it)),
-        Command::Ping(it) => net_entry(NetCommand::Ping(it)),
-        Command::Trace(it) => net_entry(NetCommand::Trace(it)),
-        Command::Forward(it) => net_entry(NetCommand::Forward(it)),
-        Command::Proxy(it) => net_entry(NetCommand::Proxy(it)),
-        Command::Relay(it) => net_entry(NetCommand::Relay(it)),
+        Command::Mesh(arguments) => net_entry(NetCommand::Links(arguments)),
+        Command::Ping(arguments) => net_entry(NetCommand::Ping(arguments)),
+        Command::Trace(arguments) => net_entry(NetCommand::Trace(arguments)),
+        Command::Forward(arguments) => net_entry(NetCommand::Forward(arguments)),
+        Command::Proxy(arguments) => net_entry(NetCommand::Proxy(arguments)),
+        Command::Relay(arguments) => net_entry(NetCommand::Relay(arguments)),
 
         Command::Rule(command) => Entry::new(command, rule::run),
         Command::Pool(command) => Entry::new(command, pool::run),
         Command::Notify(command) => Entry::new(command, notify::run),
         Command::Ticket(command) => Entry::new(command, ticket::run),
         Command::Context(command) => Entry::blocking(command, context::run).unchecked(),
-        Command::Module(ModuleCommand::Hook(it)) | Command::Hook(it) => {
-            Entry::new(it, module::hook)
+        Command::Module(ModuleCommand::Hook(arguments)) | Command::Hook(arguments) => {
+            Entry::new(arguments, module::hook)
         }
-        Command::Module(ModuleCommand::Store(it)) => Entry::new(it, module::run).unchecked(),
+        Command::Module(ModuleCommand::Store(command)) => {
+            Entry::new(command, module::run).unchecked()
+        }
         Command::Install(short) => Entry::new(short.into(), module::run).unchecked(),
         Command::Compute(command) => Entry {
             handles_interrupt: matches!(command, ComputeCommand::Image(_)),
@@ -143,16 +146,16 @@ fn entry(command: Command) -> Entry {
         },
         Command::Artefact(command) => Entry::new(command, artefact::run),
         Command::Agent(command) => agent_entry(command),
-        Command::Start(it) => agent_entry(AgentCommand::Start(it)),
-        Command::Completion(it) => Entry::stateless(move |_| about::completion(&it)),
+        Command::Start(arguments) => agent_entry(AgentCommand::Start(arguments)),
+        Command::Completion(arguments) => Entry::stateless(move |_| about::completion(&arguments)),
         Command::Version(_) => {
             Entry::stateless(|style| print_report(&about::Version::own(), style))
         }
-        Command::ConnectStream(it) => Entry::new(it, ssh::connect_stream).unchecked(),
+        Command::ConnectStream(arguments) => Entry::new(arguments, ssh::connect_stream).unchecked(),
     }
 }
 
-/// What `command` does about pending edits of `mutable_config.json`.
+/// Returns how `command` reminds the user of edits to `mutable_config.json` that have not been applied.
 fn reminder(command: &Command) -> Reminder {
     use config::ConfigCommand as Config;
     use secret::SecretCommand as Secret;
@@ -174,10 +177,10 @@ fn reminder(command: &Command) -> Reminder {
         }
         Command::Destroy(arguments) if !arguments.all => Reminder::Offer,
         Command::Evict(arguments) if !arguments.stolen => Reminder::Offer,
-        Command::Service(command) if command.waits() => Reminder::Offer,
-        Command::Volume(command) if command.waits() => Reminder::Offer,
+        Command::Service(command) if command.waits_for_cluster() => Reminder::Offer,
+        Command::Volume(command) if command.waits_for_cluster() => Reminder::Offer,
 
-        // These commands need no running cluster, or their output belongs to another program.
+        // These commands need no running cluster, or their output is read by another process.
         Command::Agent(_)
         | Command::Start(_)
         | Command::Clean(_)
@@ -196,24 +199,26 @@ fn reminder(command: &Command) -> Reminder {
 
 fn net_entry(command: NetCommand) -> Entry {
     match command {
-        NetCommand::Links(it) => Entry::new(it, net::links),
-        NetCommand::Ping(it) => Entry::interruptible(it, net::ping),
-        NetCommand::Trace(it) => Entry::new(it, net::trace),
-        NetCommand::Ring(it) => Entry::interruptible(it, ring::run),
-        NetCommand::Simulate(it) => Entry::stateless(|style| simulate::run(it, style)),
-        NetCommand::Forward(it) => Entry::new(it, ports::forward),
-        NetCommand::Proxy(it) => Entry::new(it, ports::proxy),
-        NetCommand::Connect(it) => Entry::new(it, module_client::run),
-        NetCommand::Ban(it) => Entry::new(it, ban::run),
-        NetCommand::Relay(it) => Entry::blocking(it, net::relay),
+        NetCommand::Links(arguments) => Entry::new(arguments, net::links),
+        NetCommand::Ping(arguments) => Entry::interruptible(arguments, net::ping),
+        NetCommand::Trace(arguments) => Entry::new(arguments, net::trace),
+        NetCommand::Ring(arguments) => Entry::interruptible(arguments, ring::run),
+        NetCommand::Simulate(arguments) => {
+            Entry::stateless(|style| simulate::run(arguments, style))
+        }
+        NetCommand::Forward(arguments) => Entry::new(arguments, ports::forward),
+        NetCommand::Proxy(arguments) => Entry::new(arguments, ports::proxy),
+        NetCommand::Connect(arguments) => Entry::new(arguments, module_client::run),
+        NetCommand::Ban(command) => Entry::new(command, ban::run),
+        NetCommand::Relay(arguments) => Entry::blocking(arguments, net::relay),
     }
 }
 
 fn agent_entry(command: AgentCommand) -> Entry {
     match command {
-        AgentCommand::Start(it) => Entry::blocking(it, start::run).unchecked(),
-        AgentCommand::Logs(it) => Entry::new(it, agent_logs::run).unchecked(),
-        AgentCommand::Task(it) => Entry::stateless(move |_| agent::run_task(&it)),
+        AgentCommand::Start(arguments) => Entry::blocking(arguments, start::run).unchecked(),
+        AgentCommand::Logs(arguments) => Entry::new(arguments, agent_logs::run).unchecked(),
+        AgentCommand::Task(command) => Entry::stateless(move |_| agent::run_task(&command)),
         command => Entry {
             handles_interrupt: true,
             is_local: command.is_local(),
@@ -223,32 +228,34 @@ fn agent_entry(command: AgentCommand) -> Entry {
     }
 }
 
-#[allow(clippy::struct_excessive_bools)] // They are independent.
+/// An entry in the dispatch table: a command's handler, and the setup that the handler needs.
+#[allow(clippy::struct_excessive_bools)] // The flags are independent.
 struct Entry {
-    body: Body,
-    /// It handles the first Ctrl-C itself: it rolls back, or says what is half done.
+    handler: Handler,
+    /// Whether the handler deals with the first Ctrl-C itself, by rolling back or reporting what is half done.
     handles_interrupt: bool,
-    /// It is refused while the configuration is invalid.
+    /// Whether the command is rejected while the configuration is invalid.
     checks_configuration: bool,
-    /// It is about this computer and asks no other agent, so that `--connect` is an error.
+    /// Whether the command only acts on this host, which makes `--connect` an error.
     is_local: bool,
-    /// It runs as long as the machine does.
+    /// Whether the command is a long-running background process, such as the agent.
     is_daemon: bool,
 }
 
-enum Body {
-    /// Reads and writes no state, so it needs neither home nor runtime.
+/// The function that runs a command, with the command's arguments already bound.
+enum Handler {
+    /// A handler that reads and writes no state, and so needs neither a home directory nor an async runtime.
     Stateless(Box<dyn FnOnce(Style) -> Result<ExitStatus, CommandError>>),
-    Async(AsyncBody),
+    Async(AsyncHandler),
 }
 
-type AsyncBody =
+type AsyncHandler =
     Box<dyn for<'a> FnOnce(&'a GlobalOptions, Interrupt) -> LocalBoxFuture<'a, CommandResult<'a>>>;
 
 impl Entry {
-    fn with_body(body: Body) -> Self {
+    fn with_handler(handler: Handler) -> Self {
         Self {
-            body,
+            handler,
             handles_interrupt: false,
             checks_configuration: true,
             is_local: false,
@@ -256,48 +263,54 @@ impl Entry {
         }
     }
 
+    /// Creates an entry for an async handler that Ctrl-C simply cancels.
     fn new<A: 'static>(
         arguments: A,
         run: impl for<'a> AsyncFnOnce(&'a GlobalOptions, A) -> CommandResult<'a> + 'static,
     ) -> Self {
-        Self::with_body(Body::Async(Box::new(|globals, _| {
+        Self::with_handler(Handler::Async(Box::new(|globals, _| {
             Box::pin(async move { run(globals, arguments).await })
         })))
     }
 
+    /// Creates an entry for an async handler that handles the first Ctrl-C itself.
     fn interruptible<A: 'static>(
         arguments: A,
         run: impl for<'a> AsyncFnOnce(&'a GlobalOptions, A, Interrupt) -> CommandResult<'a> + 'static,
     ) -> Self {
-        let body = Body::Async(Box::new(|globals, interrupt| {
+        let handler = Handler::Async(Box::new(|globals, interrupt| {
             Box::pin(async move { run(globals, arguments, interrupt).await })
         }));
-        Self { handles_interrupt: true, ..Self::with_body(body) }
+        Self { handles_interrupt: true, ..Self::with_handler(handler) }
     }
 
+    /// Creates an entry for a synchronous handler.
     fn blocking<A: 'static>(arguments: A, run: fn(&GlobalOptions, A) -> CommandResult<'_>) -> Self {
-        Self::with_body(Body::Async(Box::new(move |globals, _| {
+        Self::with_handler(Handler::Async(Box::new(move |globals, _| {
             Box::pin(async move { run(globals, arguments) })
         })))
     }
 
     fn stateless(run: impl FnOnce(Style) -> Result<ExitStatus, CommandError> + 'static) -> Self {
-        Self::with_body(Body::Stateless(Box::new(run)))
+        Self::with_handler(Handler::Stateless(Box::new(run)))
     }
 
-    /// For commands that must work while the configuration is invalid: they repair it, or do not use it.
+    /// Lets the command run while the configuration is invalid, because the command repairs it or does not use it.
     fn unchecked(self) -> Self {
         Self { checks_configuration: false, ..self }
     }
 
+    /// Marks the command as acting only on this host, so that `--connect` is rejected.
     fn local(self) -> Self {
         Self { is_local: true, ..self }
     }
 }
 
+/// Sets up the process for the parsed command, runs the command, and prints its result.
 pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CommandError> {
     platform::check(raptor_model::Platform::OWN, &command, global.connect.is_some())?;
-    // The agent's controllers and API share one thread. Its event loop starts another one.
+
+    // The agent's controllers and its API share one thread. The agent's event loop starts a second thread.
     let mut builder = match &command {
         Command::Agent(command) if !matches!(command, AgentCommand::Start(_)) => {
             tokio::runtime::Builder::new_current_thread()
@@ -306,14 +319,17 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
     };
     let is_about_cluster =
         !matches!(command, Command::Agent(_) | Command::Start(_) | Command::ConnectStream(_));
-    // The backup or the ticket names their cluster.
+    // These commands take the cluster's name from the backup or the ticket.
     let finds_cluster = matches!(command, Command::Restore(_) | Command::Join(_));
     let reminder = reminder(&command);
     let entry = entry(command);
-    let body = match entry.body {
-        Body::Stateless(run) => return run(Style { format: global.format(), quiet: global.quiet }),
-        Body::Async(body) => body,
+    let handler = match entry.handler {
+        Handler::Stateless(run) => {
+            return run(Style { format: global.format(), quiet: global.quiet });
+        }
+        Handler::Async(handler) => handler,
     };
+
     clone3_fallback::enable()
         .map_err(|error| CommandError::user(format!("cannot start threads: {error}")))?;
     let asks_sudo_password = global.ask_sudo_pass && !global.dry_run;
@@ -325,8 +341,9 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
         .with_hint("run the command on that machine: `raptor ssh NODE` opens a shell there"));
     }
     if is_about_cluster && !finds_cluster {
-        use_cluster_of_job(&mut globals);
+        use_ci_job_cluster(&mut globals);
     }
+
     let ownership = HomeOwner::of(&globals.home);
     start_logging(&globals, entry.is_daemon);
     if !entry.is_daemon {
@@ -335,6 +352,7 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
     if entry.checks_configuration {
         configuration::load(&globals, None)?;
     }
+
     if asks_sudo_password {
         globals.session.sudo = sudo::ask_for_all()?;
     } else if !entry.is_daemon {
@@ -349,6 +367,7 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
             ));
         });
     }
+
     let runtime = builder
         .worker_threads(2)
         .enable_all()
@@ -358,12 +377,13 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
     let reports_interrupt = entry.handles_interrupt && is_about_cluster;
     let result = runtime.block_on(async {
         tokio::select! {
-            // It must listen before the command begins.
+// The signal handler must be installed before the command starts.
             biased;
             error = watch_interrupt(sender, entry.handles_interrupt) => Err(error),
-            result = perform(body, &globals, reminder, interrupt, reports_interrupt) => result,
+            result = perform(handler, &globals, reminder, interrupt, reports_interrupt) => result,
         }
     });
+
     // Do not wait for a pending read of the terminal.
     runtime.shutdown_background();
     if is_about_cluster && !globals.dry_run {
@@ -378,20 +398,22 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
     result
 }
 
-/// Like [`run`], but uses the caller's runtime, and leaves signals, the terminal and logging alone.
+/// Runs a command on the caller's async runtime. Unlike [`run`], it sets up no signal handling, terminal or logging.
 pub async fn run_embedded(
     globals: &GlobalOptions,
     command: Command,
 ) -> Result<ExitStatus, CommandError> {
     let (_sender, interrupt) = interrupt();
-    match entry(command).body {
-        Body::Stateless(run) => run(globals.style()),
-        Body::Async(body) => perform(body, globals, Reminder::Silent, interrupt, false).await,
+    match entry(command).handler {
+        Handler::Stateless(run) => run(globals.style()),
+        Handler::Async(handler) => {
+            perform(handler, globals, Reminder::Silent, interrupt, false).await
+        }
     }
 }
 
-/// The home of a member has a cluster already.
-fn use_cluster_of_job(globals: &mut GlobalOptions) {
+/// Selects the cluster that belongs to the current CI job, unless the user chose a cluster or this host is a member.
+fn use_ci_job_cluster(globals: &mut GlobalOptions) {
     if globals.cluster.is_none()
         && globals.connect.is_none()
         && let Some(name) = ci_job::cluster(|name| std::env::var(name).ok())
@@ -404,9 +426,12 @@ fn use_cluster_of_job(globals: &mut GlobalOptions) {
     }
 }
 
-/// With `reports_interrupt`, a Ctrl-C that came too late to stop the work still stops the calling script.
+/// Shows the reminder about pending edits, runs the handler, and prints its result.
+///
+/// If `reports_interrupt` is set, a Ctrl-C that came too late to stop the work still results in the exit status
+/// for an interrupt, so that a calling script stops.
 async fn perform(
-    body: AsyncBody,
+    handler: AsyncHandler,
     globals: &GlobalOptions,
     reminder: Reminder,
     mut interrupt: Interrupt,
@@ -418,9 +443,10 @@ async fn perform(
         () = interrupt.raised() => return Err(CommandError::interrupted()),
     }
 
-    let signals = reports_interrupt.then(|| signal(SignalKind::interrupt()).ok()).flatten();
-    let status = body(globals, interrupt).await?.finish(globals).await?;
-    if let Some(mut signals) = signals.filter(|_| status == ExitStatus::DONE)
+    let signals = if reports_interrupt { signal(SignalKind::interrupt()).ok() } else { None };
+    let status = handler(globals, interrupt).await?.finish(globals).await?;
+    if status == ExitStatus::DONE
+        && let Some(mut signals) = signals
         && tokio::time::timeout(Duration::from_millis(1), signals.recv()).await.is_ok()
     {
         return Ok(ExitStatus::INTERRUPTED);
@@ -428,7 +454,9 @@ async fn perform(
     Ok(status)
 }
 
-/// The first Ctrl-C goes to a command that cleans up itself; any other one ends the program.
+/// Waits for the Ctrl-C that should abort the command, and returns the error to exit with.
+///
+/// If `cooperative` is set, the first Ctrl-C is passed to `sender` instead, so that the command can clean up.
 async fn watch_interrupt(sender: InterruptSender, cooperative: bool) -> CommandError {
     for can_clean_up in [cooperative, false] {
         if let Err(error) = tokio::signal::ctrl_c().await {
@@ -443,9 +471,10 @@ async fn watch_interrupt(sender: InterruptSender, cooperative: bool) -> CommandE
     CommandError::interrupted()
 }
 
-/// Logs go to standard error. `RAPTOR_LOG` selects them in more detail than `-v`. A daemon logs one
-/// level more, because its log is all that people see of it. quinn is silenced: its only error says that
-/// its socket has closed, which is normal when the agent ends.
+/// Sends log messages to standard error, filtered by `RAPTOR_LOG` if that is set, and otherwise by `-v`.
+///
+/// A daemon is one level more verbose, because its log is its only output. quinn's endpoint is silenced: its
+/// only error says that its socket has closed, which is normal when the agent exits.
 fn start_logging(globals: &GlobalOptions, is_daemon: bool) {
     let level = match globals.verbosity.saturating_add(u8::from(is_daemon)) {
         0 => "warn,quinn::endpoint=off",
@@ -456,6 +485,6 @@ fn start_logging(globals: &GlobalOptions, is_daemon: bool) {
     let chosen = std::env::var("RAPTOR_LOG").ok().and_then(|text| text.parse::<Targets>().ok());
     let filter = chosen.or_else(|| level.parse().ok()).unwrap_or_default();
     let lines = tracing_subscriber::fmt::layer().with_writer(|| CleanStderr).with_ansi(false);
-    // A second start in one process, as in tests, keeps the first logger.
+    // This fails if the process already has a logger, as in tests. The first logger then stays.
     let _ = tracing_subscriber::registry().with(lines).with(filter).try_init();
 }

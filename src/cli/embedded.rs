@@ -1,4 +1,4 @@
-//! Runs a command inside another program, without a terminal, signal handlers or sockets. The simulation in
+//! Runs a command inside another process, without a terminal, signal handlers or sockets. The simulation in
 //! `tests/sim` drives its agents this way.
 
 use std::cell::RefCell;
@@ -16,12 +16,12 @@ use crate::cli::{commands, usage_error};
 
 pub use crate::cli::output::capture::Output;
 
-/// What an embedded command gets instead of the real system.
+/// The stand-ins for the real system that an embedded command uses.
 pub struct CommandHost {
-    /// Receives every request for a unix socket.
+    /// The transport that receives every request that would go to an agent's Unix socket.
     pub agent: Arc<dyn Transport>,
     pub infrastructure: Arc<dyn Infrastructure>,
-    /// The response to any question for a secret.
+    /// The text that the command reads whenever it prompts for a secret.
     pub input: String,
 }
 

@@ -1,4 +1,4 @@
-//! The global options with their defaults applied. Every command gets them.
+//! The options that every command accepts, both as parsed and with their defaults applied.
 
 use std::ops::Deref;
 use std::path::PathBuf;
@@ -14,11 +14,12 @@ use raptor_model::Name;
 use crate::cli::output::{OutputFormat, Style};
 use crate::cli::terminal::ui::TerminalUi;
 
-/// The session of a command, with the options that only concern its output.
+/// The client session of a command, together with the options that control its output.
 #[derive(Debug, Clone)]
 pub struct GlobalOptions {
     pub session: Session,
     pub format: OutputFormat,
+    /// How many times `-v` was given.
     pub verbosity: u8,
     pub quiet: bool,
 }
@@ -32,6 +33,7 @@ impl Deref for GlobalOptions {
 }
 
 impl GlobalOptions {
+    /// Applies the defaults to the parsed options, and makes their paths absolute.
     pub fn new(global: GlobalArguments) -> Result<Self, CommandError> {
         let format = global.format();
         let home = match global.home {
@@ -61,7 +63,7 @@ impl GlobalOptions {
         Ok(Self { session, format, verbosity: global.verbose, quiet: global.quiet })
     }
 
-    /// Returns these options with another style, which also applies to the messages of operations.
+    /// Returns a copy with a different output style. The style also applies to messages from client operations.
     pub fn with_style(&self, style: Style) -> Self {
         let ui = Arc::new(TerminalUi { style, verbosity: self.verbosity });
         Self {
@@ -77,24 +79,25 @@ impl GlobalOptions {
     }
 }
 
-/// Options that every command takes.
+/// Options that every command accepts.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
 #[allow(clippy::struct_excessive_bools)] // Each is a flag of the command line.
 pub struct GlobalArguments {
-    /// Cluster to use [default: the current context, or `default`]
+    /// Name of the cluster to use [default: the current context, or `default`]
     #[arg(short, long, global = true, value_name = "NAME", env = "RAPTOR_CLUSTER")]
     pub cluster: Option<Name>,
 
-    /// Folder for raptor's state [default: $XDG_STATE_HOME/raptor; for root /var/lib/raptor]
+    /// Home directory, where raptor keeps its state [default: `$XDG_STATE_HOME/raptor`, or `/var/lib/raptor` for
+    /// root]
     #[arg(long, global = true, value_name = "DIR", env = "RAPTOR_HOME")]
     pub home: Option<PathBuf>,
 
-    /// Agent to connect to: unix:PATH, or [USER@]HOST[:PORT] over SSH
+    /// Connect to this agent, given as `[USER@]HOST[:PORT]` for SSH or `unix:PATH` for a socket
     #[arg(long, global = true, value_name = "AGENT")]
     pub connect: Option<Endpoint>,
 
-    /// Configuration file to read instead of mutable_config.json in the home folder
+    /// Read this configuration file instead of `mutable_config.json` in raptor's home directory
     #[arg(long, global = true, value_name = "FILE")]
     pub config: Option<PathBuf>,
 
@@ -102,11 +105,11 @@ pub struct GlobalArguments {
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT", default_value_t)]
     pub output: OutputFormat,
 
-    /// Same as `-o json`
+    /// Print the output as JSON, like `-o json`
     #[arg(long, global = true)]
     pub json: bool,
 
-    /// Print more details; repeat for even more
+    /// Print more details (repeat for debug logs)
     #[arg(short, long, global = true, action = ArgAction::Count)]
     pub verbose: u8,
 
@@ -114,21 +117,21 @@ pub struct GlobalArguments {
     #[arg(short, long, global = true, conflicts_with = "verbose")]
     pub quiet: bool,
 
-    /// Read one sudo password for all machines first, even without a terminal
+    /// Ask for one sudo password up front and use it on all machines, even without a terminal
     #[arg(long, global = true)]
     pub ask_sudo_pass: bool,
 
-    /// Answer yes to all questions
+    /// Answer yes to all confirmation prompts
     #[arg(short, long, global = true, env = "RAPTOR_YES", value_parser = FalseyValueParser::new())]
     pub yes: bool,
 
-    /// Print what would be done, without doing it
+    /// Show what the command would do, without changing anything
     #[arg(long, global = true)]
     pub dry_run: bool,
 }
 
 impl GlobalArguments {
-    /// The output format; `--json` wins over `--output`.
+    /// Returns the output format. `--json` takes precedence over `--output`.
     pub fn format(&self) -> OutputFormat {
         if self.json { OutputFormat::Json } else { self.output }
     }

@@ -1,5 +1,6 @@
-//! Help with the command line: the layout of `--help`, and suggestions for unknown commands. A command that
-//! removes something is never suggested, because people copy suggestions without reading them.
+//! The layout of `--help`, and suggestions for unknown commands and options.
+//!
+//! A destructive command is never suggested as a correction, because users copy suggestions without reading them.
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -20,28 +21,41 @@ pub struct CommandGroup {
 
 /// The sections of `raptor --help` and of the command reference. Every visible command is in exactly one group.
 pub const GROUPS: [CommandGroup; 5] = [
-    CommandGroup { heading: "Machines", commands: "spawn slave join members ssh exec cp scale drain evict destroy prune clean" },
+    CommandGroup {
+        heading: "Machines",
+        commands: "spawn slave join members ssh exec cp scale drain evict destroy prune clean",
+    },
     CommandGroup { heading: "Apps", commands: "deploy run services logs service volume image" },
-    CommandGroup { heading: "Cluster", commands: "status top plan ui events chat config secret backup restore upgrade doctor" },
+    CommandGroup {
+        heading: "Cluster",
+        commands: "status top plan ui events chat config secret backup restore upgrade doctor",
+    },
     CommandGroup { heading: "Network", commands: "net" },
-    CommandGroup { heading: "Setup", commands: "rule pool notify ticket context module compute artefact agent completion version" },
+    CommandGroup {
+        heading: "Setup",
+        commands: "rule pool notify ticket context module compute artefact agent completion version",
+    },
 ];
 
-/// Columns of the list of commands, and of the names in it.
+/// The width of the command list in `raptor --help`, in columns.
 const WIDTH: usize = 80;
+
+/// The width of the column with the command names.
 const NAME_WIDTH: usize = 12;
 
 /// The commands whose long help ends with [`COMPARISON`].
 const COMPARED: [&str; 5] = ["drain", "evict", "destroy", "prune", "clean"];
 
-const COMPARISON: &str = "Five commands take something away:
-  drain NODE     moves its services to other members; it stays a member, and --undo ends it
-  evict NODE     moves its volumes away and takes it out; its machine stays, and may cost money
-  destroy NODE   evicts it and destroys its machine; one added with `slave` only loses raptor
-  prune          finds the members that failed or left, and removes them and their machines
-  clean          removes raptor from the machine where you type it; the other members go on";
+const COMPARISON: &str = "Which command do I need?
+  drain NODE     Move a member's services away for maintenance. It stays in the cluster.
+  evict NODE     Remove a member from the cluster. Its machine keeps running, and may cost money.
+  destroy NODE   Remove a member and delete its machine. On a host you added, uninstall raptor.
+  prune          Remove all members that failed or left, and delete the machines raptor created.
+  clean          Uninstall raptor from the machine you are on. The other members keep running.";
 
-/// Lays out the help of `root`. Man pages and completions are made without this, so they have every option.
+/// Applies raptor's help layout to `root`: colours, grouped commands, and global options only at the top level.
+///
+/// Man pages and completion scripts are generated without this layout, so that they include every option.
 pub fn lay_out(root: Command) -> Command {
     let style = AnsiColor::Green.on_default().bold();
     let literal = AnsiColor::Cyan.on_default().bold();
@@ -49,22 +63,24 @@ pub fn lay_out(root: Command) -> Command {
     let template = format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}{style}Global options:{style:#}\n\
          {{options}}{{after-help}}",
-        list(&root)
+        command_list(&root)
     );
     // clap copies a global option only into commands that lack it, so these hidden copies take its place.
     let globals = root.get_arguments().filter(|argument| argument.is_global_set());
     let hidden: Vec<Arg> = globals.map(|argument| argument.clone().hide(true)).collect();
     let root = root.help_template(template);
-    root.mut_subcommands(|command| point_to_globals(compare(command.args(&hidden))))
+    root.mut_subcommands(|command| point_to_globals(append_comparison(command.args(&hidden))))
 }
 
+/// Appends a pointer to the global options to the long help of `command` and of all its subcommands.
 fn point_to_globals(command: Command) -> Command {
     let examples = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
-    let text = format!("{examples}\n\n`raptor --help` lists the global options.");
+    let text = format!("{examples}\n\nRun `raptor --help` to see the global options.");
     command.after_long_help(text.trim_start().to_owned()).mut_subcommands(point_to_globals)
 }
 
-fn compare(command: Command) -> Command {
+/// Appends [`COMPARISON`] to the long help of `command` if it is one of [`COMPARED`].
+fn append_comparison(command: Command) -> Command {
     if !COMPARED.contains(&command.get_name()) {
         return command;
     }
@@ -72,21 +88,22 @@ fn compare(command: Command) -> Command {
     command.after_long_help(format!("{examples}\n\n{COMPARISON}"))
 }
 
-fn list(root: &Command) -> String {
+/// Renders the commands of `root` under the headings of [`GROUPS`].
+fn command_list(root: &Command) -> String {
     let style = root.get_styles().get_header();
     let mut text = String::new();
     for CommandGroup { heading, commands } in GROUPS {
         let _ = writeln!(text, "{style}{heading}:{style:#}");
         for command in commands.split(' ').filter_map(|name| root.find_subcommand(name)) {
-            text.push_str(&entry(command));
+            text.push_str(&command_entry(command));
         }
         text.push('\n');
     }
     text
 }
 
-/// The name of a command and its summary. clap does not wrap the text of a template.
-fn entry(command: &Command) -> String {
+/// Renders a command's name and summary, wrapped to [`WIDTH`]. clap does not wrap the text of a template.
+fn command_entry(command: &Command) -> String {
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     let mut text = String::new();
     let mut line = format!("  {:1$}", command.get_name(), NAME_WIDTH - 1);
@@ -100,7 +117,7 @@ fn entry(command: &Command) -> String {
     text + &line + "\n"
 }
 
-/// Commands of other programs, and the same command here.
+/// Command names that users know from other tools, each with the equivalent raptor command.
 const SYNONYMS: [(&str, &str); 43] = [
     ("apply", "deploy"),
     ("attach", "ssh"),
@@ -147,7 +164,7 @@ const SYNONYMS: [(&str, &str); 43] = [
     ("volumes", "volume"),
 ];
 
-/// Words for which the name of one command is no answer. They are not meant to be copied as they are.
+/// Command names from other tools that have no direct equivalent, each with an explanation to show instead.
 const TIPS: [(&str, &str); 15] = [
     ("build", "`raptor deploy` builds the images of a Compose file, and sends them to the members"),
     ("compose", "`raptor deploy` is `compose up`; `raptor service --help` has the other commands"),
@@ -181,62 +198,83 @@ const TIPS: [(&str, &str); 15] = [
 const REMOVAL_TIP: &str =
     "`raptor service rm APP` removes an app; for machines, see `raptor destroy --help`";
 
-/// Options that users of ssh, scp and docker try: the commands, the options, and what to write instead.
-const OPTION_TIPS: [(&[&str], &[&str], &str); 11] = [
-    (
-        &["run"],
-        &["-i", "-t", "--rm"],
-        "`raptor run` starts a lasting service; `raptor service run APP/SERVICE -- COMMAND` runs one command",
-    ),
-    (
-        &["run"],
-        &["--restart", "--network", "--entrypoint", "-w", "-u"],
-        "write that into a Compose file, and run `raptor deploy`",
-    ),
-    (
-        &["deploy"],
-        &["--build", "--remove-orphans", "--wait"],
-        "leave that option out: `raptor deploy` does this by default",
-    ),
-    (
-        &["deploy"],
-        &["--force-recreate"],
-        "`raptor service restart APP/SERVICE` replaces the tasks of a service",
-    ),
-    (
-        &["deploy"],
-        &["--scale"],
-        "`raptor service scale APP/SERVICE=N` changes the number of replicas",
-    ),
-    (&["deploy"], &["-p", "--project-name"], "`--app NAME` names the app"),
-    (
-        &["services", "ps"],
-        &["-a", "--all"],
-        "leave that option out: stopped services are listed too",
-    ),
-    (
-        &["slave", "add", "join"],
-        &["-p", "-P", "--port"],
-        "write the port after the host: HOST:2222",
-    ),
-    (
-        &["slave", "add", "join"],
-        &["-l", "-u", "--user"],
-        "write the user before the host: USER@HOST",
-    ),
-    (&["slave", "add"], &["-J"], "`--via HOST` names a jump host"),
-    (&["spawn"], &["-n", "--replicas", "--nodes"], "`--count N` creates several machines"),
+/// Advice for options that users of ssh, scp and docker try, but that raptor does not have.
+struct OptionTip {
+    /// The top-level commands to which the tip applies.
+    commands: &'static [&'static str],
+    /// The unknown options that trigger the tip.
+    options: &'static [&'static str],
+    tip: &'static str,
+}
+
+const OPTION_TIPS: [OptionTip; 11] = [
+    OptionTip {
+        commands: &["run"],
+        options: &["-i", "-t", "--rm"],
+        tip: "`raptor run` starts a lasting service; `raptor service run APP/SERVICE -- COMMAND` runs one command",
+    },
+    OptionTip {
+        commands: &["run"],
+        options: &["--restart", "--network", "--entrypoint", "-w", "-u"],
+        tip: "write that into a Compose file, and run `raptor deploy`",
+    },
+    OptionTip {
+        commands: &["deploy"],
+        options: &["--build", "--remove-orphans", "--wait"],
+        tip: "leave that option out: `raptor deploy` does this by default",
+    },
+    OptionTip {
+        commands: &["deploy"],
+        options: &["--force-recreate"],
+        tip: "`raptor service restart APP/SERVICE` replaces the tasks of a service",
+    },
+    OptionTip {
+        commands: &["deploy"],
+        options: &["--scale"],
+        tip: "`raptor service scale APP/SERVICE=N` changes the number of replicas",
+    },
+    OptionTip {
+        commands: &["deploy"],
+        options: &["-p", "--project-name"],
+        tip: "`--app NAME` names the app",
+    },
+    OptionTip {
+        commands: &["services", "ps"],
+        options: &["-a", "--all"],
+        tip: "leave that option out: stopped services are listed too",
+    },
+    OptionTip {
+        commands: &["slave", "add", "join"],
+        options: &["-p", "-P", "--port"],
+        tip: "write the port after the host: HOST:2222",
+    },
+    OptionTip {
+        commands: &["slave", "add", "join"],
+        options: &["-l", "-u", "--user"],
+        tip: "write the user before the host: USER@HOST",
+    },
+    OptionTip {
+        commands: &["slave", "add"],
+        options: &["-J"],
+        tip: "`--via HOST` names a jump host",
+    },
+    OptionTip {
+        commands: &["spawn"],
+        options: &["-n", "--replicas", "--nodes"],
+        tip: "`--count N` creates several machines",
+    },
 ];
 
-/// Commands that remove something.
-const REMOVING: [&str; 7] = ["clean", "destroy", "evict", "prune", "rm", "revoke", "unset"];
+/// The commands that remove something, and that are therefore never suggested for a typo.
+const DESTRUCTIVE_COMMANDS: [&str; 7] =
+    ["clean", "destroy", "evict", "prune", "rm", "revoke", "unset"];
 
-/// Minimum similarity of a suggestion (Jaro-Winkler).
-const ALIKE: f64 = 0.8;
+/// The minimum Jaro-Winkler similarity between a typo and the command that is suggested for it.
+const SIMILARITY_MIN: f64 = 0.8;
 
-/// Replaces clap's suggestions in `error` with better ones, if one of the `words` is an unknown command.
-pub fn improve(error: &mut clap::Error, command: &Command, words: &[OsString]) {
-    // A tip is for the first command: if it is unknown, or an unknown option follows it.
+/// Replaces clap's suggestions in `error` with raptor's own tips. `words` is the command line that failed to parse.
+pub(crate) fn improve_suggestions(error: &mut clap::Error, command: &Command, words: &[OsString]) {
+    // `TIPS` only applies to the top-level command: if that is unknown, or if an unknown option follows it.
     let first = words.iter().skip(1).position(|word| {
         command.find_subcommand(word).is_some() || TIPS.iter().any(|(known, _)| word == known)
     });
@@ -246,17 +284,19 @@ pub fn improve(error: &mut clap::Error, command: &Command, words: &[OsString]) {
             Some(ContextValue::String(unknown)) => unknown == known,
             _ => {
                 error.kind() == ErrorKind::UnknownArgument
-                    && rest.first().is_some_and(|it| it.as_encoded_bytes().starts_with(b"-"))
+                    && rest.first().is_some_and(|next| next.as_encoded_bytes().starts_with(b"-"))
             }
         }
     {
         return replace_tips(error, tip);
     }
     if let Some(name) = first.and_then(|first| words.get(first + 1)?.to_str())
-        && let Some(tip) = habit_tip(name, error, words).or_else(|| argument_tip(name, error))
+        && let Some(tip) =
+            docker_habit_tip(name, error, words).or_else(|| argument_tip(name, error))
     {
         return replace_tips(error, &tip);
     }
+
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
         return;
     };
@@ -269,10 +309,12 @@ pub fn improve(error: &mut clap::Error, command: &Command, words: &[OsString]) {
         Some(ContextValue::String(word)) => vec![word.clone()],
         _ => Vec::new(),
     };
-    // Only top-level commands have synonyms. In `raptor config ls`, a command comes before the word.
-    let before = words.iter().skip(1).take_while(|one| **one != *word);
-    let is_inner = before.into_iter().any(|word| command.find_subcommand(word).is_some());
-    let suggestion = if is_inner { harmless(offered) } else { suggest(&word, command) };
+
+    // Only top-level commands have synonyms. In `raptor config ls`, a command precedes the unknown word.
+    let before = words.iter().skip(1).take_while(|earlier| **earlier != *word);
+    let is_subcommand = before.into_iter().any(|word| command.find_subcommand(word).is_some());
+    let suggestion = if is_subcommand { first_harmless(offered) } else { suggest(&word, command) };
+
     error.remove(ContextKind::SuggestedSubcommand);
     if let Some(suggestion) = suggestion {
         let suggestion = ContextValue::Strings(vec![suggestion]);
@@ -286,8 +328,8 @@ fn replace_tips(error: &mut clap::Error, tip: &str) {
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.to_owned().into()]));
 }
 
-/// A tip for a command line that would be right for `docker`, and whose error does not point at the cause.
-fn habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Option<String> {
+/// Returns a tip for a command line that would be valid for `docker`, if clap's error does not point at the cause.
+fn docker_habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Option<String> {
     let has = |wanted: &str| words.iter().any(|word| word == wanted);
     let lacks = |subcommand: &str| error.kind() == ErrorKind::InvalidSubcommand && has(subcommand);
     let is_extra_word = error.kind() == ErrorKind::UnknownArgument
@@ -322,7 +364,7 @@ fn habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Option<Stri
     Some(tip.to_owned())
 }
 
-/// A tip for a wrong or missing argument of the command `name`.
+/// Returns a tip for an unknown or missing argument of the top-level command `name`.
 fn argument_tip(name: &str, error: &clap::Error) -> Option<String> {
     match (error.kind(), error.get(ContextKind::InvalidArg)?) {
         (ErrorKind::UnknownArgument, ContextValue::String(word)) => {
@@ -332,10 +374,10 @@ fn argument_tip(name: &str, error: &clap::Error) -> Option<String> {
                 }
                 _ => OPTION_TIPS
                     .iter()
-                    .find(|(names, options, _)| {
-                        names.contains(&name) && options.contains(&word.as_str())
+                    .find(|entry| {
+                        entry.commands.contains(&name) && entry.options.contains(&word.as_str())
                     })
-                    .map(|(_, _, tip)| (*tip).to_owned()),
+                    .map(|entry| entry.tip.to_owned()),
             }
         }
         (ErrorKind::MissingRequiredArgument, _) if name == "destroy" => Some(
@@ -346,23 +388,31 @@ fn argument_tip(name: &str, error: &clap::Error) -> Option<String> {
     }
 }
 
-fn harmless(offered: Vec<String>) -> Option<String> {
-    offered.into_iter().find(|word| !REMOVING.contains(&word.as_str()))
+/// Returns the first of clap's suggestions that is not a destructive command.
+fn first_harmless(offered: Vec<String>) -> Option<String> {
+    offered.into_iter().find(|word| !DESTRUCTIVE_COMMANDS.contains(&word.as_str()))
 }
 
+/// Returns the top-level command that the unknown `word` probably means, as a synonym or a typo.
 fn suggest(word: &str, command: &Command) -> Option<String> {
     let word = word.to_ascii_lowercase();
     if let Some((_, meant)) = SYNONYMS.iter().find(|(synonym, _)| *synonym == word) {
         return Some((*meant).to_owned());
     }
-    // The hidden short forms count too: `pign` means `ping`.
-    let commands = command.get_subcommands().filter(|one| one.get_name() != "connect-stream");
-    let names = commands.flat_map(|one| one.get_all_aliases().chain([one.get_name()]));
-    let alike = names.map(|name| (strsim::jaro_winkler(name, &word), name));
-    let nearest = alike.max_by(|left, right| left.0.total_cmp(&right.0))?;
-    // Whoever means a command that removes something knows its name.
-    let is_help = nearest.0 >= ALIKE && !REMOVING.contains(&nearest.1);
-    is_help.then(|| nearest.1.to_owned())
+
+    // Hidden shortcuts are candidates too, so that `pign` suggests `ping`.
+    let candidates =
+        command.get_subcommands().filter(|candidate| candidate.get_name() != "connect-stream");
+    let names =
+        candidates.flat_map(|candidate| candidate.get_all_aliases().chain([candidate.get_name()]));
+    let scored = names.map(|name| (strsim::jaro_winkler(name, &word), name));
+    let (similarity, nearest) = scored.max_by(|left, right| left.0.total_cmp(&right.0))?;
+
+    if similarity >= SIMILARITY_MIN && !DESTRUCTIVE_COMMANDS.contains(&nearest) {
+        Some(nearest.to_owned())
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -382,7 +432,8 @@ mod tests {
         let root = Arguments::command();
         let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
         let mut visible: Vec<&str> = visible.map(Command::get_name).collect();
-        let mut listed: Vec<&str> = GROUPS.iter().flat_map(|group| group.commands.split(' ')).collect();
+        let mut listed: Vec<&str> =
+            GROUPS.iter().flat_map(|group| group.commands.split(' ')).collect();
         visible.sort_unstable();
         listed.sort_unstable();
         assert_eq!(listed, visible);
@@ -406,7 +457,7 @@ mod tests {
         let root = Arguments::command();
         let net = root.find_subcommand("net").unwrap();
         for command in net.get_subcommands() {
-            assert!(entry(net).contains(command.get_name()), "{}", entry(net));
+            assert!(command_entry(net).contains(command.get_name()), "{}", command_entry(net));
         }
     }
 
@@ -420,9 +471,11 @@ mod tests {
         }
     }
 
-    /// The words of an example, up to its description or to what the shell would take.
+    /// Splits an example into arguments. Stops at the description, or at a shell operator such as `|`.
     fn words_of(example: &str) -> Vec<String> {
-        let (mut words, mut word, mut is_quoted) = (Vec::new(), String::new(), false);
+        let mut words = Vec::new();
+        let mut word = String::new();
+        let mut is_quoted = false;
         for character in example.chars().chain([' ']) {
             match character {
                 '\'' => is_quoted = !is_quoted,
@@ -437,17 +490,18 @@ mod tests {
     #[test]
     fn every_example_in_the_help_is_accepted() {
         let root = Arguments::command();
-        let (mut commands, mut refused) = (vec![&root], Vec::new());
+        let mut commands = vec![&root];
+        let mut rejected = Vec::new();
         while let Some(command) = commands.pop() {
             commands.extend(command.get_subcommands());
             let text = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
             for example in text.lines().filter(|line| line.starts_with("  raptor ")) {
                 if let Err(error) = root.clone().try_get_matches_from(words_of(example.trim())) {
-                    refused.push(format!("{example}: {:?}", error.kind()));
+                    rejected.push(format!("{example}: {:?}", error.kind()));
                 }
             }
         }
-        assert_eq!(refused, [""; 0]);
+        assert_eq!(rejected, [""; 0]);
     }
 
     #[test]
@@ -470,7 +524,7 @@ mod tests {
         let command = Arguments::command();
         let words: Vec<OsString> = words.split(' ').map(Into::into).collect();
         let mut error = command.clone().try_get_matches_from(&words).unwrap_err();
-        improve(&mut error, &command, &words);
+        improve_suggestions(&mut error, &command, &words);
         error.render().to_string()
     }
 
@@ -535,8 +589,9 @@ mod tests {
             let text = message(&format!("raptor {word}"));
             // The first line repeats what was typed.
             let tip: Vec<&str> = text.lines().skip(1).collect();
-            let removes =
-                |line: &&str| REMOVING.iter().any(|name| line.contains(&format!("'{name}'")));
+            let removes = |line: &&str| {
+                DESTRUCTIVE_COMMANDS.iter().any(|name| line.contains(&format!("'{name}'")))
+            };
             assert!(!tip.iter().any(removes), "{text}");
         }
     }

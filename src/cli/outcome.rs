@@ -1,5 +1,5 @@
-//! What a command returns, and the one place that acts on it: it honours `--dry-run`, prints the result and
-//! chooses the exit status.
+//! The return value of every command, and the code that honours `--dry-run`, prints the result and chooses the exit
+//! status.
 
 use futures_util::future::LocalBoxFuture;
 use raptor_client::change::{PlannedChange, Prepared};
@@ -10,15 +10,17 @@ use crate::cli::output::{AnyReport, Report, print_report};
 
 pub type CommandResult<'a> = Result<Outcome<'a>, CommandError>;
 
+/// What remains to be done when a command's handler returns.
 pub enum Outcome<'a> {
+    /// The command has finished, and its report must be printed.
     Done(Box<dyn AnyReport>),
-    /// Something is to be changed. Only one of the two is ever polled, so a command that returns this
-    /// cannot forget `--dry-run`.
+    /// The command wants to change something. A dry run polls only `plan`, and a real run polls only `perform`, so a
+    /// command that returns this variant cannot forget `--dry-run`.
     Change {
         plan: LocalBoxFuture<'a, CommandResult<'a>>,
         perform: LocalBoxFuture<'a, CommandResult<'a>>,
     },
-    /// The command has no result: it has streamed its output, or has none.
+    /// The command has finished and has no report, because it has streamed its output or has no output.
     Ended(ExitStatus),
 }
 
@@ -44,9 +46,10 @@ impl<'a, P: Report + 'static, T: Report + 'static> From<Prepared<'a, P, T>> for 
 }
 
 impl<'a> Outcome<'a> {
+    /// A successful exit with nothing left to print.
     pub const ENDED: Self = Self::Ended(ExitStatus::DONE);
 
-    /// `--dry-run` prints `plan`; otherwise `perform` runs.
+    /// Creates an outcome that prints `plan` in a dry run, and runs `perform` otherwise.
     pub fn change(
         plan: impl Report + 'static,
         perform: impl Future<Output = CommandResult<'a>> + 'a,
@@ -54,7 +57,7 @@ impl<'a> Outcome<'a> {
         Self::change_with(async { Ok(plan.into()) }, perform)
     }
 
-    /// Like [`Self::change`], for a plan that costs requests which the run does not need.
+    /// Like [`Self::change`], but computes the plan lazily. Use this if only the plan needs certain requests.
     pub fn change_with(
         plan: impl Future<Output = CommandResult<'a>> + 'a,
         perform: impl Future<Output = CommandResult<'a>> + 'a,

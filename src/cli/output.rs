@@ -1,4 +1,4 @@
-//! Prints results on standard output, and everything else on standard error; formats tables and durations.
+//! Prints results to standard output and messages to standard error, with unsafe characters escaped.
 
 pub(crate) mod apps;
 pub(crate) mod capture;
@@ -30,12 +30,12 @@ pub use table::Table;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum OutputFormat {
-    /// For people
+    /// Human-readable tables and text
     #[default]
     Table,
-    /// For people, with more columns
+    /// Tables with additional columns
     Wide,
-    /// For programs
+    /// JSON, for scripts
     Json,
 }
 
@@ -45,24 +45,27 @@ impl OutputFormat {
     }
 }
 
+/// The output options that the user has chosen with `--output` and `--quiet`.
 #[derive(Debug, Clone, Copy)]
 pub struct Style {
     pub format: OutputFormat,
     pub quiet: bool,
 }
 
-/// The result or the plan of a command. Programs get its JSON, whose keys are a contract; people get its
-/// text.
+/// The result or the plan of a command, which can be printed as text or as JSON.
+///
+/// The JSON keys are a stable interface for scripts.
 pub trait Report: Serialize {
-    /// True if the keys of the values inside it are printed in alphabetical order, not as they are declared.
+    /// Whether the JSON keys are printed in alphabetical order, instead of the order in which they are declared.
     const SORTS_KEYS: bool = false;
 
-    /// False if programs get no document, because the command has streamed theirs.
+    /// Whether the report is printed with `-o json`. This is `false` if the command has already streamed its JSON.
     const HAS_JSON: bool = true;
 
+    /// Adds the human-readable form of the report to `text`.
     fn text(&self, text: &mut Text);
 
-    /// What follows on standard error in every format.
+    /// Adds the messages that follow the report on standard error, in every output format.
     fn remarks(&self, _text: &mut Text) {}
 
     fn exit_status(&self) -> ExitStatus {
@@ -70,7 +73,7 @@ pub trait Report: Serialize {
     }
 }
 
-/// A [`Report`] of any type.
+/// An object-safe form of [`Report`].
 pub trait AnyReport {
     fn render(&self, style: Style) -> (Text, ExitStatus);
 }
@@ -93,7 +96,7 @@ impl<R: Report> AnyReport for R {
     }
 }
 
-/// A value that people read as JSON, too.
+/// A report that is printed as JSON in every output format.
 #[derive(Debug, Serialize)]
 pub struct AlwaysJson<T>(pub T);
 
@@ -110,7 +113,7 @@ impl Report for WriteRequest {
     }
 }
 
-/// What is to be printed, in its order.
+/// The rendered output of a report: an ordered list of pieces for standard output and standard error.
 #[derive(Debug)]
 pub struct Text {
     style: Style,
@@ -133,15 +136,17 @@ impl Text {
         self.style.quiet
     }
 
+    /// Adds `text` to standard output, without appending a line break.
     pub fn push(&mut self, text: impl Into<String>) {
         self.parts.push(Part::Stdout(text.into()));
     }
 
-    /// Like [`Self::push`], for raptor's own lines that begin with a label such as `problem:`, or a mark.
+    /// Like [`Self::push`], but colours a label such as `problem:`, or a mark such as `+`, at the start of each line.
     pub fn push_labelled(&mut self, text: &str) {
         self.push(Colour::of_stdout().labels(text));
     }
 
+    /// Adds a line to standard output.
     pub fn line(&mut self, line: impl std::fmt::Display) {
         self.push(format!("{line}\n"));
     }
@@ -158,7 +163,7 @@ impl Text {
         }
     }
 
-    /// Ends the text with an error, for a failure that programs read from the JSON.
+    /// Makes printing stop here and fail with `error`. Use this for a failure that the JSON form reports as data.
     pub fn fail(&mut self, error: CommandError) {
         self.parts.push(Part::Failure(error));
     }
@@ -166,7 +171,7 @@ impl Text {
     pub fn json(&mut self, value: &impl Serialize) {
         match serde_json::to_string_pretty(value) {
             Ok(json) => self.line(json),
-            Err(error) => self.fail(no_json(&error)),
+            Err(error) => self.fail(serialisation_error(&error)),
         }
     }
 
@@ -174,7 +179,7 @@ impl Text {
     pub fn sorted_json(&mut self, value: &impl Serialize) {
         match serde_json::to_value(value) {
             Ok(sorted) => self.json(&sorted),
-            Err(error) => self.fail(no_json(&error)),
+            Err(error) => self.fail(serialisation_error(&error)),
         }
     }
 
@@ -190,21 +195,21 @@ impl Text {
     }
 }
 
-fn no_json(error: &serde_json::Error) -> CommandError {
+fn serialisation_error(error: &serde_json::Error) -> CommandError {
     CommandError::bug(format!("the result cannot be written as JSON: {error}"))
 }
 
-/// Prints the result of a command, and returns its exit status, which also holds if nobody reads the output.
+/// Prints the result of a command, and returns its exit status, even if standard output is a closed pipe.
 pub fn print_report(report: &dyn AnyReport, style: Style) -> Result<ExitStatus, CommandError> {
     let (text, status) = report.render(style);
-    unless_closed(text.print())?;
+    ignore_closed_pipe(text.print())?;
     Ok(status)
 }
 
-/// Prints one item of a stream: its text, or its JSON in one line.
+/// Prints one item of a stream, as text or as a single line of JSON.
 pub fn print_line(item: &impl Report, style: Style) -> Result<(), CommandError> {
     if style.format.is_json() {
-        let json = serde_json::to_string(item).map_err(|error| no_json(&error))?;
+        let json = serde_json::to_string(item).map_err(|error| serialisation_error(&error))?;
         return print(&(json + "\n"));
     }
     item.render(style).0.print()
@@ -218,17 +223,17 @@ pub fn print_message(text: &str) {
     let _ = writeln!(io::stderr(), "{}", Colour::of_stderr().labels(&clean(text)));
 }
 
-/// Ignores that the reader is gone, where the exit status says more than the output.
-pub fn unless_closed(printed: Result<(), CommandError>) -> Result<(), CommandError> {
+/// Ignores a closed-pipe error in `printed`. Use this where the exit status matters more than the output.
+pub fn ignore_closed_pipe(printed: Result<(), CommandError>) -> Result<(), CommandError> {
     printed.or_else(|error| if error.kind() == ErrorKind::ClosedPipe { Ok(()) } else { Err(error) })
 }
 
-/// Writes to standard output, without other escape sequences than raptor's own colours.
+/// Writes to standard output, and escapes all control sequences except raptor's own colours.
 pub fn print(text: &str) -> Result<(), CommandError> {
     print_raw(&escape(text, &Colour::of_stdout().sequences()))
 }
 
-/// Writes what must arrive as it is: raptor's own control of the terminal, or a secret for a program.
+/// Writes to standard output without escaping. Use this only for raptor's own terminal control, or for a piped secret.
 pub fn print_raw(text: &str) -> Result<(), CommandError> {
     if capture::write(|output| output.stdout.push_str(text)) {
         return Ok(());
@@ -239,17 +244,22 @@ pub fn print_raw(text: &str) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Shows unsafe characters as `\u001b`. All that raptor prints passes here, since any text may quote a
-/// member. JSON keeps its meaning.
+/// Replaces control characters and other unsafe characters with escapes such as `\u001b`. JSON keeps its meaning.
+///
+/// Everything that raptor prints is escaped like this, because any text may quote an untrusted member.
 pub fn clean(text: &str) -> String {
     escape(text, &[])
 }
 
+/// Like [`clean`], but keeps the escape sequences in `allowed`.
 fn escape(text: &str, allowed: &[String]) -> String {
     let mut cleaned = String::with_capacity(text.len());
     for (index, character) in text.char_indices() {
         let begins = |sequence: &str| text[index..].starts_with(sequence);
-        if is_unsafe(character) && !begins("\r\n") && !allowed.iter().any(|it| begins(it)) {
+        if is_unsafe(character)
+            && !begins("\r\n")
+            && !allowed.iter().any(|sequence| begins(sequence))
+        {
             let _ = write!(cleaned, "\\u{:04x}", u32::from(character));
         } else {
             cleaned.push(character);
@@ -258,7 +268,8 @@ fn escape(text: &str, allowed: &[String]) -> String {
     cleaned
 }
 
-/// Standard error for logs and questions, through [`clean`]. Each write must have whole characters.
+/// A writer for logs and prompts that passes its text through [`clean`] to standard error. Each write must contain
+/// whole UTF-8 characters.
 pub struct CleanStderr;
 
 impl Write for CleanStderr {
@@ -288,7 +299,8 @@ mod tests {
         assert_eq!(clean(foreign), "a\\u001b]0;x\\u0007\\u009b2J\\u000db\\u202e\té\r\n");
         let json = clean(&serde_json::to_string(foreign).unwrap());
         assert_eq!(serde_json::from_str::<String>(&json).unwrap(), foreign);
-        let (own, allowed) = (Colour(true).labels("error: a\nhint: b"), Colour(true).sequences());
+        let own = Colour(true).labels("error: a\nhint: b");
+        let allowed = Colour(true).sequences();
         assert_eq!(escape(&format!("{own}\x1b[8m"), &allowed), format!("{own}\\u001b[8m"));
     }
 

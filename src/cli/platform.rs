@@ -1,4 +1,4 @@
-//! Refuses on a Mac what would make it a member.
+//! Rejects the commands that need a local agent on macOS, where the agent cannot run.
 
 use raptor_client::error::CommandError;
 use raptor_model::Platform;
@@ -6,7 +6,9 @@ use raptor_model::Platform;
 use crate::cli::arguments::Command;
 use crate::cli::commands::agent::{AgentCommand, TaskCommand};
 
-/// `has_connect`: the command is for the agent that `--connect` names.
+/// Fails if `command` needs an agent on this host and `platform` cannot run an agent.
+///
+/// `has_connect` says whether the user passed `--connect`, which directs some commands to another agent.
 pub fn check(platform: Platform, command: &Command, has_connect: bool) -> Result<(), CommandError> {
     let needs_own_agent = match command {
         Command::Agent(
@@ -16,7 +18,7 @@ pub fn check(platform: Platform, command: &Command, has_connect: bool) -> Result
             | AgentCommand::Expire { .. },
         ) => false,
         Command::Agent(AgentCommand::Status | AgentCommand::Stop(_)) => !has_connect,
-        // This computer's end of `raptor cp`.
+        // `raptor cp` runs `send` and `receive` on this host, too.
         Command::Agent(AgentCommand::Task(task)) => {
             !matches!(task, TaskCommand::Send { .. } | TaskCommand::Receive(_))
         }

@@ -1,5 +1,4 @@
-//! The user's terminal: raw mode, which is always reset, hidden input, and sessions on other machines,
-//! through their agents or the user's `ssh`.
+//! Controls the user's terminal: hidden input, raw mode, and sessions on other machines through an agent or `ssh`.
 
 pub(crate) mod line_editor;
 pub(crate) mod sudo;
@@ -29,22 +28,22 @@ use crate::cli::output::capture;
 /// Maximum length of a typed secret, in bytes.
 const TYPED_LENGTH_MAX: usize = 4096;
 
-/// Control keys as the terminal sends them in raw mode.
+// The bytes that the terminal sends for control keys in raw mode.
 const CTRL_C: u8 = 0x03;
 const CTRL_D: u8 = 0x04;
 const BACKSPACE: u8 = 0x08;
 const CTRL_U: u8 = 0x15;
 const DELETE: u8 = 0x7f;
 
-/// Reads one line: hidden from the terminal, or from standard input if there is no terminal.
+/// Prompts for a non-empty secret without echoing it. Without a terminal, reads one line from standard input.
 pub fn ask(prompt: &str) -> Result<Zeroizing<String>, CommandError> {
     if !std::io::stdin().is_terminal() {
         return read(&mut std::io::stdin().lock());
     }
-    checked(ask_hidden(prompt)?)
+    require_non_empty(ask_hidden(prompt)?)
 }
 
-/// Reads one line from the terminal without showing it. The line may be empty.
+/// Prompts for one line on the terminal without echoing it. The line may be empty.
 pub fn ask_hidden(prompt: &str) -> Result<Zeroizing<String>, CommandError> {
     let mut stdin = std::io::stdin().lock();
     let mut stderr = std::io::stderr();
@@ -58,8 +57,8 @@ pub fn ask_hidden(prompt: &str) -> Result<Zeroizing<String>, CommandError> {
     secret
 }
 
-/// Reads a text of at most `size_max` bytes: one hidden line from the terminal, or all of standard input
-/// if there is no terminal. Removes the last line break.
+/// Reads a secret text. On a terminal, prompts for one hidden line. Otherwise reads all of standard input, up to
+/// `size_max` bytes, and removes the final line break.
 pub fn ask_text(prompt: &str, size_max: usize) -> Result<Zeroizing<String>, CommandError> {
     if let Some(input) = capture::input() {
         return read_text(&mut input.as_bytes(), size_max);
@@ -71,13 +70,14 @@ pub fn ask_text(prompt: &str, size_max: usize) -> Result<Zeroizing<String>, Comm
 }
 
 fn read_text(input: &mut impl Read, size_max: usize) -> Result<Zeroizing<String>, CommandError> {
-    // The buffer never grows, so no copy is left elsewhere in memory.
+    // The buffer is never reallocated, so no copy of the secret is left behind in memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(size_max + 2));
     let limit = u64::try_from(size_max + 1).unwrap_or(u64::MAX);
     input.take(limit).read_to_end(&mut bytes)?;
     if bytes.len() > size_max {
         return Err(CommandError::user(format!("the input is longer than {size_max} bytes")));
     }
+
     let text = decode(&bytes)
         .map_err(|error| CommandError::user(format!("the input is not valid text: {error}")))?;
     let text = Zeroizing::new(text.into_owned());
@@ -85,13 +85,14 @@ fn read_text(input: &mut impl Read, size_max: usize) -> Result<Zeroizing<String>
     let ended = ended.strip_suffix('\r').unwrap_or(ended);
     // Remove invisible characters that were copied together with a single line.
     let meant = if ended.contains('\n') { ended } else { without_marks(ended) };
-    checked(Zeroizing::new(meant.to_owned()))
+    require_non_empty(Zeroizing::new(meant.to_owned()))
 }
 
-/// Reads keys up to the end of the line. Ctrl-C arrives as a key, so that the terminal is reset before
-/// the program ends.
+/// Reads key presses up to the end of the line, and applies backspace and Ctrl-U.
+///
+/// Ctrl-C arrives as a key instead of a signal, so that the terminal is restored before the process exits.
 fn read_keys(input: &mut impl Read) -> Result<Zeroizing<String>, CommandError> {
-    // The buffer never grows, so no copy is left elsewhere in memory.
+    // The buffer is never reallocated, so no copy of the secret is left behind in memory.
     let mut typed = Zeroizing::new(Vec::with_capacity(TYPED_LENGTH_MAX));
     let mut key = [0];
     while input.read(&mut key)? > 0 {
@@ -115,29 +116,29 @@ fn read_keys(input: &mut impl Read) -> Result<Zeroizing<String>, CommandError> {
 fn read(input: &mut impl BufRead) -> Result<Zeroizing<String>, CommandError> {
     let mut line = Zeroizing::new(String::new());
     input.read_line(&mut line)?;
-    checked(Zeroizing::new(without_marks(&line).to_owned()))
+    require_non_empty(Zeroizing::new(without_marks(&line).to_owned()))
 }
 
-fn checked(secret: Zeroizing<String>) -> Result<Zeroizing<String>, CommandError> {
+fn require_non_empty(secret: Zeroizing<String>) -> Result<Zeroizing<String>, CommandError> {
     if secret.is_empty() {
         return Err(CommandError::user("nothing was entered"));
     }
     Ok(secret)
 }
 
-/// The terminal of standard input in another mode. Dropping this value resets it.
+/// A guard that changes the mode of the terminal on standard input, and restores the mode when it is dropped.
 #[derive(Debug)]
 pub struct TerminalModeGuard {
     before: Termios,
 }
 
 impl TerminalModeGuard {
-    /// Passes every key through unchanged, for a session on another machine.
+    /// Switches to raw mode, which passes every key through unchanged, for a session on another machine.
     pub fn raw() -> io::Result<Self> {
         Self::change(Termios::make_raw)
     }
 
-    /// Hides the input and reads key by key, for passwords.
+    /// Turns off echo, line buffering and signal keys, for reading passwords.
     pub fn hidden() -> io::Result<Self> {
         let modes = LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG;
         Self::change(|termios| termios.local_modes.remove(modes))
@@ -159,13 +160,14 @@ impl Drop for TerminalModeGuard {
     }
 }
 
+/// Returns whether both standard input and standard output are terminals.
 pub fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stdout().is_terminal()
 }
 
-/// Opens a session on `node`, and runs it to its end.
+/// Runs `argv` on `node` through its agent, attached to this process's standard streams, and returns its exit status.
 ///
-/// Unless it is `interactive`, the remote program gets plain pipes: the request then asks for 0 rows.
+/// If `interactive` is `false`, the request asks for 0 rows, which gives the command pipes instead of a terminal.
 pub async fn run(
     client: &ApiClient,
     node: &str,
@@ -176,7 +178,8 @@ pub async fn run(
     let term = if interactive { std::env::var("TERM").unwrap_or_default() } else { String::new() };
     let request = TerminalRequest { rows, columns, term, argv };
     let stream = client.upgrade(&OpenTerminal::new(node, request)).await?;
-    let raw = interactive.then(TerminalModeGuard::raw).transpose()?;
+
+    let raw = if interactive { Some(TerminalModeGuard::raw()?) } else { None };
     let result = tokio::select! {
         result = converse(
             node,
@@ -184,15 +187,15 @@ pub async fn run(
             tokio::io::stdin(),
             tokio::io::stdout(),
             tokio::io::stderr(),
-            resizes(interactive),
+            window_size_changes(interactive),
         ) => result,
-        signal = ended() => Err(signal),
+        signal = termination_signal() => Err(signal),
     };
     drop(raw);
     result.map(ExitStatus::of_program)
 }
 
-/// The size of this terminal, or the usual size if it is unknown.
+/// Returns the size of the terminal as `(rows, columns)`, or 24 by 80 if the size is unknown.
 pub fn size() -> (u16, u16) {
     match rustix::termios::tcgetwinsize(std::io::stdout()) {
         Ok(size) if size.ws_row > 0 && size.ws_col > 0 => (size.ws_row, size.ws_col),
@@ -201,7 +204,7 @@ pub fn size() -> (u16, u16) {
 }
 
 /// Yields the size of this terminal whenever it changes, if the session is `interactive`.
-fn resizes(interactive: bool) -> impl Stream<Item = WindowSize> {
+fn window_size_changes(interactive: bool) -> impl Stream<Item = WindowSize> {
     let changes = if interactive { signal(SignalKind::window_change()).ok() } else { None };
     stream::unfold(changes, |mut changes| async move {
         changes.as_mut()?.recv().await?;
@@ -210,8 +213,9 @@ fn resizes(interactive: bool) -> impl Stream<Item = WindowSize> {
     })
 }
 
-/// Waits for a signal to end this program, so that the terminal is reset first.
-pub async fn ended() -> CommandError {
+/// Waits for `SIGTERM`, `SIGHUP` or `SIGINT`, and returns the error to exit with. Catching these signals lets the
+/// caller restore the terminal first.
+pub async fn termination_signal() -> CommandError {
     let kinds = [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()];
     let [Ok(mut terminate), Ok(mut hang_up), Ok(mut interrupt)] = kinds.map(signal) else {
         return std::future::pending().await;
@@ -224,21 +228,22 @@ pub async fn ended() -> CommandError {
     CommandError::interrupted()
 }
 
-/// The exit status of `ssh` after an error of its own. A remote command can end with it, too.
-const FAILED: i32 = 255;
+/// The exit status of `ssh` when `ssh` itself fails. A remote command can exit with the same status.
+const SSH_FAILED: i32 = 255;
 
-/// Time limit for a second connection that only checks the host key.
-const HOST_KEY_LIMIT: Duration = Duration::from_secs(10);
+/// The timeout for the extra SSH connection that only checks the host key.
+const HOST_KEY_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The result of running the user's `ssh` client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SshResult {
-    /// It ended with the exit status of the shell or command, or the user stopped it.
+    /// The remote shell or command exited with this status, or the user stopped `ssh`.
     Ended(ExitStatus),
-    /// It could not log in. Nothing ran on the machine.
+    /// The login failed, so nothing ran on the machine.
     Refused,
 }
 
-/// A file that `ssh` empties after the login.
+/// A temporary file that `ssh` empties after it has logged in. It distinguishes a failed login from a failed command.
 struct LoginMarker(SecretFile);
 
 impl LoginMarker {
@@ -246,7 +251,8 @@ impl LoginMarker {
         SecretFile::new("not yet").map(Self)
     }
 
-    /// `ssh` runs `LocalCommand` after the login and before the remote command (`ssh_config(5)`).
+    /// Returns the options that make `ssh` empty the file. `ssh` runs `LocalCommand` after the login and before the
+    /// remote command (see `ssh_config(5)`).
     fn options(&self) -> [String; 4] {
         let file = self.0.path().display().to_string();
         let command = format!("LocalCommand=cp /dev/null {}", quote(&file));
@@ -254,44 +260,49 @@ impl LoginMarker {
     }
 
     fn is_logged_in(&self) -> bool {
-        // If this is unknown, the command must not run a second time.
+        // If in doubt, assume that the login worked, so that the command never runs a second time.
         self.0.path().metadata().map_or(true, |file| file.len() == 0)
     }
 }
 
-/// Runs the program `words[0]`, an `ssh`, with `options` before the other words.
+/// Runs the `ssh` command line `words`, with `options` inserted before its arguments, and forwards signals to it.
 pub async fn run_ssh(words: &[String], options: &[String]) -> io::Result<SshResult> {
     let (program, rest) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let mark = LoginMarker::new()?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hang_up = signal(SignalKind::hangup())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+
     let mut child = Command::new(program).args(mark.options()).args(options).args(rest).spawn()?;
     let process = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-    let pass_on = |signal| {
-        // This fails if the process has just ended.
-        let _ = process.map(|process| rustix::process::kill_process(process, signal));
+    let forward_signal = |signal| {
+        if let Some(process) = process {
+            // This fails if the process has just exited.
+            let _ = rustix::process::kill_process(process, signal);
+        }
     };
+
     let mut is_ended_by_user = false;
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
-            _ = terminate.recv() => pass_on(Signal::TERM),
-            _ = hang_up.recv() => pass_on(Signal::HUP),
+            _ = terminate.recv() => forward_signal(Signal::TERM),
+            _ = hang_up.recv() => forward_signal(Signal::HUP),
             // The terminal sends Ctrl-C to `ssh` as well.
             _ = interrupt.recv() => {}
         }
         is_ended_by_user = true;
     };
-    if status.code() == Some(FAILED) && !is_ended_by_user && !mark.is_logged_in() {
+
+    if status.code() == Some(SSH_FAILED) && !is_ended_by_user && !mark.is_logged_in() {
         return Ok(SshResult::Refused);
     }
     let ended = status.code().map(ExitStatus::of_program);
     Ok(SshResult::Ended(ended.unwrap_or(ExitStatus::INTERRUPTED)))
 }
 
-/// Whether `ssh` refuses the machine because of its host key, for the arguments of [`run_ssh`]. Runs nothing
-/// on the machine.
+/// Returns whether `ssh` rejects the machine's host key. Takes the same arguments as [`run_ssh`], but runs nothing on
+/// the machine.
 pub async fn is_host_key_refused(words: &[String], options: &[String]) -> bool {
     let Some((program, rest)) = words.split_first() else { return false };
     let asked = Command::new(program)
@@ -301,7 +312,7 @@ pub async fn is_host_key_refused(words: &[String], options: &[String]) -> bool {
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();
-    match timeout(HOST_KEY_LIMIT, asked).await {
+    match timeout(HOST_KEY_TIMEOUT, asked).await {
         Ok(Ok(output)) => {
             String::from_utf8_lossy(&output.stderr).contains("Host key verification failed")
         }
@@ -348,18 +359,18 @@ mod tests {
         }
         let interrupted = read_keys(&mut "ope\u{3}n\r".as_bytes()).unwrap_err();
         assert_eq!(interrupted.exit_status(), ExitStatus::INTERRUPTED);
-        assert!(read_keys(&mut "\r".as_bytes()).and_then(checked).is_err());
+        assert!(read_keys(&mut "\r".as_bytes()).and_then(require_non_empty).is_err());
         assert!(read_keys(&mut vec![b'x'; TYPED_LENGTH_MAX + 1].as_slice()).is_err());
     }
 
     #[tokio::test]
     async fn ssh_status_255_means_login_refused_only_before_the_login() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let status = |code| SshResult::Ended(ExitStatus::of_program(code));
         for (number, (script, expected)) in [
             ("exit 255", SshResult::Refused),
             ("exit 7", status(7)),
-            // What `ssh` does after the login.
+            // This imitates what `ssh` does after the login.
             ("sh -c \"${4#LocalCommand=}\"; exit 255", status(255)),
             ("sh -c \"${4#LocalCommand=}\"; [ \"$5 $6\" = 'option host' ]", status(0)),
             ("kill -INT $$", SshResult::Ended(ExitStatus::INTERRUPTED)),
@@ -367,7 +378,7 @@ mod tests {
         .into_iter()
         .enumerate()
         {
-            let file = folder.path().join(number.to_string());
+            let file = directory.path().join(number.to_string());
             raptor_sys::testing::write_script(&file, &format!("#!/bin/sh\n{script}\n"));
             let words = [file.display().to_string(), "host".to_owned()];
             let login = run_ssh(&words, &["option".to_owned()]).await.unwrap();

@@ -1,7 +1,7 @@
-//! Local TCP ports that lead to members. Each connection becomes a stream through the agents.
+//! Tunnels local TCP connections to members, with each connection carried as a stream through the agents.
 //!
-//! The proxy speaks SOCKS version 5 (RFC 1928) as far as TCP needs it, with the user name and password of RFC
-//! 1929.
+//! This module also implements the TCP part of SOCKS5 (RFC 1928), with username and password authentication
+//! (RFC 1929).
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -23,31 +23,33 @@ use zeroize::Zeroizing;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::print_message;
 
-/// Maximum number of parallel connections to one port; further ones wait.
+/// The maximum number of concurrent connections to one port. Further connections wait.
 const CONNECTIONS_MAX: usize = 512;
 
-/// Pause after a connection could not be accepted: too many files are open, and some may close.
+/// The pause after `accept` fails. The usual cause is too many open files, and some may be closed in the meantime.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// A TCP port on this host whose connections are forwarded to the cluster.
 #[derive(Debug)]
 pub struct LocalListener {
     listener: TcpListener,
-    /// Its address, with the port that the system chose.
+    /// The address that the listener is bound to, including the port that the system chose for port 0.
     pub local: SocketAddr,
 }
 
 impl LocalListener {
-    /// Opens the port, and warns if other computers can reach it.
+    /// Binds to `wanted`, and warns the user if other hosts can reach that address.
     pub async fn open(globals: &GlobalOptions, wanted: SocketAddr) -> Result<Self, CommandError> {
-        let listener = TcpListener::bind(wanted).await.map_err(|error| refusal(wanted, &error))?;
-        let local = listener.local_addr().map_err(|error| refusal(wanted, &error))?;
+        let listener =
+            TcpListener::bind(wanted).await.map_err(|error| listen_error(wanted, &error))?;
+        let local = listener.local_addr().map_err(|error| listen_error(wanted, &error))?;
         if !local.ip().is_loopback() {
             globals.note(&format!("{local} is open to everybody who can reach this computer"));
         }
         Ok(Self { listener, local })
     }
 
-    /// Calls `serve` for each connection, until the program ends.
+    /// Calls `serve` for each connection on its own task, until the process exits.
     pub async fn serve<F>(self, serve: impl Fn(TcpStream) -> F) -> !
     where
         F: Future<Output = ()> + Send + 'static,
@@ -57,7 +59,7 @@ impl LocalListener {
             let permit = Arc::clone(&permits).acquire_owned().await;
             match self.listener.accept().await {
                 Ok((socket, _)) => {
-                    // Send small packets at once: somebody may be typing.
+                    // Send small packets immediately, because the connection may be interactive.
                     let _ = socket.set_nodelay(true);
                     let serving = serve(socket);
                     spawn(async move {
@@ -74,7 +76,7 @@ impl LocalListener {
     }
 }
 
-fn refusal(wanted: SocketAddr, error: &io::Error) -> CommandError {
+fn listen_error(wanted: SocketAddr, error: &io::Error) -> CommandError {
     match error.kind() {
         ErrorKind::AddrInUse => CommandError::user(format!("port {wanted} is in use"))
             .with_hint("choose another port, or 0 for any free port"),
@@ -89,14 +91,14 @@ fn refusal(wanted: SocketAddr, error: &io::Error) -> CommandError {
     }
 }
 
-/// Copies bytes between both sides until both are done.
-pub async fn join(local: TcpStream, far: impl AsyncRead + AsyncWrite + Unpin) {
-    // Either side may close the connection at any time: that is no error.
-    let _ = carry(local, far).await;
+/// Copies data in both directions until both sides have closed the connection.
+pub async fn copy_both_ways(local: TcpStream, remote: impl AsyncRead + AsyncWrite + Unpin) {
+    // Either side may close the connection at any time, so errors are ignored.
+    let _ = carry(local, remote).await;
 }
 
-/// Closes a connection that cannot be forwarded. The client sees a reset, not an empty answer.
-pub fn turn_away(local: &TcpStream, error: &ClientError) {
+/// Prints `error`, and makes the connection close with a TCP reset, so that the client sees a failure.
+pub fn reset_connection(local: &TcpStream, error: &ClientError) {
     let _ = local.set_zero_linger();
     print_message(&with_causes(error));
 }
@@ -114,12 +116,13 @@ pub struct ForwardSpec {
     pub port: u16,
 }
 
+/// An error in the syntax of a [`ForwardSpec`] or a [`ListenAddress`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
-    /// Too few or too many parts.
+    /// A forward has too few or too many colon-separated parts.
     #[error("expected [LOCAL:]PORT:NODE:PORT, as in 8080:web-1:80")]
     ForwardForm,
-    /// Too many parts.
+    /// A listen address has too many colon-separated parts.
     #[error("expected [LOCAL:]PORT, as in 1080")]
     LocalForm,
     #[error("{0:?} is not a port; expected a number from {least} to 65535", least = .1)]
@@ -134,9 +137,9 @@ impl FromStr for ListenAddress {
     type Err = SpecError;
 
     fn from_str(text: &str) -> Result<Self, SpecError> {
-        match parts(text).as_slice() {
-            [port] => Ok(Self(local("localhost", port)?)),
-            [address, port] => Ok(Self(local(address, port)?)),
+        match split_at_colons(text).as_slice() {
+            [port] => Ok(Self(parse_listen_address("localhost", port)?)),
+            [address, port] => Ok(Self(parse_listen_address(address, port)?)),
             _ => Err(SpecError::LocalForm),
         }
     }
@@ -146,7 +149,7 @@ impl FromStr for ForwardSpec {
     type Err = SpecError;
 
     fn from_str(text: &str) -> Result<Self, SpecError> {
-        let (address, local_port, node, remote_port) = match *parts(text).as_slice() {
+        let (address, local_port, node, remote_port) = match *split_at_colons(text).as_slice() {
             [local_port, node, remote_port] => ("localhost", local_port, node, remote_port),
             [address, local_port, node, remote_port] => (address, local_port, node, remote_port),
             _ => return Err(SpecError::ForwardForm),
@@ -155,7 +158,7 @@ impl FromStr for ForwardSpec {
             return Err(SpecError::NoNode);
         }
         Ok(Self {
-            local: local(address, local_port)?,
+            local: parse_listen_address(address, local_port)?,
             node: node.to_owned(),
             port: port(remote_port, 1)?,
         })
@@ -168,8 +171,8 @@ impl fmt::Display for ForwardSpec {
     }
 }
 
-/// The parts between colons. Colons in square brackets do not separate parts, and the brackets are removed.
-fn parts(text: &str) -> Vec<&str> {
+/// Splits `text` at colons outside square brackets, and removes the brackets around each part.
+fn split_at_colons(text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     let mut start = 0;
     let mut inside = false;
@@ -185,14 +188,14 @@ fn parts(text: &str) -> Vec<&str> {
         }
     }
     parts.push(&text[start..]);
-    let bare = |part: &'_ str| -> Option<(usize, usize)> {
-        (part.starts_with('[') && part.ends_with(']') && part.len() >= 2)
-            .then(|| (1, part.len() - 1))
-    };
-    parts.into_iter().map(|part| bare(part).map_or(part, |(from, to)| &part[from..to])).collect()
+
+    parts
+        .into_iter()
+        .map(|part| part.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(part))
+        .collect()
 }
 
-fn local(address: &str, port_text: &str) -> Result<SocketAddr, SpecError> {
+fn parse_listen_address(address: &str, port_text: &str) -> Result<SocketAddr, SpecError> {
     let port = port(port_text, 0)?;
     let ip = match address {
         "localhost" => IpAddr::from(Ipv4Addr::LOCALHOST),
@@ -220,7 +223,7 @@ const ADDRESS_V4: u8 = 1;
 const ADDRESS_NAME: u8 = 3;
 const ADDRESS_V6: u8 = 4;
 
-/// The proxy's answer to a request (RFC 1928, section 6).
+/// The status code with which the proxy responds to a SOCKS5 request (RFC 1928, section 6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SocksReply {
     Done = 0,
@@ -232,6 +235,7 @@ pub enum SocksReply {
     NoSuchAddress = 8,
 }
 
+/// The destination host in a SOCKS5 request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SocksHost {
     Name(String),
@@ -247,10 +251,10 @@ pub enum SocksError {
     NoLogin,
     #[error("a client's name or password is wrong")]
     WrongLogin,
-    /// The client requested something other than a TCP connection. It has got an answer.
+    /// The client requested something other than a TCP connection. The proxy has already sent it an error reply.
     #[error("the SOCKS client asked for something other than a TCP connection (CONNECT)")]
     Unsupported,
-    /// The client is gone, or the connection broke.
+    /// The client disconnected, or the connection broke.
     #[error("a client closed the connection")]
     Gone(#[from] io::Error),
 }
@@ -261,9 +265,11 @@ pub struct SocksLogin {
     pub password: Zeroizing<String>,
 }
 
-/// Greets a client and reads its destination. With a `login`, the client must log in.
-/// After an error the client has got the reason, if possible; close the connection.
-pub async fn socks_greet<S>(
+/// Performs the SOCKS5 handshake, and returns the host and port that the client wants to reach.
+///
+/// If `login` is given, the client must authenticate with it. After an error, the client has been told the reason if
+/// possible, and the caller must close the connection.
+pub async fn socks_handshake<S>(
     stream: &mut S,
     login: Option<&SocksLogin>,
 ) -> Result<(SocksHost, u16), SocksError>
@@ -281,12 +287,13 @@ where
     }
     stream.write_all(&[VERSION, wanted]).await?;
     if let Some(login) = login {
-        check(stream, login).await?;
+        authenticate(stream, login).await?;
     }
     read_request(stream).await
 }
 
-async fn check<S>(stream: &mut S, login: &SocksLogin) -> Result<(), SocksError>
+/// Reads the client's username and password (RFC 1929), and tells the client whether they match `login`.
+async fn authenticate<S>(stream: &mut S, login: &SocksLogin) -> Result<(), SocksError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -301,10 +308,10 @@ where
     if right { Ok(()) } else { Err(SocksError::WrongLogin) }
 }
 
-/// Compares two texts. If they have the same length, the time does not depend on their content.
-fn is_equal(one: &[u8], other: &[u8]) -> bool {
-    one.len() == other.len()
-        && one.iter().zip(other).fold(0, |differs, (one, other)| differs | (one ^ other)) == 0
+/// Compares two byte strings in a time that depends only on their lengths, not on their content.
+fn is_equal(left: &[u8], right: &[u8]) -> bool {
+    left.len() == right.len()
+        && left.iter().zip(right).fold(0, |differs, (left, right)| differs | (left ^ right)) == 0
 }
 
 async fn read_request<S>(stream: &mut S) -> Result<(SocksHost, u16), SocksError>
@@ -330,26 +337,29 @@ where
         }
         ADDRESS_NAME => match String::from_utf8(read_bytes(stream).await?) {
             Ok(name) => SocksHost::Name(name),
-            Err(_) => return refuse(stream, SocksReply::NoSuchAddress).await,
+            Err(_) => return reject_request(stream, SocksReply::NoSuchAddress).await,
         },
-        _ => return refuse(stream, SocksReply::NoSuchAddress).await,
+        _ => return reject_request(stream, SocksReply::NoSuchAddress).await,
     };
     let port = stream.read_u16().await?;
     if command != COMMAND_CONNECT {
-        return refuse(stream, SocksReply::NoSuchCommand).await;
+        return reject_request(stream, SocksReply::NoSuchCommand).await;
     }
     Ok((host, port))
 }
 
-async fn refuse<S>(stream: &mut S, why: SocksReply) -> Result<(SocksHost, u16), SocksError>
+async fn reject_request<S>(
+    stream: &mut S,
+    reply: SocksReply,
+) -> Result<(SocksHost, u16), SocksError>
 where
     S: AsyncWrite + Unpin,
 {
-    socks_reply(stream, why).await?;
+    socks_reply(stream, reply).await?;
     Err(SocksError::Unsupported)
 }
 
-/// Answers a request. After [`SocksReply::Done`] the bytes of the connection follow.
+/// Sends the reply to a SOCKS5 request. After [`SocksReply::Done`], the stream carries the connection's data.
 pub async fn socks_reply(
     stream: &mut (impl AsyncWrite + Unpin),
     reply: SocksReply,
@@ -360,7 +370,7 @@ pub async fn socks_reply(
     stream.write_all(&[&head[..], &nowhere].concat()).await
 }
 
-/// Reads a length (at most 255), and then as many bytes.
+/// Reads a one-byte length, followed by that many bytes.
 async fn read_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let length = usize::from(stream.read_u8().await?);
     let mut bytes = vec![0u8; length];
@@ -421,15 +431,16 @@ mod tests {
         assert_eq!(read("a:b:c"), Err(SpecError::LocalForm));
     }
 
-    /// The result for a client that sends `bytes` and then closes, and the proxy's answer.
+    /// Runs the handshake with a client that sends `bytes` and closes. Returns the result and the proxy's response.
     fn exchange(
         bytes: &[u8],
         login: Option<&SocksLogin>,
     ) -> (Result<(SocksHost, u16), SocksError>, Vec<u8>) {
-        let (mut answer, input) = (Vec::new(), bytes);
-        let mut stream = tokio::io::join(input, &mut answer);
-        let outcome = socks_greet(&mut stream, login).now_or_never().expect("nothing to wait for");
-        (outcome, answer)
+        let mut response = Vec::new();
+        let mut stream = tokio::io::join(bytes, &mut response);
+        let outcome =
+            socks_handshake(&mut stream, login).now_or_never().expect("nothing to wait for");
+        (outcome, response)
     }
 
     fn login() -> SocksLogin {
@@ -439,9 +450,9 @@ mod tests {
     #[test]
     fn socks_request_can_contain_a_name_or_an_ipv4_or_ipv6_address() {
         let name = b"\x05\x01\x00\x05\x01\x00\x03\x0cweb-1.raptor\x00\x50";
-        let (outcome, answer) = exchange(name, None);
+        let (outcome, response) = exchange(name, None);
         assert_eq!(outcome.unwrap(), (SocksHost::Name("web-1.raptor".to_owned()), 80));
-        assert_eq!(answer, [5, 0]);
+        assert_eq!(response, [5, 0]);
         let (outcome, _) =
             exchange(b"\x05\x02\x02\x00\x05\x01\x00\x01\x7f\x00\x00\x01\x00\x16", None);
         assert_eq!(outcome.unwrap(), (SocksHost::Address("127.0.0.1".parse().unwrap()), 22));
@@ -460,17 +471,17 @@ mod tests {
         let request = b"\x05\x01\x00\x01\x7f\x00\x00\x01\x00\x16";
         let with =
             |words: &[u8]| exchange(&[b"\x05\x01\x02", words, request].concat(), Some(&login));
-        let (outcome, answer) = with(b"\x01\x03ann\x06secret");
+        let (outcome, response) = with(b"\x01\x03ann\x06secret");
         assert!(outcome.is_ok(), "{outcome:?}");
-        assert_eq!(answer, [5, 2, 1, 0]);
+        assert_eq!(response, [5, 2, 1, 0]);
         for wrong in [&b"\x01\x03ann\x06sEcret"[..], b"\x01\x03bob\x06secret", b"\x01\x03ann\x00"] {
-            let (outcome, answer) = with(wrong);
+            let (outcome, response) = with(wrong);
             assert!(matches!(outcome, Err(SocksError::WrongLogin)), "{outcome:?}");
-            assert_eq!(answer, [5, 2, 1, 1]);
+            assert_eq!(response, [5, 2, 1, 1]);
         }
-        let (outcome, answer) = exchange(&[b"\x05\x01\x00", &request[..]].concat(), Some(&login));
+        let (outcome, response) = exchange(&[b"\x05\x01\x00", &request[..]].concat(), Some(&login));
         assert!(matches!(outcome, Err(SocksError::NoLogin)), "{outcome:?}");
-        assert_eq!(answer, [5, 0xff]);
+        assert_eq!(response, [5, 0xff]);
     }
 
     #[test]
@@ -480,9 +491,9 @@ mod tests {
             (b"\x05\x01\x00\x02\x7f\x00\x00\x01\x00\x16", 8),
             (b"\x05\x01\x00\x03\x01\xff\x00\x16", 8),
         ] {
-            let (outcome, answer) = exchange(&[b"\x05\x01\x00", request].concat(), None);
+            let (outcome, response) = exchange(&[b"\x05\x01\x00", request].concat(), None);
             assert!(matches!(outcome, Err(SocksError::Unsupported)), "{outcome:?}");
-            assert_eq!(answer, [5, 0, 5, number, 0, 1, 0, 0, 0, 0, 0, 0]);
+            assert_eq!(response, [5, 0, 5, number, 0, 1, 0, 0, 0, 0, 0, 0]);
         }
         assert!(matches!(exchange(b"GET / HTTP/1.1\r\n", None).0, Err(SocksError::OtherVersion)));
         assert!(matches!(exchange(b"\x04\x01", None).0, Err(SocksError::OtherVersion)));

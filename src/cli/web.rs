@@ -1,8 +1,8 @@
-//! The server of `raptor ui`: it gives the files of `page/` to a browser on this computer, and is the page's
-//! only way to the cluster.
+//! The HTTP server of `raptor ui`. It serves the files in `page/` to a browser on this host, and is the web UI's only
+//! connection to the cluster.
 //!
-//! `listener` accepts requests, `guard` decides about each, and `routes` answers it from what `relay`
-//! follows, or with `actions`.
+//! `listener` accepts connections, `guard` authorises each request, and `routes` responds to it. Responses come from
+//! the cluster state that `relay` watches, or from `actions`.
 
 mod actions;
 mod board;
@@ -31,6 +31,7 @@ use crate::cli::web::login::Links;
 use crate::cli::web::relay::Relay;
 use crate::cli::web::routes::Limits;
 
+/// The state that all connections to the web UI share.
 pub struct Server {
     globals: GlobalOptions,
     guard: Guard,
@@ -54,7 +55,7 @@ impl Server {
         })
     }
 
-    /// The secret is behind `#`, which a browser never sends.
+    /// Creates a one-time login link. The secret is in the URL's fragment, which a browser never sends in a request.
     pub fn new_link(&self) -> Result<String, CommandError> {
         let secret = new_secret()?;
         let link = format!("http://127.0.0.1:{}/#{secret}", self.guard.port);
@@ -62,7 +63,7 @@ impl Server {
         Ok(link)
     }
 
-    /// Dropping the future closes the port and all connections.
+    /// Serves the web UI and watches the cluster. Dropping the future closes the port and all connections.
     pub async fn run(self: &Arc<Self>, listener: TcpListener) -> Infallible {
         tokio::select! {
             never = listener::serve(listener, Arc::clone(self)) => never,

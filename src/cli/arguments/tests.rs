@@ -1,9 +1,11 @@
+//! Tests that the parser accepts valid command lines and rejects invalid ones.
+
 use clap::CommandFactory;
 
 use super::*;
 
 /// One example of each form of every command.
-const UNDERSTOOD: &[&str] = &[
+const VALID_COMMAND_LINES: &[&str] = &[
     "spawn --compute-type docker --server-type headless --count 3 --label a=b",
     "spawn --name web-1 --count 1",
     "spawn --name web-1 --no-provision --no-join --check-available",
@@ -167,7 +169,7 @@ fn global_options_work_before_and_after_the_command() {
 
 #[test]
 fn every_documented_command_line_is_accepted() {
-    for text in UNDERSTOOD {
+    for text in VALID_COMMAND_LINES {
         if let Err(error) = parse(&format!("raptor {text}")) {
             panic!("{text}: {error}");
         }

@@ -1,4 +1,4 @@
-//! `raptor version` and `completion`: about the program itself. They read and write no state.
+//! `raptor version` and `raptor completion`, which describe the binary itself and touch no state.
 
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
@@ -9,13 +9,14 @@ use serde::Serialize;
 use crate::cli::arguments::Arguments;
 use crate::cli::output::{Report, Text, print};
 
-/// Print the version
+/// Print the version of raptor
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor version
-  raptor version -o json")]
+  raptor version            Print the version and the platform
+  raptor version -o json    Also print the protocol version")]
 pub struct VersionArguments {}
 
+/// The version and build details of a raptor binary.
 #[derive(Debug, Serialize)]
 pub struct Version {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -44,6 +45,7 @@ impl Report for Version {
     }
 }
 
+/// Returns the platform that this binary was built for, such as `x86_64-linux-musl`.
 fn target() -> String {
     let libc = match (cfg!(target_env = "musl"), cfg!(target_env = "gnu")) {
         (true, _) => "-musl",
@@ -53,17 +55,17 @@ fn target() -> String {
     format!("{}-{}{libc}", std::env::consts::ARCH, std::env::consts::OS)
 }
 
-/// Print a completion script for a shell
+/// Generate a shell completion script
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  source <(raptor completion bash)
+  source <(raptor completion bash)    Enable tab completion in the current bash session
   raptor completion fish > ~/.config/fish/completions/raptor.fish")]
 pub struct CompletionArguments {
-    /// Shell
+    /// Shell to generate the script for
     pub shell: Shell,
 }
 
-/// Prints the script. Reads and writes no state.
+/// Prints the completion script for the chosen shell.
 pub fn completion(arguments: &CompletionArguments) -> Result<ExitStatus, CommandError> {
     let mut script = Vec::new();
     clap_complete::generate(arguments.shell, &mut Arguments::command(), "raptor", &mut script);

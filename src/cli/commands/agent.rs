@@ -1,4 +1,4 @@
-//! `raptor agent`: the program that runs on every machine, and the processes that it starts beside tasks.
+//! `raptor agent`: controls the daemon that runs on every machine, and runs the daemon's helper processes.
 
 use std::fs::File;
 use std::io::{BufWriter, Read};
@@ -45,75 +45,85 @@ use crate::cli::internal::copy_archive::{LinkPolicy, ReceiveArguments, expand_ho
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{AlwaysJson, Report, Table, Text, print};
 
-/// Longest JSON that `init` and `adopt` read, in bytes.
+/// The maximum size of the JSON that `init` and `adopt` read from standard input, in bytes.
 const INPUT_LENGTH_MAX: u64 = 1024 * 1024;
 
-/// Length of the end of the log that is searched for the reason why an agent does not start, in bytes.
-const LOG_END: usize = 4096;
+/// How many bytes at the end of the agent's log are searched for the reason why the agent does not start.
+const LOG_TAIL_SIZE: usize = 4096;
 
-/// Start, stop and inspect the agent of this machine
+/// Start, stop and inspect the raptor agent
+///
+/// The agent is the daemon that runs on every member. It talks to the other members and runs the tasks of your
+/// services.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor agent status
-  raptor agent logs web-1
-  raptor agent start
-  raptor agent stop --leave")]
+  raptor agent status        Check whether this machine's agent is running
+  raptor agent logs web-1    Show the log of the agent on web-1
+  raptor agent start         Start the agents again after a reboot
+  raptor agent stop          Stop this machine's agent")]
 pub enum AgentCommand {
-    /// Create the identity of this machine; reads and prints JSON
+    /// Create this machine's identity, reading the request and printing the response as JSON
     #[command(hide = true)]
     Init,
-    /// Store which cluster to join; reads JSON from standard input
+    /// Record which cluster this machine should join, reading JSON from standard input
     #[command(hide = true)]
     Adopt(AgentAdoptArguments),
     /// Run the agent in the foreground
     #[command(after_long_help = "Examples:
-  raptor agent run -v")]
+  raptor agent run -v    Run the agent with debug logging")]
     Run,
-    /// Run the agent, and restart it whenever it ends
+    /// Run the agent, and restart it whenever it exits
     #[command(hide = true)]
     Supervise,
-    /// Show the status of this home's agent, or that of --connect; exit status 0 if it answers
+    /// Show the status of an agent and its controllers
+    ///
+    /// This command queries the agent of this machine, or the agent that `--connect` names. The exit status is 0
+    /// if the agent responds. To check the whole cluster, use `raptor status`.
     #[command(after_long_help = "Examples:
-  raptor agent status
-  raptor agent status -o json")]
+  raptor agent status                            Check the agent of this machine
+  raptor --connect root@10.0.0.7 agent status    Check the agent of another machine")]
     Status,
-    /// Print the agent's metrics in Prometheus format
+    /// Print the agent's metrics in the Prometheus text format
     #[command(after_long_help = "Examples:
   raptor agent metrics")]
     Metrics,
     Logs(AgentLogsArguments),
     Start(StartArguments),
-    /// Stop the agent of this home, or that of --connect
+    /// Stop an agent
+    ///
+    /// This command stops the agent of this machine, or the agent that `--connect` names.
     #[command(after_long_help = "Examples:
-  raptor agent stop
-  raptor agent stop --leave
-  raptor --connect root@10.0.0.7 agent stop")]
+  raptor agent stop                            Stop the agent of this machine
+  raptor agent stop --leave                    Tell the other members before stopping
+  raptor --connect root@10.0.0.7 agent stop    Stop the agent of another machine")]
     Stop(AgentStopArguments),
-    /// Block traffic to the members' addresses until the agent runs
+    /// Block traffic to the members' mesh addresses until the agent is running
     #[command(hide = true)]
     Protect(AgentProtectArguments),
     /// Connect standard input and output to the agent's socket
     #[command(hide = true)]
     Connect,
-    /// Run the gateway of this computer, unless one runs
+    /// Run this host's gateway, unless a gateway is already running
     #[command(hide = true)]
     Gateway(GatewayArguments),
-    /// Destroy the machines in this file when their lifetime is over
+    /// Destroy the machines listed in a file when their lifetime expires
     #[command(hide = true)]
     Expire {
-        /// A file that `spawn --ttl` wrote
+        /// File that `raptor spawn --ttl` wrote
         file: PathBuf,
     },
-    /// Run a process task of a service
+    /// Run one of the agent's helper processes
     #[command(hide = true, subcommand)]
     Task(TaskCommand),
 }
 
 impl AgentCommand {
+    /// Returns whether the command is a long-running background process.
     pub fn is_daemon(&self) -> bool {
         matches!(self, Self::Run | Self::Supervise | Self::Gateway(_))
     }
 
+    /// Returns whether the command only works on this host, and so cannot be used with `--connect`.
     pub fn is_local(&self) -> bool {
         !matches!(self, Self::Status | Self::Metrics | Self::Stop(_))
     }
@@ -121,14 +131,14 @@ impl AgentCommand {
 
 #[derive(Debug, Args)]
 pub struct GatewayArguments {
-    /// Take over from the running one, whichever version it has
+    /// Replace the running gateway, regardless of its version
     #[arg(long)]
     pub replace: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct AgentAdoptArguments {
-    /// Forget another cluster that this machine belongs to
+    /// Make the machine forget any other cluster that it belongs to
     #[arg(long)]
     pub force: bool,
 }
@@ -142,7 +152,7 @@ pub struct AgentProtectArguments {
 
 #[derive(Debug, Args)]
 pub struct AgentStopArguments {
-    /// Tell the other members first that this one leaves
+    /// Announce to the other members that this member is leaving before the agent stops
     #[arg(long)]
     pub leave: bool,
 }
@@ -162,7 +172,7 @@ impl Report for AgentPlan {
 
 #[derive(Debug, Serialize)]
 struct Stopped {
-    /// `None` if no agent was running.
+    /// The home directory or endpoint of the stopped agent, or `None` if no agent was running.
     stopped: Option<String>,
 }
 
@@ -174,7 +184,7 @@ impl Report for Stopped {
 struct AgentReport {
     #[serde(flatten)]
     agent: AgentStatus,
-    /// `None` if the agent has not listed them.
+    /// The agent's controllers, or `None` if the request for them failed.
     controllers: Option<Vec<ControllerStatus>>,
 }
 
@@ -222,8 +232,8 @@ impl Report for Vec<MetricFamily> {
 }
 
 pub async fn run(globals: &GlobalOptions, command: AgentCommand) -> CommandResult<'_> {
-    let Some(plan) = change(&command) else { return perform(globals, command).await };
-    let plan = AgentPlan { agent: place(globals), home: globals.home.clone(), plan };
+    let Some(plan) = describe_change(&command) else { return perform(globals, command).await };
+    let plan = AgentPlan { agent: agent_location(globals), home: globals.home.clone(), plan };
     Ok(Outcome::change(plan, perform(globals, command)))
 }
 
@@ -233,7 +243,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         AgentCommand::Init => {
             let mut request: InitRequest = read_input()?;
             wait_for_evicted_agent(&home).await;
-            // The machine's own file knows best which of its ports is free.
+            // A listen address in the machine's own configuration file wins, because it reflects which ports are free.
             if configuration::layer(globals, LayerName::File, None)?
                 .pointer("/mesh/listen")
                 .is_some()
@@ -242,16 +252,16 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
                     Some(configuration::loaded(globals, None)?.config.mesh.listen);
             }
             let reply = initialise::initialise(&home, &request);
-            // Operators run this and `connect` through SSH, and their addresses are never banned.
+            // Operators run `init` and `connect` over SSH. Record the client's address, so that it is never banned.
             logins::record_client(&home);
-            Ok(AlwaysJson(reply.map_err(|error| refused(&error))?).into())
+            Ok(AlwaysJson(reply.map_err(|error| home_error(&error))?).into())
         }
         AgentCommand::Adopt(arguments) => {
             let bootstrap = read_input()?;
             wait_for_evicted_agent(&home).await;
             let reply = initialise::adopt(&home, &bootstrap, arguments.force)
-                .map_err(|error| refused(&error))?;
-            // A running agent has read its file already.
+                .map_err(|error| home_error(&error))?;
+            // A running agent has already read the machine file, so it must be told about the change.
             match client(globals)?.call(&bootstrap).await {
                 Ok(()) | Err(ClientError::Unreachable { .. }) => Ok(AlwaysJson(reply).into()),
                 Err(error) => Err(error.into()),
@@ -266,10 +276,11 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         AgentCommand::Stop(AgentStopArguments { leave }) => {
             if globals.connect.is_some() {
                 stop_named(globals, leave).await?;
-                return Ok(Stopped { stopped: Some(place(globals)) }.into());
+                return Ok(Stopped { stopped: Some(agent_location(globals)) }.into());
             }
             let was_running = stop_own(globals, leave).await?;
-            Ok(Stopped { stopped: was_running.then(|| place(globals)) }.into())
+            let stopped = if was_running { Some(agent_location(globals)) } else { None };
+            Ok(Stopped { stopped }.into())
         }
         AgentCommand::Protect(AgentProtectArguments { end }) => {
             if end {
@@ -288,9 +299,10 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
             Ok(Outcome::ENDED)
         }
         AgentCommand::Gateway(GatewayArguments { replace }) => {
-            let (folder, is_root) = (home.gateway_folder(), rustix::process::geteuid().is_root());
-            let ended = Box::pin(raptor_gateway::run(&folder, replace, is_root)).await;
-            ended.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+            let directory = home.gateway_folder();
+            let is_root = rustix::process::geteuid().is_root();
+            let result = Box::pin(raptor_gateway::run(&directory, replace, is_root)).await;
+            result.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
             Ok(Outcome::ENDED)
         }
         AgentCommand::Expire { file } => {
@@ -302,7 +314,9 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
     }
 }
 
-/// Waits while an evicted agent holds the home to stop its tasks. After a timeout, the caller fails on the lock.
+/// Waits for an evicted agent to release the lock on `home`, which it holds while it stops its tasks.
+///
+/// Returns after a timeout even if the lock is still held. The caller then fails to take the lock.
 async fn wait_for_evicted_agent(home: &Home) {
     if initialise::load(home).is_ok_and(|(_, machine)| machine.evicted) {
         let try_lock = || std::future::ready(FileLock::acquire(&home.lock_file()).ok());
@@ -310,8 +324,8 @@ async fn wait_for_evicted_agent(home: &Home) {
     }
 }
 
-/// The agent that the command is about: the one that the user named, or that of this home.
-fn place(globals: &GlobalOptions) -> String {
+/// Describes which agent the command acts on: the endpoint from `--connect`, or else the home directory.
+fn agent_location(globals: &GlobalOptions) -> String {
     let home = || globals.home.display().to_string();
     globals.connect.as_ref().map_or_else(home, ToString::to_string)
 }
@@ -325,24 +339,26 @@ async fn status_of(globals: &GlobalOptions) -> Result<AgentReport, CommandError>
 
     let client = client(globals)?;
     let agent = client.status().await.map_err(|error| {
-        CommandError::from(error).with_local_hint(no_answer_hint(&Home::new(&globals.home)))
+        CommandError::from(error).with_local_hint(unreachable_hint(&Home::new(&globals.home)))
     })?;
     Ok(AgentReport { agent, controllers: client.call(&ListControllers).await.ok() })
 }
 
-/// What helps if no agent answers in a home. `local` members have homes of their own, and `agent start`
-/// starts no agent in the one that only made them.
-fn no_answer_hint(home: &Home) -> String {
+/// Returns the hint to show when no agent responds in `home`.
+///
+/// `local` members have their own home directories. The home directory from which they were created has no
+/// agent, so the hint does not suggest `agent start` there.
+fn unreachable_hint(home: &Home) -> String {
     if matches!(home.identity_file().try_exists(), Ok(false)) {
         return "this home has no agent of its own; `raptor status` asks a member of its cluster, and \
                 each `local` member has a home of its own under machines/"
             .to_owned();
     }
-    failing_start(home).unwrap_or_else(|| "`raptor agent start` starts it".to_owned())
+    explain_failing_start(home).unwrap_or_else(|| "`raptor agent start` starts it".to_owned())
 }
 
-/// Adds what helps; `raptor slave` prints it on the user's computer.
-fn refused(error: &HomeError) -> CommandError {
+/// Converts `error` and adds a hint, which `raptor slave` prints on the user's own host.
+fn home_error(error: &HomeError) -> CommandError {
     let cli_error = CommandError::caused(ErrorKind::User, error);
     match error {
         HomeError::OtherCluster { .. } => cli_error.with_hint(
@@ -353,7 +369,7 @@ fn refused(error: &HomeError) -> CommandError {
 }
 
 /// Explains why an agent does not respond although its supervisor is running.
-fn failing_start(home: &Home) -> Option<String> {
+fn explain_failing_start(home: &Home) -> Option<String> {
     if !local::is_running(home.root()) {
         return None;
     }
@@ -366,15 +382,15 @@ fn failing_start(home: &Home) -> Option<String> {
 
     // The error may be from an earlier start, so the hint does not call it the cause.
     let log = std::fs::read(&path).unwrap_or_default();
-    let end = String::from_utf8_lossy(&log[log.len().saturating_sub(LOG_END)..]);
-    match end.lines().rev().find_map(|line| line.strip_prefix("error: ")) {
+    let tail = String::from_utf8_lossy(&log[log.len().saturating_sub(LOG_TAIL_SIZE)..]);
+    match tail.lines().rev().find_map(|line| line.strip_prefix("error: ")) {
         Some(error) => Some(format!("{hint}, whose last error is: {error}")),
         None => Some(hint),
     }
 }
 
-/// What the command changes, for `--dry-run`; none if it changes nothing.
-fn change(command: &AgentCommand) -> Option<&'static str> {
+/// Describes what `command` would change, for `--dry-run`. Returns `None` if it changes nothing.
+fn describe_change(command: &AgentCommand) -> Option<&'static str> {
     match command {
         AgentCommand::Init => Some("create the identity"),
         AgentCommand::Adopt(_) => Some("store the cluster"),
@@ -410,61 +426,62 @@ fn read_input<T: DeserializeOwned>() -> Result<T, CommandError> {
         .map_err(|error| CommandError::usage(format!("standard input is not valid: {error}")))
 }
 
-/// A shell's exit status for a program that cannot be started.
+/// The exit status that shells use for a command that cannot be started.
 const CANNOT_START: i32 = 127;
 
-/// The memory for unpacking a copy, in bytes. A hostile archive could have a name without end.
+/// The memory limit for unpacking an archive from `raptor cp`, in bytes. A hostile archive could contain an
+/// endless file name.
 const RECEIVE_MEMORY_MAX: Option<u64> = Some(1 << 30);
 
-/// Run a process task of a service
+/// Run one of the agent's helper processes
 #[derive(Debug, Subcommand)]
 pub enum TaskCommand {
-    /// Supervise the task in this folder until it has ended
+    /// Supervise a process task until it exits
     Supervise(SuperviseArguments),
-    /// Run a program with the environment of the task in this folder
+    /// Run a command in the environment of a process task
     Exec(ExecArguments),
-    /// Work on files for an agent whose sandbox forbids that; reads and prints JSON
+    /// Perform file operations that the agent's sandbox forbids, reading and printing JSON
     Files,
-    /// Take, unpack, prune or check snapshots for the agent that has started this
+    /// Take, unpack, prune or check snapshots on behalf of the parent agent
     Copy,
-    /// Pause the writers of volumes for a snapshot, and let them go on in time
+    /// Pause the tasks that write to volumes during a snapshot, and resume them in time
     Pause,
-    /// Kill the tasks of a lease when it expires
+    /// Kill the tasks that a volume lease covers when the lease expires
     Fence {
-        /// The lease's file
+        /// File that contains the lease
         lease: PathBuf,
-        /// The folder of the process tasks
+        /// Directory that contains the process tasks
         tasks: PathBuf,
     },
-    /// Do for the gateway that has started this what it needs root for
+    /// Perform privileged operations on behalf of the parent gateway
     GatewayHelper,
-    /// Print a file or folder as an archive, for `raptor cp`
+    /// Write a file or directory to standard output as an archive, for `raptor cp`
     Send {
         #[command(flatten)]
         links: LinkPolicy,
-        /// The file or folder
+        /// File or directory to send
         path: PathBuf,
     },
-    /// Unpack an archive from standard input, for `raptor cp`; prints JSON
+    /// Unpack an archive from standard input for `raptor cp`, and print the result as JSON
     Receive(ReceiveArguments),
 }
 
 #[derive(Debug, Args)]
 pub struct SuperviseArguments {
-    /// The task's folder
+    /// Directory of the task
     pub folder: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub struct ExecArguments {
-    /// The task's folder
+    /// Directory of the task
     pub folder: PathBuf,
-    /// The program and its arguments
+    /// Command to run, and its arguments
     #[arg(last = true, required = true)]
     pub argv: Vec<String>,
 }
 
-/// Runs one of the commands. They need neither home nor configuration.
+/// Runs a helper process. Helpers need neither a home directory nor the configuration.
 pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CommandError> {
     match command {
         TaskCommand::Supervise(SuperviseArguments { folder }) => {
@@ -483,18 +500,18 @@ pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CommandError> {
         | TaskCommand::Pause
         | TaskCommand::Fence { .. }
         | TaskCommand::GatewayHelper => {
-            let ended = clone3_fallback::enable().and_then(|()| match command {
+            let result = clone3_fallback::enable().and_then(|()| match command {
                 TaskCommand::Files => serve_file_work(),
                 TaskCommand::Copy => serve_copier(),
                 TaskCommand::Pause => serve_guard(),
                 TaskCommand::Fence { lease, tasks } => serve_fence(lease, tasks),
                 _ => raptor_gateway::serve_helper(),
             });
-            ended.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+            result.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
             Ok(ExitStatus::DONE)
         }
         TaskCommand::Send { links, path } => {
-            // Standard output itself would write at every line break.
+            // `Stdout` is line-buffered, so it would flush at every newline byte in the archive.
             let output = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
             pack(&expand_home(path), links, &mut BufWriter::new(output))
                 .map_err(|error| CommandError::user(error.to_string()))?;
@@ -502,7 +519,7 @@ pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CommandError> {
         }
         TaskCommand::Receive(arguments) => {
             let limit = Rlimit { current: RECEIVE_MEMORY_MAX, maximum: RECEIVE_MEMORY_MAX };
-            // It fails if the limit is lower already.
+            // This fails if the limit is already lower, which is fine.
             let _ = setrlimit(Resource::Data, limit);
             let copied = clone3_fallback::enable()
                 .and_then(|()| arguments.receive(std::io::stdin().lock()))
@@ -519,11 +536,11 @@ mod tests {
 
     #[test]
     fn start_is_suggested_only_in_the_home_of_an_agent() {
-        let folder = tempfile::tempdir().unwrap();
-        let home = Home::new(folder.path());
-        assert!(no_answer_hint(&home).contains("`raptor status`"));
+        let directory = tempfile::tempdir().unwrap();
+        let home = Home::new(directory.path());
+        assert!(unreachable_hint(&home).contains("`raptor status`"));
         std::fs::create_dir(home.agent_folder()).unwrap();
         std::fs::write(home.identity_file(), "").unwrap();
-        assert_eq!(no_answer_hint(&home), "`raptor agent start` starts it");
+        assert_eq!(unreachable_hint(&home), "`raptor agent start` starts it");
     }
 }

@@ -1,4 +1,4 @@
-//! `raptor agent logs`
+//! `raptor agent logs`: reads an agent's log, through the agent or over SSH.
 
 use clap::Args;
 use futures_util::{StreamExt as _, stream};
@@ -14,37 +14,41 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, print_line};
 
-/// Longer lines are split, in bytes.
+/// The maximum length of a log line, in bytes. Longer lines are split.
 const LINE_LENGTH_MAX: u64 = 64 * 1024;
 
-/// SSH does not end a program that writes nothing when its caller has gone.
-const END_WITH_CALLER: &str = "(cat <&3; kill $$) >/dev/null 2>&1 &";
+/// A shell snippet that terminates the remote script when the caller disconnects. SSH would otherwise leave a
+/// command running for as long as it writes no output.
+const EXIT_WITH_CALLER: &str = "(cat <&3; kill $$) >/dev/null 2>&1 &";
 
-/// Print the log of an agent, also of one that does not run
+/// Show the log of an agent
 ///
-/// raptor reads the log through the agent, or over SSH. Under systemd it is in the machine's journal,
-/// otherwise in agent/agent.log in raptor's home there. `raptor logs` shows the logs of apps.
+/// raptor reads the log through the agent or over SSH, so this command also works while the agent is down. With
+/// systemd, the log is in the machine's system journal. Otherwise it is the file `agent/agent.log` in raptor's home
+/// directory on that machine.
+///
+/// To see the logs of your apps, use `raptor logs`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor agent logs web-1
-  raptor agent logs -f -n 20 web-1
-  raptor --connect root@10.0.0.7 agent logs")]
+  raptor agent logs web-1                      Show the whole log of the agent on web-1
+  raptor agent logs -f -n 20 web-1             Show the last 20 lines, then follow the log
+  raptor --connect root@10.0.0.7 agent logs    Read the log of a machine by its SSH address")]
 pub struct AgentLogsArguments {
-    /// Member: name, id or unique prefix of an id [default: this machine, or that of --connect]
+    /// Name, ID or unique ID prefix of the member [default: this machine, or the machine that `--connect` names]
     pub node: Option<String>,
 
-    /// Keep printing new lines
+    /// Keep printing new lines as they are written
     #[arg(short, long)]
     pub follow: bool,
 
-    /// Only the last N lines
+    /// Show only the last `N` lines
     #[arg(
-        short = 'n', long, alias = "lines", value_name = "N", default_value = "all", value_parser = count
+short = 'n', long, alias = "lines", value_name = "N", default_value = "all", value_parser = parse_line_count
     )]
     pub tail: String,
 }
 
-fn count(text: &str) -> Result<String, &'static str> {
+fn parse_line_count(text: &str) -> Result<String, &'static str> {
     let number = text.parse::<u32>().map(|number| number.to_string());
     if text == "all" {
         Ok(text.to_owned())
@@ -67,19 +71,21 @@ impl Report for LogLine<'_> {
 
 pub async fn run(globals: &GlobalOptions, arguments: AgentLogsArguments) -> CommandResult<'_> {
     let AgentLogsArguments { node, follow, tail } = arguments;
-    let (name, shell) = Box::pin(open(globals, node.as_deref(), follow)).await?;
+    let (name, shell) = Box::pin(open_shell(globals, node.as_deref(), follow)).await?;
     let script = if follow {
-        format!("{END_WITH_CALLER}\nagent_log {tail} -f")
+        format!("{EXIT_WITH_CALLER}\nagent_log {tail} -f")
     } else {
         format!("agent_log {tail}")
     };
+
     let (writer, reader) = tokio::io::duplex(64 * 1024);
     let reading = async {
-        // What has arrived is printed before the error.
+        // Do not fail the join here, so that the lines already received are printed before the error.
         Ok(shell.run(&script, writer).await)
     };
     let printing = async {
-        let (mut reader, mut line) = (BufReader::new(reader), Vec::new());
+        let mut reader = BufReader::new(reader);
+        let mut line = Vec::new();
         while (&mut reader).take(LINE_LENGTH_MAX).read_until(b'\n', &mut line).await? > 0 {
             let text = String::from_utf8_lossy(&line);
             print_line(&LogLine { node: &name, text: text.trim_end() }, globals.style())?;
@@ -92,27 +98,29 @@ pub async fn run(globals: &GlobalOptions, arguments: AgentLogsArguments) -> Comm
     Ok(Outcome::ENDED)
 }
 
-fn unreadable(globals: &GlobalOptions, name: &str, why: &str) -> CommandError {
-    CommandError::remote(format!("cannot read the log of {name}: {why}"))
+fn unreadable(globals: &GlobalOptions, name: &str, reason: &str) -> CommandError {
+    CommandError::remote(format!("cannot read the log of {name}: {reason}"))
         .with_hint(format!("`{} doctor` looks for the cause", globals.command()))
 }
 
-/// The machine's name, and a shell there.
-async fn open(
+/// Opens a shell on the machine whose log is wanted, and returns it with the machine's name.
+async fn open_shell(
     globals: &GlobalOptions,
     node: Option<&str>,
     follows: bool,
 ) -> Result<(String, Shell), CommandError> {
     let is_member = Home::new(&globals.home).machine_file().exists();
-    let own = is_member.then(|| Endpoint::Unix(globals.agent_socket()));
+    let own = if is_member { Some(Endpoint::Unix(globals.agent_socket())) } else { None };
     let (target, client) = match globals.connect.clone().or(own) {
         Some(endpoint) if node.is_none() => (Target::at(endpoint), None),
         _ => {
             let targets = Targets::find(globals).await?;
-            (named(globals, &targets, node).await?, targets.client().cloned())
+            (find_target(globals, &targets, node).await?, targets.client().cloned())
         }
     };
-    // A session through the agent would end with it, just when its log has most to say.
+
+    // Prefer a direct login when following. A session through the agent would close when the agent exits, which
+    // is when its log is most interesting.
     let is_agent_first = !follows && !target.is_here();
     let mut causes = Vec::new();
     for is_through_agent in [is_agent_first, !is_agent_first] {
@@ -134,12 +142,13 @@ async fn open(
     Err(unreadable(globals, &target.name, &causes.join("; ")))
 }
 
-async fn named(
+/// Returns the machine that `node` names, or the only machine if `node` is `None`.
+async fn find_target(
     globals: &GlobalOptions,
     targets: &Targets,
     node: Option<&str>,
 ) -> Result<Target, CommandError> {
-    // Without an agent, only the machines know their names.
+    // If no agent is reachable, each machine must be asked for its name.
     let naming = targets.all.iter().cloned().map(|mut target| async {
         if target.member.is_none()
             && let Some(Ok(shell)) = target.direct(globals).await
@@ -149,7 +158,7 @@ async fn named(
         target
     });
     let mut all: Vec<Target> = stream::iter(naming).buffered(CONCURRENT).collect().await;
-    let place = match node {
+    let index = match node {
         Some(word) => choose(&all.iter().collect::<Vec<_>>(), word)?,
         None if all.len() == 1 => 0,
         None => {
@@ -158,5 +167,5 @@ async fn named(
                 .with_hint(format!("`raptor agent logs NODE`, with one of {}", names.join(", "))));
         }
     };
-    Ok(all.swap_remove(place))
+    Ok(all.swap_remove(index))
 }

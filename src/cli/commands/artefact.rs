@@ -1,4 +1,4 @@
-//! `raptor artefact`
+//! `raptor artefact`: manages files that are replicated to every member.
 
 use std::path::PathBuf;
 
@@ -13,62 +13,66 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Table, Text};
 
-/// Store files on all members
+/// Manage files that are replicated to all members
 ///
-/// Every member gets a copy, including members that join later. Members fetch missing files from each
-/// other and check their SHA-256. If the file is raptor itself, or the archive of a release, `slave` and
-/// `spawn` install it on machines with that processor.
+/// Every member gets a copy of each artefact, including members that join later. Members fetch missing files from
+/// each other and verify their SHA-256 checksums.
+///
+/// If an artefact is a raptor binary or a release archive, `raptor slave` and `raptor spawn` install it on machines
+/// with the matching CPU architecture.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor artefact add ./raptor-aarch64-linux.tar.gz
-  raptor artefact add --seal vault ./customers.db
-  raptor artefact ls
-  raptor artefact get customers /srv/customers.db
-  raptor artefact rm customers")]
+  raptor artefact add ./raptor-aarch64-linux.tar.gz    Provide raptor for ARM machines
+  raptor artefact add --seal vault ./customers.db      Store an encrypted file as `customers`
+  raptor artefact ls                                   List the artefacts
+  raptor artefact get customers /srv/customers.db      Download an artefact
+  raptor artefact rm customers                         Delete it from all members")]
 pub enum ArtefactCommand {
-    /// Copy a file to all members
+    /// Upload a file and replicate it to all members
     #[command(after_long_help = "Examples:
-  raptor artefact add ./raptor-aarch64-linux.tar.gz
-  raptor artefact add --seal vault ./customers.db")]
+  raptor artefact add ./raptor-aarch64-linux.tar.gz    Provide raptor for ARM machines
+  raptor artefact add --seal vault ./customers.db      Store an encrypted file as `customers`")]
     Add(ArtefactAddArguments),
     /// List the artefacts
     #[command(after_long_help = "Examples:
   raptor artefact ls
   raptor artefact ls -o json")]
     Ls,
-    /// Write an artefact to a file
+    /// Download an artefact to a file
     #[command(after_long_help = "Examples:
   raptor artefact get customers /srv/customers.db")]
     Get {
-        /// Artefact
+        /// Name of the artefact
         name: Name,
-        /// File to write
+        /// Path of the file to write
         file: PathBuf,
     },
     /// Remove an artefact from all members
     #[command(after_long_help = "Examples:
   raptor artefact rm customers")]
     Rm {
-        /// Artefact
+        /// Name of the artefact
         name: Name,
     },
 }
 
 #[derive(Debug, Args)]
 pub struct ArtefactAddArguments {
-    /// File to add; `-` for standard input
+    /// File to upload, or `-` to read standard input
     pub file: PathBuf,
 
-    /// Name [default: the name of the file, or raptor-ARCHITECTURE]
+    /// Name of the artefact [default: the file name up to its first dot, or `raptor-ARCHITECTURE` for a raptor
+    /// binary]
     #[arg(long)]
     pub name: Option<Name>,
 
-    /// Refuse the file unless it is raptor for this architecture, such as aarch64, arm64 or armv7
+    /// Reject the file unless it is a raptor binary for this CPU architecture, such as `aarch64` or `armv7`
     #[arg(long, value_name = "ARCHITECTURE", conflicts_with = "seal")]
     pub target: Option<String>,
 
-    /// Encrypt the file with this secret of the cluster, which is created if it is missing. Only members
-    /// that may read the secret can read the file
+    /// Encrypt the file with this cluster secret.
+    ///
+    /// raptor creates the secret if it does not exist. Only members that may read the secret can decrypt the file.
     #[arg(long, value_name = "SECRET")]
     pub seal: Option<Name>,
 }

@@ -1,4 +1,4 @@
-//! `raptor backup`
+//! `raptor backup`: writes an encrypted backup of the cluster.
 
 use std::path::PathBuf;
 
@@ -15,33 +15,44 @@ use crate::cli::output::{Report, Text};
 
 /// Back up the cluster's configuration, secrets and modules
 ///
-/// Volumes go only to the entries of backup.targets with "volumes": true. Other files on the machines are NOT
-/// included. The backup is encrypted: only the recovery key opens it.
+/// The backup is encrypted, and you need the recovery key to restore it. raptor reads every backup back to verify
+/// it.
 ///
-/// TARGET is a folder, or a file that ends in .raptor. It is local, or at http(s)://, webdav(s)://,
-/// s3://BUCKET/FOLDER?region=R&endpoint=https://HOST, sftp://USER@HOST/FOLDER or
-/// couchdb(s)://HOST/DATABASE. Without TARGET, raptor uses the targets in the configuration
-/// (backup.targets). raptor reads every backup again to check it.
+/// Volumes are backed up only to the targets in the setting `backup.targets` that have `"volumes": true`. Other
+/// files on the machines are not included.
+///
+/// A target is a directory, or a file whose name ends in `.raptor`. It can be a local path, or a URL in one of these
+/// forms: `http(s)://HOST/PATH`, `webdav(s)://HOST/PATH`, `sftp://USER@HOST/PATH`, `couchdb(s)://HOST/DATABASE` or
+/// `s3://BUCKET/PATH?region=REGION&endpoint=https://HOST`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor backup /mnt/backups
+  raptor backup /mnt/backups    Back up to a local directory
+  raptor backup                 Back up to all configured targets
+
+  # Back up to S3, with the credentials from the secret `s3-key`
   raptor backup s3://my-backups/raptor?region=eu-central-1 --secret s3-key
+
+  # Back up to a WebDAV server, and keep the 30 latest backups
   raptor backup webdavs://cloud.example.org/dav/raptor --secret dav --keep 30
-  raptor config set backup.targets.nas '{\"url\": \"sftp://me@nas/backups\"}' && raptor backup")]
+
+  # Configure a target named `nas`
+  raptor config set backup.targets.nas '{\"url\": \"sftp://me@nas/backups\"}'")]
 pub struct BackupArguments {
-    /// Where to write the backup; may be repeated
+    /// Paths or URLs to write the backup to [default: the targets in the setting `backup.targets`]
     #[arg(value_name = "TARGET", value_parser = NonEmptyStringValueParser::new())]
     pub targets: Vec<String>,
 
-    /// Number of this cluster's backups to keep in a folder [default: backup.keep]
+    /// Number of this cluster's backups to keep in each target directory [default: the setting `backup.keep`]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub keep: Option<u32>,
 
-    /// Secret of the cluster with the credentials: USER:PASSWORD, a token, or for S3 ID and SECRET
+    /// Cluster secret that contains the credentials for the target.
+    ///
+    /// The secret's value is `USER:PASSWORD` or a token. For S3, it is the access key ID and the secret access key.
     #[arg(long, value_name = "NAME")]
     pub secret: Option<String>,
 
-    /// File with the credentials, mode 0600
+    /// File that contains the credentials for the target (must have mode 0600)
     #[arg(long, value_name = "FILE", conflicts_with = "secret")]
     pub credentials_file: Option<PathBuf>,
 }
@@ -69,9 +80,9 @@ impl Report for Backups {
             if let Some(error) = error {
                 text.message(format!("error: {error}"));
             }
-            if let Some(why) = left {
+            if let Some(reason) = left {
                 text.message(format!(
-                    "{target}: the backup is written, but old ones are left: {why}"
+                    "{target}: the backup is written, but old ones are left: {reason}"
                 ));
             }
         }

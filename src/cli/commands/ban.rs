@@ -1,4 +1,4 @@
-//! `raptor net ban`
+//! `raptor net ban`: blocks IP addresses on all members.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,29 +16,33 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Table, Text};
 
-/// Shut addresses out of all members for a while
+/// Temporarily block IP addresses on all members
 ///
-/// A banned address can open no TCP connection and no UDP flow to any member, except to the mesh's own port.
-/// Open connections stay. Never banned: members, loopback, container and mesh addresses, and addresses
-/// from which an operator logged in within 30 days. The module `fail2ban` bans those who guess passwords.
+/// A banned address cannot open a TCP connection or a UDP flow to any member, except to the mesh's own port.
+/// Connections that are already open are not affected.
+///
+/// raptor never bans members, loopback, container or mesh addresses, or an address from which an operator has logged
+/// in during the last 30 days. To ban addresses that guess passwords automatically, use the `fail2ban` module.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor net ban add 203.0.113.7 --ttl 1h
-  raptor net ban ls
-  raptor net ban rm 203.0.113.7")]
+  raptor net ban add 203.0.113.7 --ttl 1h    Block an address for one hour
+  raptor net ban ls                          List the bans
+  raptor net ban rm 203.0.113.7              Lift a ban early")]
 pub enum BanCommand {
-    /// Ban addresses; again for the same address, it sets a new time
+    /// Ban IP addresses
+    ///
+    /// If an address is already banned, this command sets a new expiry time.
     #[command(after_long_help = "Examples:
-  raptor net ban add 203.0.113.7
-  raptor net ban add 203.0.113.7 2001:db8::7 --ttl 7d --reason scraper
-  raptor net ban add 203.0.113.7 --dry-run      says whether it would be refused")]
+  raptor net ban add 203.0.113.7              Ban an address for one hour
+  raptor net ban add 203.0.113.7 --dry-run    Check whether the address can be banned
+  raptor net ban add 203.0.113.7 2001:db8::7 --ttl 7d --reason scraper")]
     Add(BanAddArguments),
-    /// List the bans, and the members that do not enforce them
+    /// List the bans, and any members that do not enforce them
     #[command(after_long_help = "Examples:
   raptor net ban ls
   raptor net ban ls -o json")]
     Ls,
-    /// Let addresses in again, whoever banned them
+    /// Lift the bans on IP addresses, no matter who added them
     #[command(after_long_help = "Examples:
   raptor net ban rm 203.0.113.7")]
     Rm(BanRmArguments),
@@ -46,35 +50,37 @@ pub enum BanCommand {
 
 #[derive(Debug, Args)]
 pub struct BanAddArguments {
-    /// IPv4 or IPv6 addresses
-    #[arg(value_name = "ADDRESS", required = true, value_parser = address)]
+    /// IPv4 or IPv6 addresses to ban
+    #[arg(value_name = "ADDRESS", required = true, value_parser = parse_address)]
     pub addresses: Vec<IpAddr>,
 
-    /// How long the ban lasts, at most 30d
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = ttl)]
+    /// Duration of the ban, at most `30d`
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_ttl)]
     pub ttl: Duration,
 
-    /// Why; `ls` shows it
-    #[arg(long, value_name = "TEXT", value_parser = short_text)]
+    /// Reason for the ban, which `raptor net ban ls` shows
+    #[arg(long, value_name = "TEXT", value_parser = parse_short_text)]
     pub reason: Option<String>,
 
-    /// For programs such as fail2ban: keep this ban apart from those of others, and write no event
-    #[arg(long, value_name = "NAME", value_parser = short_text)]
+    /// Name of the tool that adds the ban, such as `fail2ban`.
+    ///
+    /// raptor tracks the ban separately from the bans of other sources, and does not record it in the event log.
+    #[arg(long, value_name = "NAME", value_parser = parse_short_text)]
     pub source: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub struct BanRmArguments {
-    /// IPv4 or IPv6 addresses
-    #[arg(value_name = "ADDRESS", required = true, value_parser = address)]
+    /// IPv4 or IPv6 addresses to unban
+    #[arg(value_name = "ADDRESS", required = true, value_parser = parse_address)]
     pub addresses: Vec<IpAddr>,
 
-    /// Remove only bans that were added with this --source on the same member, if there are any
-    #[arg(long, value_name = "NAME", value_parser = short_text)]
+    /// Lift only the bans that were added with the same `--source` on the same member, if there are any
+    #[arg(long, value_name = "NAME", value_parser = parse_short_text)]
     pub source: Option<String>,
 }
 
-fn address(text: &str) -> Result<IpAddr, &'static str> {
+fn parse_address(text: &str) -> Result<IpAddr, &'static str> {
     text.parse().map_err(|_| {
         if text.contains('/') {
             "ranges cannot be banned; name single addresses"
@@ -84,12 +90,12 @@ fn address(text: &str) -> Result<IpAddr, &'static str> {
     })
 }
 
-fn ttl(text: &str) -> Result<Duration, String> {
+fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = parse_duration(text)?;
     if ttl <= TTL_MAX { Ok(ttl) } else { Err("expected at most 30d".to_owned()) }
 }
 
-fn short_text(text: &str) -> Result<String, String> {
+fn parse_short_text(text: &str) -> Result<String, String> {
     if text.len() > TEXT_SIZE_MAX {
         return Err(format!("expected at most {TEXT_SIZE_MAX} bytes"));
     }
@@ -100,10 +106,10 @@ fn short_text(text: &str) -> Result<String, String> {
 struct Changed {
     #[serde(flatten)]
     change: BanChange,
-    /// The word before each changed address.
+    /// The verb that is printed before each changed address, such as "banned".
     #[serde(skip)]
     verb: &'static str,
-    /// The text after each changed address.
+    /// The text that is printed after each changed address, such as " for 1h".
     #[serde(skip)]
     suffix: String,
 }
@@ -116,8 +122,8 @@ impl Report for Changed {
                 text.line(format!("{verb} {address}{suffix}"));
             }
         }
-        for (address, why) in &self.change.refused {
-            text.message(format!("error: {address}: {}", printable(why)));
+        for (address, reason) in &self.change.refused {
+            text.message(format!("error: {address}: {}", printable(reason)));
         }
         warn(text, &self.change.warnings);
     }
@@ -134,7 +140,7 @@ impl Report for BanOverview {
         for ban in &self.bans {
             let left = format_duration(Duration::from_millis(ban.left_ms));
             let reason = match &ban.suspended {
-                Some(why) => format!("(not enforced: {why}) {}", ban.reason),
+                Some(cause) => format!("(not enforced: {cause}) {}", ban.reason),
                 None => ban.reason.clone(),
             };
             table.push([ban.address.to_string(), format!("in {left}"), ban.by.clone(), reason]);
@@ -150,7 +156,7 @@ fn warn(text: &mut Text, warnings: &[String]) {
     }
 }
 
-/// The member itself plans a dry run, so these commands return a result in both cases.
+/// Runs a `net ban` subcommand. The agent handles `--dry-run` itself, so the outcome is never a separate plan.
 pub async fn run(globals: &GlobalOptions, command: BanCommand) -> CommandResult<'_> {
     let client = agent::open(globals).await?.client;
     Ok(match command {

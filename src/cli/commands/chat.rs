@@ -1,4 +1,4 @@
-//! `raptor chat`
+//! `raptor chat`: sends and shows the notes that operators write to each other.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -24,26 +24,28 @@ use crate::cli::output::{print, print_line, print_message, print_raw};
 use crate::cli::terminal::line_editor::{CLEAR_ROW, Input, LineEditor};
 use crate::cli::terminal::{self, TerminalModeGuard};
 
-/// The history, the watch and the answer to a write may each bring the same note. So many ids are kept.
+/// How many IDs of printed notes are kept to detect duplicates. The history, the watch and the response to a write
+/// can each deliver the same note.
 const IDS_KEPT: usize = 1_000;
 
-/// Limit of notes that wait to be sent.
-const QUEUE: usize = 256;
+/// The maximum number of notes that can wait to be sent.
+const QUEUE_CAPACITY: usize = 256;
 
-/// Talk to the others who work on the cluster
+/// Chat with the cluster's other operators
 ///
-/// With a text, it writes a note and ends. Without, it shows the latest notes, who is here, and an input
-/// line; Ctrl-D ends it. From a pipe, each line is a note. Those who are away see a new note once, with their
-/// next `status`, `ssh` or `deploy`. Notes are events of the journal: all members keep them for 30 days, so
-/// write no secrets.
+/// With `TEXT`, this command posts one note and exits. Without `TEXT`, it opens an interactive chat that shows the
+/// latest notes and who is online. Press Ctrl-D to leave. If standard input is a pipe, each line becomes a note.
+///
+/// Operators who are offline see a new note once, the next time they run `raptor status`, `raptor ssh` or
+/// `raptor deploy`. Notes stay in the event log on all members for 30 days, so do not put secrets in them.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor chat
-  raptor chat 'restarting db-1, hands off until 15:00'
-  tail -f backup.log | raptor chat
-  raptor events --kind note       all notes")]
+  raptor chat                                  Open the interactive chat
+  raptor chat 'restarting db-1 until 15:00'    Post one note
+  tail -f backup.log | raptor chat             Post each line of a log as a note
+  raptor events --kind note                    List all notes")]
 pub struct ChatArguments {
-    /// Note to write
+    /// Text of the note to post
     pub text: Vec<String>,
 }
 
@@ -59,29 +61,32 @@ pub async fn run(globals: &GlobalOptions, arguments: ChatArguments) -> CommandRe
         io::stdin().is_terminal() && io::stdout().is_terminal() && !globals.format.is_json();
     let chat = Chat {
         globals,
-        editor: has_editor.then(RefCell::default),
+        editor: if has_editor { Some(RefCell::default()) } else { None },
         sender,
         shown,
         ids: RefCell::default(),
         accepted: Cell::new(0),
         written: Cell::new(0),
-        refused: Cell::new(0),
+        rejected: Cell::new(0),
     };
     chat.run(history, watch).await.map(Outcome::Ended)
 }
 
+/// The state of a running chat session.
 struct Chat<'a> {
     globals: &'a GlobalOptions,
-    /// None without a terminal.
+    /// The editor for the input line, or `None` if the chat is not interactive.
     editor: Option<RefCell<LineEditor>>,
     sender: NoteSender,
     shown: ShownNotes,
-    /// The latest notes that were printed.
+    /// The IDs of the most recently printed notes, oldest first.
     ids: RefCell<VecDeque<String>>,
-    /// Numbers of notes: queued, confirmed by a member, and reported as not sent.
+    /// The number of notes that were queued for sending and have not been rejected.
     accepted: Cell<usize>,
+    /// The number of notes that a member has confirmed.
     written: Cell<usize>,
-    refused: Cell<usize>,
+    /// The number of notes that were reported to the user as not sent.
+    rejected: Cell<usize>,
 }
 
 impl Chat<'_> {
@@ -90,14 +95,15 @@ impl Chat<'_> {
         history: Vec<Event>,
         watch: ClusterWatch,
     ) -> Result<ExitStatus, CommandError> {
-        let mode = self.editor.is_some().then(TerminalModeGuard::hidden).transpose()?;
+        let mode = if self.editor.is_some() { Some(TerminalModeGuard::hidden()?) } else { None };
         self.show(history)?;
         if self.editor.is_some() {
             self.remark("each line is a note for all; Ctrl-D ends the chat")?;
         }
-        let (queue, queued) = mpsc::channel(QUEUE);
+
+        let (queue, queued) = mpsc::channel(QUEUE_CAPACITY);
         let reading = async move {
-            // The mode ends with the input, so that Ctrl-C works while the last notes are sent.
+            // Restore the terminal when the input finishes, so that Ctrl-C works while the last notes are sent.
             let _mode = mode;
             match &self.editor {
                 Some(editor) => self.read_keys(editor, queue).await,
@@ -107,15 +113,18 @@ impl Chat<'_> {
         tokio::select! {
             ended = async { tokio::try_join!(reading, self.send_all(queued)) } => drop(ended?),
             failed = self.receive(watch) => failed?,
-            signal = terminal::ended() => return Err(signal),
+            signal = terminal::termination_signal() => return Err(signal),
         }
-        // On a terminal, the person has seen each refusal and could try again.
-        let refused = if self.editor.is_some() { 0 } else { self.refused.get() };
-        Ok(ExitStatus::of_failures(refused, refused + self.written.get()))
+
+        // On a terminal, the user has seen each rejection and had the chance to try again.
+        let rejected = if self.editor.is_some() { 0 } else { self.rejected.get() };
+        Ok(ExitStatus::of_failures(rejected, rejected + self.written.get()))
     }
 
+    /// Prints new notes and changes of who is online. Returns only if printing fails.
     async fn receive(&self, mut watch: ClusterWatch) -> Result<(), CommandError> {
-        let (mut here, mut is_lost) = (None, false);
+        let mut here = None;
+        let mut is_lost = false;
         loop {
             match watch.next().await {
                 WatchItem::Update(Update::Events(events)) => self.show(events)?,
@@ -146,7 +155,8 @@ impl Chat<'_> {
         editor: &RefCell<LineEditor>,
         queue: mpsc::Sender<NewEvent>,
     ) -> Result<(), CommandError> {
-        let (mut input, mut keys) = (tokio::io::stdin(), vec![0; 4_096]);
+        let mut input = tokio::io::stdin();
+        let mut keys = vec![0; 4_096];
         loop {
             self.above_input(|| Ok(()))?;
             let Ok(length @ 1..) = input.read(&mut keys).await else { return Ok(()) };
@@ -154,11 +164,11 @@ impl Chat<'_> {
                 let input = editor.borrow_mut().push(*key);
                 match input {
                     Some(Input::Line(line)) => {
-                        // It does not wait for room, so that Ctrl-C works while no member answers.
-                        let room = queue
+                        // Do not wait for space in the queue, so that Ctrl-C works while no member is reachable.
+                        let permit = queue
                             .try_reserve()
                             .map_err(|_| CommandError::user("too many notes wait"));
-                        if self.submit(&line, room)? {
+                        if self.submit(&line, permit)? {
                             editor.borrow_mut().clear();
                         }
                     }
@@ -171,9 +181,11 @@ impl Chat<'_> {
     }
 
     async fn read_lines(&self, queue: mpsc::Sender<NewEvent>) -> Result<(), CommandError> {
-        // More than a note with its line break, so that a line that is cut here is refused.
+        // This is longer than the longest note and its line break, so a line that is cut off here is rejected.
         const LINE_SIZE_MAX: u64 = TEXT_SIZE_MAX as u64 + 3;
-        let (mut input, mut is_line_start) = (BufReader::new(tokio::io::stdin()), true);
+
+        let mut input = BufReader::new(tokio::io::stdin());
+        let mut is_line_start = true;
         loop {
             let mut bytes = Vec::new();
             let read = (&mut input).take(LINE_SIZE_MAX).read_until(b'\n', &mut bytes).await;
@@ -184,45 +196,46 @@ impl Chat<'_> {
                 return Ok(());
             }
             if std::mem::replace(&mut is_line_start, bytes.ends_with(b"\n")) {
-                let room = queue.reserve().await.map_err(|_| CommandError::interrupted());
+                let permit = queue.reserve().await.map_err(|_| CommandError::interrupted());
                 let text = String::from_utf8_lossy(&bytes);
-                self.submit(text.lines().next().unwrap_or_default(), room)?;
+                self.submit(text.lines().next().unwrap_or_default(), permit)?;
             }
         }
     }
 
-    /// False if the line is refused.
+    /// Queues `line` as a note, unless it is blank. Returns `false` if the line was rejected.
     fn submit(
         &self,
         line: &str,
-        room: Result<mpsc::Permit<'_, NewEvent>, CommandError>,
+        permit: Result<mpsc::Permit<'_, NewEvent>, CommandError>,
     ) -> Result<bool, CommandError> {
         if line.len() <= TEXT_SIZE_MAX && line.trim().is_empty() {
             return Ok(true);
         }
-        match new_note(line).and_then(|note| Ok((note, room?))) {
+        match new_note(line).and_then(|note| Ok((note, permit?))) {
             Ok((note, _)) if self.globals.dry_run => {
                 self.remark(&format!("would write: {}", note.text))?;
             }
-            Ok((note, room)) => {
+            Ok((note, permit)) => {
                 self.accepted.update(|count| count + 1);
-                room.send(note);
+                permit.send(note);
             }
-            Err(error) => return self.refuse(line, error.message()).map(|()| false),
+            Err(error) => return self.reject(line, error.message()).map(|()| false),
         }
         Ok(true)
     }
 
-    fn refuse(&self, text: &str, why: &str) -> Result<(), CommandError> {
-        self.refused.update(|count| count + 1);
+    /// Tells the user that the note `text` was not sent, and counts the failure.
+    fn reject(&self, text: &str, reason: &str) -> Result<(), CommandError> {
+        self.rejected.update(|count| count + 1);
         let start: String = text.chars().take(40).collect();
         self.above_input(|| {
-            print_message(&printable(&format!("error: \"{start}\": {why}")));
+            print_message(&printable(&format!("error: \"{start}\": {reason}")));
             Ok(())
         })
     }
 
-    /// Sends one note after the other, so that they keep their order.
+    /// Sends the queued notes one at a time, so that they keep their order.
     async fn send_all(&self, mut queued: mpsc::Receiver<NewEvent>) -> Result<(), CommandError> {
         while let Some(note) = queued.recv().await {
             match self.sender.send(&note).await {
@@ -235,19 +248,23 @@ impl Chat<'_> {
                 }
                 Err(error) => {
                     self.accepted.update(|count| count - 1);
-                    self.refuse(&note.text, &format!("the note was not sent: {error}"))?;
+                    self.reject(&note.text, &format!("the note was not sent: {error}"))?;
                 }
             }
         }
         Ok(())
     }
 
+    /// Prints the notes among `events` that have not been printed yet.
     fn show(&self, mut events: Vec<Event>) -> Result<(), CommandError> {
         let mut ids = self.ids.borrow_mut();
-        events.retain(|it| it.content.kind == EventKind::Note && !ids.contains(&it.content.id));
+        events.retain(|event| {
+            event.content.kind == EventKind::Note && !ids.contains(&event.content.id)
+        });
         ids.extend(events.iter().map(|note| note.content.id.clone()));
         let excess = ids.len().saturating_sub(IDS_KEPT);
         ids.drain(..excess);
+
         self.above_input(|| {
             events.iter().try_for_each(|note| {
                 if self.globals.format.is_json() {
@@ -256,7 +273,8 @@ impl Chat<'_> {
                 print(&(note_line(note) + "\n"))
             })
         })?;
-        // As in `notes::show_new`: a script must not take the notes away from its owner.
+
+        // As in `notes::show_new`, only mark notes as read if a user saw them. A script must not consume them.
         let is_read = io::stdin().is_terminal() && io::stdout().is_terminal();
         if is_read && !(self.globals.quiet || self.globals.dry_run || self.globals.format.is_json())
         {
@@ -272,7 +290,7 @@ impl Chat<'_> {
         })
     }
 
-    /// Erases the input line while `write` prints.
+    /// Erases the input line, calls `write` to print something, and then redraws the input line.
     fn above_input(
         &self,
         write: impl FnOnce() -> Result<(), CommandError>,
@@ -285,7 +303,7 @@ impl Chat<'_> {
 }
 
 impl Drop for Chat<'_> {
-    /// Also runs when Ctrl-C ends the command.
+    /// Clears the input line and warns about unsent notes, even if Ctrl-C cancelled the command.
     fn drop(&mut self) {
         if self.editor.is_some() {
             let _ = print_raw(CLEAR_ROW);
@@ -297,7 +315,7 @@ impl Drop for Chat<'_> {
     }
 }
 
-/// What each person does.
+/// What each online operator is doing, such as `chat` or `ui`, keyed by the operator's name.
 type Activities = BTreeMap<String, Vec<String>>;
 
 fn activities(people: &[Presence]) -> Activities {
@@ -311,16 +329,17 @@ fn activities(people: &[Presence]) -> Activities {
     all
 }
 
+/// Returns a line for each operator who arrived or left. If `before` is `None`, returns one line that lists everyone.
 fn presence_changes(before: Option<&Activities>, now: &Activities) -> Vec<String> {
     let describe =
-        |(person, does): (&String, &Vec<String>)| format!("{person} ({})", does.join(", "));
+        |(operator, does): (&String, &Vec<String>)| format!("{operator} ({})", does.join(", "));
     let Some(before) = before else {
         return vec![format!("here: {}", now.iter().map(describe).collect::<Vec<_>>().join(", "))];
     };
-    let came = now.iter().filter(|(person, _)| !before.contains_key(*person));
-    let left = before.keys().filter(|person| !now.contains_key(*person));
-    let came = came.map(|person| format!("{} is here", describe(person)));
-    came.chain(left.map(|person| format!("{person} has left"))).collect()
+    let came = now.iter().filter(|(operator, _)| !before.contains_key(*operator));
+    let left = before.keys().filter(|operator| !now.contains_key(*operator));
+    let came = came.map(|operator| format!("{} is here", describe(operator)));
+    came.chain(left.map(|operator| format!("{operator} has left"))).collect()
 }
 
 #[cfg(test)]

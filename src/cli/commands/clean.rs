@@ -1,4 +1,4 @@
-//! `raptor clean`
+//! `raptor clean`: uninstalls raptor from this machine.
 
 use clap::Args;
 use raptor_client::machines::clean::{self, Cleanup};
@@ -8,23 +8,23 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Text};
 
-/// Remove raptor from this machine
+/// Uninstall raptor from this machine
 ///
-/// Stops the agent of this home and its `local` machines, and deletes their files and `mutable_config.json`.
-/// On a machine added with `slave`, or with `join` as root, it also removes the program, its service and its log.
+/// This command stops this machine's agent and its `local` members, and deletes their files and
+/// `mutable_config.json`. If the machine was added with `raptor slave`, or with `raptor join` as root, the command
+/// also removes the raptor binary, its system service and its log. The other members keep running, and see that this
+/// member has left.
 ///
-/// What modules installed stays, and so do files that are not raptor's. Recovery keys stay, too: without
-/// its key, nobody can open a cluster's backups. Other members keep running, and see that
-/// this one left.
-///
-/// The volumes and snapshots of this machine's own member stay, and the command names them.
+/// The command keeps software that modules installed, and all files that do not belong to raptor. It also keeps, and
+/// lists, the volumes and snapshots of this machine's own member. Recovery keys are kept by default, because a
+/// cluster's backups cannot be decrypted without its key.
 #[derive(Debug, Clone, Copy, Args)]
 #[command(after_long_help = "Examples:
-  raptor clean --dry-run
-  raptor clean --yes
-  sudo raptor clean                   on a machine added with `raptor slave`")]
+  raptor clean --dry-run    Show what would be removed
+  raptor clean --yes        Uninstall without asking for confirmation
+  sudo raptor clean         Uninstall from a machine that was added with `raptor slave`")]
 pub struct CleanArguments {
-    /// Also delete the recovery keys: without a copy of them, the clusters' backups are lost
+    /// Also delete the recovery keys (without another copy, you can no longer restore your backups)
     #[arg(long)]
     pub delete_recovery_keys: bool,
 }

@@ -1,4 +1,4 @@
-//! The options of all commands that read Compose files, and `raptor service config`, which prints them.
+//! The options shared by all commands that read Compose files, and `raptor service config`, which prints the result.
 
 use std::path::{Path, PathBuf};
 
@@ -21,19 +21,19 @@ pub struct ComposeArguments {
     #[command(flatten)]
     files: Files,
 
-    /// File with variables, instead of .env; may be repeated
+    /// Read the variables for the Compose file from this file instead of `.env` (can be repeated)
     #[arg(long = "env-file", value_name = "FILE")]
     env_files: Vec<PathBuf>,
 
-    /// Name of the app [default: `name:` in the file, else the folder's name]
+    /// Name of the app [default: the `name` in the Compose file, or the name of the project directory]
     #[arg(long, value_name = "NAME")]
     app: Option<String>,
 
-    /// Also use the services with this profile; may be repeated
+    /// Enable the services that have this Compose profile (can be repeated)
     #[arg(long = "profile", value_name = "NAME")]
     profiles: Vec<String>,
 
-    /// Set a variable of the file; may be repeated
+    /// Set a variable for interpolation in the Compose file (can be repeated)
     #[arg(long = "set", value_name = "NAME=VALUE", value_parser = parse_variable)]
     variables: Vec<(String, String)>,
 }
@@ -45,7 +45,8 @@ fn parse_variable(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// The files of `-f` and of [`positional_files`] in the order of the command line, which two fields lose.
+/// The Compose files from `-f` and from [`positional_files`], in command-line order. Two separate clap fields would
+/// lose that order.
 #[derive(Debug)]
 struct Files(Vec<PathBuf>);
 
@@ -53,14 +54,16 @@ fn file_argument(id: &'static str) -> Arg {
     Arg::new(id).value_name("FILE").value_parser(value_parser!(PathBuf)).action(ArgAction::Append)
 }
 
+/// Returns the argument that accepts Compose files without `-f`.
 pub fn positional_files() -> Arg {
-    file_argument("files").num_args(1..).help("Compose files, as with -f")
+    file_argument("files").num_args(1..).help("Compose files to read, as an alternative to `-f`")
 }
 
 impl Args for Files {
     fn augment_args(command: Command) -> Command {
         command.arg(file_argument("file").short('f').long("file").help(
-            "Compose file, `-` for standard input; later ones override earlier ones [default: compose.yaml]",
+            "Compose file to read, or `-` for standard input (can be repeated; later files override \
+             earlier ones) [default: compose.yaml]",
         ))
     }
 
@@ -86,7 +89,10 @@ impl FromArgMatches for Files {
     }
 }
 
-/// `docker compose up` takes services where `raptor deploy` takes files. A service often has a directory of its name.
+/// Returns `file` as a string if it looks like the name of a service rather than a Compose file.
+///
+/// `docker compose up` takes services where `raptor deploy` takes files. An existing directory also counts as a
+/// service name, because a service often has a directory of the same name.
 fn as_service_name(file: &Path) -> Option<&str> {
     let word = file.to_str()?;
     let is_name = word != "-"
@@ -95,7 +101,9 @@ fn as_service_name(file: &Path) -> Option<&str> {
 }
 
 impl ComposeArguments {
-    /// What to read, with the profiles of these `services`. It can be read as long as the files are kept.
+    /// Opens the Compose files and returns a request to read them, with the profiles of `services` enabled.
+    ///
+    /// The request is only valid for as long as the caller keeps the returned files.
     pub fn open(
         &self,
         session: &Session,
@@ -115,18 +123,20 @@ impl ComposeArguments {
 
         let inputs = self.files.0.iter().map(|file| InputFile::open(session, file));
         let inputs = inputs.collect::<Result<Vec<_>, CommandError>>()?;
-        // Relative paths in the file begin at its folder.
-        let folder = match self.files.0.first().and_then(|file| file.parent()) {
-            Some(folder) if !folder.as_os_str().is_empty() => folder,
+
+        // Relative paths in a Compose file are resolved against the directory of the first file.
+        let directory = match self.files.0.first().and_then(|file| file.parent()) {
+            Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => Path::new("."),
         };
-        let folder = std::fs::canonicalize(folder)
-            .map_err(|error| CommandError::file("find", folder, &error))?;
+        let directory = std::fs::canonicalize(directory)
+            .map_err(|error| CommandError::file("find", directory, &error))?;
+
         let mut variables = current::variables();
         variables.extend(self.variables.iter().cloned());
         let request = Request {
             files: inputs.iter().map(|file| absolute(file.path())).collect::<Result<_, _>>()?,
-            folder: folder.to_string_lossy().into_owned(),
+            folder: directory.to_string_lossy().into_owned(),
             app: self.app.clone(),
             env_files: self
                 .env_files
@@ -180,12 +190,12 @@ pub fn config<'a>(globals: &GlobalOptions, arguments: &ConfigArguments) -> Comma
     })
 }
 
-/// Everything that is wrong with the files.
+/// The report for Compose files that cannot be deployed, with all the reasons.
 #[derive(Debug, Serialize)]
 pub(super) struct Refusal {
     app: String,
     error: FormatError,
-    /// Null, in the place of a deploy's result.
+    /// Always `null` in JSON. A deploy that was attempted has its result under this key.
     result: (),
 }
 
@@ -198,7 +208,8 @@ struct FormatError {
 
 impl Refusal {
     pub(super) fn of(reading: &Reading) -> Self {
-        let (app, count) = (reading.app.name.clone(), reading.refusals.len());
+        let app = reading.app.name.clone();
+        let count = reading.refusals.len();
         let reasons = if count == 1 { "reason" } else { "reasons" };
         let error = FormatError {
             details: reading.refusals.iter().map(ToString::to_string).collect(),

@@ -16,54 +16,60 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
 
-/// List, check and test what creates machines: compute types and their drivers
+/// Manage compute types, which create machines
+///
+/// A compute type is a named way to get machines, such as `docker`, `vagrant` or `hetzner`. Each compute type uses a
+/// driver, which is either built in or a plug-in.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor compute ls
-  raptor compute check docker
-  raptor compute catalog hetzner
-  raptor compute image --compute-type docker --server-type consul")]
+  raptor compute ls                 List the compute types
+  raptor compute check docker       Check whether Docker can create machines
+  raptor compute catalog hetzner    Show Hetzner's server sizes, regions and images")]
 pub enum ComputeCommand {
     /// List the configured compute types and the installed driver plug-ins
     ///
-    /// A driver plug-in is a program called raptor-driver-NAME in the folder `drivers` of raptor's home
-    /// folder or in PATH.
+    /// A driver plug-in is an executable named `raptor-driver-NAME`. raptor looks for plug-ins in the `drivers`
+    /// directory of its home directory, and in `PATH`.
     #[command(after_long_help = "Examples:
   raptor compute ls")]
     Ls,
     /// Check whether a compute type can create machines
     #[command(after_long_help = "Examples:
-  raptor compute check
-  raptor compute check docker")]
+  raptor compute check           Check the default compute type
+  raptor compute check docker    Check the compute type `docker`")]
     Check(ComputeTypeArguments),
-    /// Show the sizes, regions and images that a compute type offers
+    /// Show the machine sizes, regions and images that a compute type offers
     #[command(after_long_help = "Examples:
   raptor compute catalog hetzner
   raptor compute catalog digitalocean -o json")]
     Catalog(ComputeTypeArguments),
-    /// Test whether a driver plug-in does what raptor expects
+    /// Run the conformance tests against a driver plug-in
     ///
-    /// This creates and destroys machines, which costs money where machines are rented. raptor says how many
-    /// and asks first.
-    #[command(hide = true, after_long_help = "Examples:
+    /// The tests create and destroy machines, which costs money at a cloud provider. raptor shows the number of
+    /// machines and asks for confirmation first.
+    #[command(
+        hide = true,
+        after_long_help = "Examples:
   raptor compute conformance ./raptor-driver-mine
-  raptor compute conformance mine --settings mine.json --secret token=/root/mine.token")]
+  raptor compute conformance mine --settings mine.json --secret token=/root/mine.token"
+    )]
     Conformance(ConformanceArguments),
-    /// Create an image of a provisioned machine, so that later machines start faster
+    /// Build a machine image, so that new machines start faster
     ///
-    /// raptor creates a machine, provisions it, removes its keys, logins and membership, saves an image, and
-    /// destroys the machine. This works for Docker only.
+    /// raptor creates a machine, provisions it, and removes its keys, logins and cluster membership. It then saves the
+    /// machine as an image and destroys the machine. Only the Docker driver supports images.
     #[command(after_long_help = "Examples:
+  # Build an image, make it the default, and create machines from it
   raptor compute image --compute-type docker --server-type consul
   raptor config set compute_types.docker.image raptor-consul
   raptor spawn --compute-type docker --server-type consul --count 3")]
     Image(ImageArguments),
 }
 
-/// The compute type of a command.
+/// The argument that selects a compute type.
 #[derive(Debug, Args)]
 pub struct ComputeTypeArguments {
-    /// Compute type [default: default_compute_type]
+    /// Name of the compute type [default: the setting `default_compute_type`]
     #[arg(value_name = "TYPE")]
     pub compute_type: Option<String>,
 }
@@ -123,7 +129,7 @@ impl Report for Availability {
     }
 }
 
-/// Fails with the reason if the compute type cannot create machines.
+/// Checks that a compute type can create machines, and fails with the reason if it cannot.
 pub async fn check(globals: &GlobalOptions, compute_type: Option<String>) -> CommandResult<'_> {
     let (compute_type, summary) = compute_types::check_available(globals, compute_type).await?;
     Ok(Availability { available: true, compute_type, summary }.into())
@@ -166,7 +172,9 @@ fn render(catalog: &Catalog) -> String {
         }
         table.render()
     };
-    let (regions, images) = (offers("REGION", &catalog.regions), offers("IMAGE", &catalog.images));
+
+    let regions = offers("REGION", &catalog.regions);
+    let images = offers("IMAGE", &catalog.images);
     format!("{regions}\n{images}\n{}", sizes.render())
 }
 
@@ -189,15 +197,15 @@ fn plugin_table(plugins: &[PluginStatus]) -> String {
 
 #[derive(Debug, Args)]
 pub struct ImageArguments {
-    /// Compute type [default: default_compute_type]
+    /// Compute type to build the image with [default: the setting `default_compute_type`]
     #[arg(long, value_name = "TYPE")]
     compute_type: Option<String>,
 
-    /// Server type [default: default_server_type]
+    /// Server type that defines the software in the image [default: the setting `default_server_type`]
     #[arg(long, value_name = "TYPE")]
     server_type: Option<String>,
 
-    /// Name of the image [default: raptor-SERVER_TYPE]
+    /// Name of the image [default: `raptor-SERVER_TYPE`]
     #[arg(long, value_name = "NAME")]
     image: Option<String>,
 }
@@ -211,9 +219,12 @@ pub async fn create_image(
         image.starts_with(|first: char| first.is_ascii_alphanumeric())
             && image.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte))
     };
-    if let Some(image) = arguments.image.as_ref().filter(|image| !is_valid(image)) {
+    if let Some(image) = &arguments.image
+        && !is_valid(image)
+    {
         return Err(CommandError::usage(format!("{image:?} is not a valid image name")));
     }
+
     let ImageArguments { compute_type, server_type, image } = arguments;
     let build = ImageBuild::prepare(globals, compute_type, server_type, image).await?;
     let plan = MachineImage {

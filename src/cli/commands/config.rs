@@ -27,136 +27,147 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{AlwaysJson, Report, Table, Text};
 
-/// Read and change the cluster's configuration
+/// View and change the cluster's configuration
 ///
-/// The configuration has layers. From weakest to strongest: bundled modules, installed modules,
-/// mutable_config.json, the replicated document. Changes are written to the document, or to
-/// mutable_config.json if there is no cluster yet. A new cluster copies them from there. Later edits of that
-/// file are pending until `raptor config apply` applies them.
+/// The configuration is merged from four layers, and later layers override earlier ones: bundled modules, installed
+/// modules, the local file `mutable_config.json`, and the document that all members replicate.
 ///
-/// What `docker compose config` does is `raptor service config`.
+/// Changes go to the replicated document. If there is no cluster yet, they go to `mutable_config.json`, and a new
+/// cluster copies them from there. If you edit that file later, your edits take effect only after you run
+/// `raptor config apply`.
+///
+/// For the equivalent of `docker compose config`, see `raptor service config`.
 #[derive(Debug, Subcommand)]
-#[command(after_help = "What `docker compose config` does is `raptor service config`.")]
+#[command(
+    after_help = "For the equivalent of `docker compose config`, see `raptor service config`."
+)]
 #[command(after_long_help = "Examples:
-  raptor config get
-  raptor config get default_compute_type
-  raptor config set default_compute_type docker
-  raptor config set mesh '{\"rings\": 4}' --note 'more links'
-  raptor config unset mesh.rings
-  raptor config edit
-  raptor config apply site.json --dry-run
-  raptor config log
-  raptor config revert 3f9ac1")]
+  raptor config get                                Print the whole configuration
+  raptor config set default_compute_type docker    Change a setting
+  raptor config unset mesh.rings                   Remove a setting
+  raptor config edit                               Edit the configuration in your editor
+  raptor config log                                List the recent changes
+  raptor config revert 3f9ac1                      Undo a change")]
 pub enum ConfigCommand {
     /// Print the whole configuration as JSON
     #[command(hide = true)]
     Show(LayerArguments),
     /// Print a setting, or the whole configuration, as JSON
     #[command(after_long_help = "Examples:
-  raptor config get
-  raptor config get default_compute_type
-  raptor config get mesh --layer document")]
+  raptor config get                          Print the whole configuration
+  raptor config get default_compute_type     Print one setting
+  raptor config get mesh --layer document    Print a section from one layer only")]
     Get {
-        /// Setting, as `a.b.c` or `/a/b/c` [default: the whole configuration]
+        /// Path of the setting, as `a.b.c` or `/a/b/c` [default: the whole configuration]
         path: Option<FieldPath>,
         #[command(flatten)]
         layer: LayerArguments,
     },
-    /// Set the value at a path
+    /// Change a setting
     #[command(after_long_help = "Examples:
   raptor config set default_compute_type docker
   raptor config set mesh '{\"rings\": 4}' --note 'more links'")]
     Set {
-        /// Path: `a.b.c` or `/a/b/c`. `PATH=VALUE` works too
+        /// Path of the setting, as `a.b.c` or `/a/b/c` (you can also write `PATH=VALUE`)
         path: String,
-        /// A word, a duration such as 30s, or JSON: a number, true, false, a list or an object
+        /// New value: a string, a duration such as `30s`, or a JSON number, boolean, list or object
         #[arg(allow_hyphen_values = true)]
         value: Option<String>,
         #[command(flatten)]
         note: NoteArguments,
     },
-    /// Remove the value at a path
+    /// Remove a setting
     #[command(after_long_help = "Examples:
   raptor config unset mesh.rings")]
     Unset {
-        /// Path: `a.b.c` or `/a/b/c`
+        /// Path of the setting, as `a.b.c` or `/a/b/c`
         path: FieldPath,
         #[command(flatten)]
         note: NoteArguments,
     },
-    /// Edit the configuration with $VISUAL or $EDITOR
+    /// Edit the configuration in a text editor
+    ///
+    /// raptor opens the editor from the environment variable `VISUAL` or `EDITOR`, or `vi` if neither is set. It
+    /// validates the result before it saves anything.
     #[command(after_long_help = "Examples:
   EDITOR=nano raptor config edit")]
     Edit(NoteArguments),
-    /// Apply the pending edits of mutable_config.json, or merge another file
+    /// Apply settings from a file to the cluster
+    ///
+    /// Without `FILE`, this command applies the pending edits that you have made to `mutable_config.json`. With
+    /// `FILE`, it merges that file into the configuration.
     #[command(after_long_help = "Examples:
-  raptor config apply --dry-run      shows the pending edits
-  raptor config apply
-  raptor config apply site.json --dry-run
-  raptor config apply site.json")]
+  raptor config apply --dry-run              Show the pending edits
+  raptor config apply                        Apply the pending edits
+  raptor config apply site.json --dry-run    Show what a file would change
+  raptor config apply site.json              Merge a file into the configuration")]
     Apply {
-        /// JSON file to merge, in which null deletes a value; `-` for standard input
+        /// JSON file to merge, or `-` for standard input (`null` in the file deletes a setting)
         file: Option<PathBuf>,
-        /// Apply pending edits even to keys that were changed in the cluster meanwhile
+        /// Apply pending edits even to settings that have since been changed in the cluster
         #[arg(long)]
         force: bool,
         #[command(flatten)]
         note: NoteArguments,
     },
-    /// Print your own settings as a mutable_config.json, for `raptor config apply`
+    /// Print the settings that you have changed, in a format that `raptor config apply` accepts
     #[command(after_long_help = "Examples:
   raptor config export > site.json")]
     Export,
-    /// List the changes, newest first: id, time, author, note and paths
+    /// List the changes to the configuration, newest first
     ///
-    /// Every member keeps its own list, for at most 30 days.
+    /// The list shows the ID, time, author and note of each change, and the settings that it affected. Every member
+    /// keeps its own history for up to 30 days.
     #[command(after_long_help = "Examples:
   raptor config log
   raptor config log --limit 5")]
     Log {
-        /// Number of changes to show
+        /// Maximum number of changes to show
         #[arg(long, value_name = "N", default_value_t = 20)]
         limit: u32,
-        /// Also list the changes of apps, machines and secrets, and raptor's own bookkeeping
+        /// Include changes to apps, machines and secrets, and raptor's internal records
         #[arg(long)]
         all: bool,
     },
-    /// Show the values before and after one change
+    /// Show the values before and after a change
     #[command(after_long_help = "Examples:
-  raptor config diff                 the last change
-  raptor config diff 3f9ac1")]
+  raptor config diff           Show the latest change
+  raptor config diff 3f9ac1    Show a change from `raptor config log`")]
     Diff {
-        /// Id of the change in `raptor config log`, or its first characters [default: the last change]
+        /// ID or ID prefix of the change, from `raptor config log` [default: the latest change]
         id: Option<String>,
     },
-    /// Undo one change: restore the values that it replaced
+    /// Undo a change by restoring the values that it replaced
     #[command(after_long_help = "Examples:
-  raptor config revert 3f9ac1 --dry-run
-  raptor config revert 3f9ac1")]
+  raptor config revert 3f9ac1 --dry-run    Show which values would be restored
+  raptor config revert 3f9ac1              Undo the change")]
     Revert {
-        /// Id of the change in `raptor config log`, or its first characters
+        /// ID or ID prefix of the change, from `raptor config log`
         id: String,
         #[command(flatten)]
         note: NoteArguments,
     },
-    /// Let commands on this computer act on settings that were written elsewhere
+    /// Allow commands on this host to use settings that were written elsewhere
     ///
-    /// Hooks, compute types, modules, SSH options and backup targets can run programs here, or use your files
-    /// and credentials. A command that needs such a setting shows it and asks. Without a terminal it fails,
-    /// and prints the digests for this command. A digest stands for one value: a changed one needs new trust.
+    /// Hooks, compute types, modules, SSH options and backup targets can run code on this host, or use your files and
+    /// credentials. Before a command uses such a setting, it shows the setting and asks for your consent.
+    ///
+    /// Without a terminal, that command fails and prints a digest for each setting. Pass the digests to
+    /// `raptor config trust` to give your consent. A digest covers one exact value, so you must trust a setting again
+    /// after it changes.
     #[command(after_long_help = "Examples:
   raptor config trust 5d41402abc4b2a76b9719d911017c592ae2b6f3c")]
     Trust {
-        /// Digest of a setting, as the command that needs it prints it
+        /// Digests of the settings to trust, as printed by the command that needs them
         #[arg(required = true, value_name = "DIGEST", value_parser = parse_digest)]
         digests: Vec<String>,
     },
-    /// Check a file without applying it
+    /// Validate a configuration file without applying it
     #[command(after_long_help = "Examples:
-  raptor config check
-  raptor config check site.json")]
+  raptor config check              Validate `mutable_config.json`
+  raptor config check site.json    Validate another file")]
     Check {
-        /// JSON file; `-` for standard input [default: mutable_config.json]
+        /// JSON file to validate, or `-` for standard input [default: `mutable_config.json`]
         file: Option<PathBuf>,
     },
     /// Print the JSON Schema of the configuration
@@ -165,22 +176,22 @@ pub enum ConfigCommand {
     Schema,
 }
 
-/// The layer to read.
+/// The options that select which configuration layer to read.
 #[derive(Debug, Args)]
 pub struct LayerArguments {
-    /// All layers merged (default)
+    /// Show the result of merging all layers, which is the default
     #[arg(long, hide = true, conflicts_with = "layer")]
     effective: bool,
 
-    /// Only this layer
+    /// Read only this layer of the configuration
     #[arg(long, value_enum, value_name = "LAYER")]
     layer: Option<ShownLayer>,
 }
 
-/// The note for the log.
+/// The option that attaches a note to a configuration change.
 #[derive(Debug, Args)]
 pub struct NoteArguments {
-    /// Reason for the change, kept in the log
+    /// Reason for the change, which `raptor config log` shows
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
 }
@@ -198,16 +209,15 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
             }
         }
         ConfigCommand::Set { path, value, note } => {
-            Ok(write::plan(globals, vec![assignment(&path, value.as_deref())?], note.note)
-                .await?
-                .into())
+            let change = parse_assignment(&path, value.as_deref())?;
+            Ok(write::plan(globals, vec![change], note.note).await?.into())
         }
         ConfigCommand::Unset { path, note } => {
             Ok(write::plan(globals, vec![FieldChange::Unset { path }], note.note).await?.into())
         }
         ConfigCommand::Edit(note) => edit::run(globals, note.note).await,
         ConfigCommand::Apply { file, force, note } => {
-            // Naming this computer's own file must not send its local keys to the cluster.
+            // Treat this host's own file as pending edits. Merging it would send its local-only keys to the cluster.
             let Some(file) = file.filter(|file| !source::is_own_file(globals, file)) else {
                 return Ok(Pending::find(globals).await?.plan(globals, force, note.note)?.into());
             };
@@ -219,12 +229,11 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
             Ok(merge_file(globals, &file, note.note).await?.into())
         }
         ConfigCommand::Export => Ok(AlwaysJson(source::export(globals).await?).into()),
-        ConfigCommand::Log { limit, all } => Ok(agent::open(globals)
-            .await?
-            .client
-            .call(&GetDocumentLog { limit: Some(limit), only_config: !all })
-            .await?
-            .into()),
+        ConfigCommand::Log { limit, all } => {
+            let request = GetDocumentLog { limit: Some(limit), only_config: !all };
+            let connection = agent::open(globals).await?;
+            Ok(connection.client.call(&request).await?.into())
+        }
         ConfigCommand::Diff { id } => {
             let client = agent::open(globals).await?.client;
             Ok(Difference(history::entry(&client, id).await?).into())
@@ -247,8 +256,8 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
     }
 }
 
-/// Accepts `PATH VALUE` and `PATH=VALUE`.
-fn assignment(first: &str, second: Option<&str>) -> Result<FieldChange, CommandError> {
+/// Parses the arguments of `config set`, which are either `PATH VALUE` or `PATH=VALUE`.
+fn parse_assignment(first: &str, second: Option<&str>) -> Result<FieldChange, CommandError> {
     let (path, value) = match second {
         Some(value) => (first, value),
         None => first.split_once('=').ok_or_else(|| {
@@ -263,10 +272,11 @@ fn assignment(first: &str, second: Option<&str>) -> Result<FieldChange, CommandE
 }
 
 fn parse_digest(text: &str) -> Result<String, String> {
-    let is_digest = text.len() == DIGEST_LENGTH && text.bytes().all(|it| it.is_ascii_hexdigit());
-    is_digest
-        .then(|| text.to_ascii_lowercase())
-        .ok_or_else(|| format!("expected {DIGEST_LENGTH} hexadecimal digits"))
+    if text.len() == DIGEST_LENGTH && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        Ok(text.to_ascii_lowercase())
+    } else {
+        Err(format!("expected {DIGEST_LENGTH} hexadecimal digits"))
+    }
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -292,17 +302,17 @@ impl Report for Checked {
 }
 
 async fn read(globals: &GlobalOptions, arguments: &LayerArguments) -> Result<Value, CommandError> {
-    let layer = arguments.layer.filter(|_| !arguments.effective);
+    let layer = if arguments.effective { None } else { arguments.layer };
     source::read(globals, layer.and_then(ShownLayer::name)).await
 }
 
-/// Shown characters of an id.
+/// How many characters of a change's ID `config log` shows.
 const ID_LENGTH: usize = 10;
 
 impl Report for Vec<DocumentLogLine> {
     fn text(&self, text: &mut Text) {
-        let mut table =
-            Table::new(["Id", "Time", "Author", "Note", "Paths"]).shortening(&["Paths"]);
+        let mut table = Table::new(["Id", "Time", "Author", "Note", "Paths"])
+            .with_shortenable_columns(&["Paths"]);
         for line in self {
             let author = line.name.as_ref().map_or_else(|| line.author.short(), Name::to_string);
             let id = line.id.chars().take(ID_LENGTH).collect();
@@ -318,7 +328,7 @@ impl Report for Vec<DocumentLogLine> {
     }
 }
 
-/// A change for programs. A value that is too long for the history has only its length.
+/// The JSON form of one changed setting. For a value that was too long for the history, only its size is given.
 #[derive(Debug, Serialize)]
 struct ShownChange<'a> {
     path: &'a str,
@@ -366,7 +376,7 @@ impl<'a> From<&'a HistoryEntry> for ShownEntry<'a> {
     }
 }
 
-/// The values before and after a change.
+/// The report of `config diff`, which shows the values before and after a change.
 struct Difference(HistoryEntry);
 
 impl Serialize for Difference {
@@ -393,18 +403,18 @@ impl Report for Difference {
     }
 }
 
-/// One layer, or all of them merged.
+/// A configuration layer that `--layer` can select.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ShownLayer {
-    /// Modules inside the program.
+    /// The modules that are built into raptor
     Bundled,
-    /// Installed modules.
+    /// The modules that you have installed
     Installed,
-    /// The file `mutable_config.json`.
+    /// The local file `mutable_config.json`
     File,
-    /// The replicated document.
+    /// The document that all members replicate
     Document,
-    /// All layers merged; later ones win.
+    /// The result of merging all layers
     Effective,
 }
 

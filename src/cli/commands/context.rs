@@ -1,4 +1,4 @@
-//! `raptor context`
+//! `raptor context`: manages the list of known clusters and their endpoints.
 
 use clap::Subcommand;
 use raptor_client::connect::contexts::Contexts;
@@ -10,27 +10,29 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Table, Text};
 
-/// Endpoints per cluster that `context ls` shows; `context show` prints all.
-const SHOWN: usize = 2;
+/// How many endpoints `context ls` shows for each cluster. `context show` prints all of them.
+const ENDPOINTS_SHOWN: usize = 2;
 
-/// Manage the clusters that this user knows, and how to reach them
+/// Switch between clusters
+///
+/// A context stores a cluster's name and the endpoints through which raptor connects to it. Commands use the current
+/// context, unless you pass `--cluster` or `--connect`.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor context ls
-  raptor context use lab
-  raptor context use lab --connect root@10.0.0.7    add an endpoint, tried first
-  raptor context rm lab")]
+  raptor context ls         List the known clusters
+  raptor context use lab    Make `lab` the current cluster
+  raptor context rm lab     Forget the cluster `lab`")]
 pub enum ContextCommand {
-    /// List the clusters
+    /// List the known clusters
     #[command(after_long_help = "Examples:
   raptor context ls")]
     Ls,
-    /// Make this the default cluster
+    /// Set the current cluster
     #[command(after_long_help = "Examples:
-  raptor context use lab
-  raptor context use lab --connect root@10.0.0.7    add an endpoint, tried first")]
+  raptor context use lab                            Make `lab` the current cluster
+  raptor context use lab --connect root@10.0.0.7    Also add an endpoint, which is tried first")]
     Use {
-        /// Cluster
+        /// Name of the cluster
         name: Name,
     },
     /// Show a cluster and its endpoints
@@ -38,14 +40,14 @@ pub enum ContextCommand {
   raptor context show
   raptor context show lab -o json")]
     Show {
-        /// Cluster [default: the current one]
+        /// Name of the cluster [default: the current cluster]
         name: Option<Name>,
     },
-    /// Forget a cluster on other computers; the cluster itself keeps running
+    /// Forget a remote cluster, without stopping it
     #[command(after_long_help = "Examples:
   raptor context rm lab")]
     Rm {
-        /// Cluster
+        /// Name of the cluster
         name: Name,
     },
 }
@@ -95,7 +97,7 @@ impl Report for Contexts {
         let mut table = Table::new(["Current", "Cluster", "Connections"]);
         for (name, context) in &self.contexts {
             let mark = if self.current.as_ref() == Some(name) { "*" } else { "" };
-            let connections = abridged_list(&context.connections, SHOWN);
+            let connections = abridged_list(&context.connections, ENDPOINTS_SHOWN);
             table.push([mark.to_owned(), name.to_string(), connections]);
         }
         text.push(table.render());

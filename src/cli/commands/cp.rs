@@ -1,4 +1,4 @@
-//! `raptor cp`
+//! `raptor cp`: copies files between this host, members and tasks.
 
 use clap::Args;
 use raptor_client::copy::{CopyReport, CopyRequest, CopyRow, copy};
@@ -8,36 +8,39 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Text};
 
-/// Copy files to and from members and tasks
+/// Copy files to and from members and containers
 ///
-/// As with scp, a remote path is NODE:PATH or APP/SERVICE:PATH, and TARGET is an existing folder or a new
-/// name. Write ./a:b for a file here that has a colon in its name. Relative paths start in the home folder
-/// of a member, at / of a container, and in the working folder of a process. Remote wildcards are not
-/// expanded. No sshd is needed, and no program in the container. A file is replaced only when all of it has
-/// arrived; a mounted file is then written in place. A path on a host may not lead through a link inside a
-/// volume, because a task may have planted that link. The exit status is 3 if only some of the sources were
-/// copied.
+/// As with `scp`, a remote path is written as `NODE:PATH` for a member, or as `APP/SERVICE:PATH` for a task of a
+/// service. If the name of a local file contains a colon, write it as `./a:b`. The member needs no SSH server, and
+/// the container needs no tools.
+///
+/// A relative path starts in the user's home directory on a member, at `/` in a container, and in the working
+/// directory of a process. Wildcards in remote paths are not expanded. A path on a host must not follow a symbolic
+/// link inside a volume, because a task could have planted that link.
+///
+/// A file is replaced only after it has been transferred completely. A mounted file is then overwritten in place. The
+/// exit status is 3 if only some of the sources were copied.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor cp notes.txt web-1:                  into the home folder there
-  raptor cp -r web-1:/var/log/nginx .
-  raptor cp web-1:dump.sql web-2:/tmp
-  raptor cp a.conf b.conf shop/web:/etc/app
-  raptor cp shop/web.2:/tmp/core .            from the second task of a service")]
+  raptor cp notes.txt web-1:                   Upload a file to the home directory on web-1
+  raptor cp -r web-1:/var/log/nginx .          Download a directory
+  raptor cp web-1:dump.sql web-2:/tmp          Copy a file from one member to another
+  raptor cp a.conf b.conf shop/web:/etc/app    Copy two files into a container
+  raptor cp shop/web.2:/tmp/core .             Download from the second task of a service")]
 pub struct CpArguments {
-    /// Copy folders with all that is in them
+    /// Copy directories recursively
     #[arg(short, long, short_alias = 'R')]
     pub recursive: bool,
 
-    /// Keep modes and times of modification
+    /// Preserve file modes and modification times
     #[arg(short, long)]
     pub preserve: bool,
 
-    /// Files or folders to copy
+    /// Files or directories to copy
     #[arg(required = true, value_name = "SOURCE")]
     pub sources: Vec<String>,
 
-    /// Where to put them
+    /// Destination, which is either an existing directory or a new name
     #[arg(required = true)]
     pub target: String,
 }

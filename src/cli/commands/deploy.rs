@@ -1,4 +1,4 @@
-//! `raptor deploy` runs the services of a Compose file; `raptor run` makes such a file of its arguments.
+//! `raptor deploy`, which deploys a Compose file, and `raptor run`, which generates one from its arguments.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -20,34 +20,35 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
 
-/// Run the services of a Compose file
+/// Deploy an app from a Compose file
 ///
-/// raptor reads compose.yaml in this folder, starts what is new and replaces what has changed, without
-/// dropping a request: a new task must be ready before its predecessor stops. A service with data is away
-/// meanwhile, because its old task stops first. If the new revision does not get ready, the old one runs.
+/// raptor reads `compose.yaml` in the current directory, starts new services, and replaces changed services in a
+/// rolling update with zero downtime. Each new task must be ready before the old task stops. A service with data has
+/// a short downtime, because its old task must stop first. If the new revision does not become ready, raptor rolls
+/// back to the previous revision.
 ///
-/// If Docker Compose runs the app on a member, raptor shows its containers and its data, asks, and takes them
-/// over in place. It also asks before it opens a plain port on a public address of a member that does not run
-/// the service. Without a terminal both need --yes.
+/// If Docker Compose already runs the app on a member, raptor lists its containers and data, and offers to take them
+/// over in place. raptor also asks before it opens a plain TCP or UDP port on the public address of a member that
+/// does not run the service. Without a terminal, pass `--yes` to confirm both.
 #[derive(Debug, Args)]
 #[command(arg = positional_files())]
 #[command(after_long_help = "Examples:
-  raptor deploy                        compose.yaml in this folder
-  raptor deploy --dry-run              only print what would change
-  raptor deploy app.yaml --app shop --set TAG=1.4
-  raptor deploy -f compose.yaml -f prod.yaml --env-file prod.env
-  raptor deploy --service web          only this service; the others stay as they are
-  raptor services                      what runs now
-  raptor service rollback shop         back to the revision before")]
+  raptor deploy                                      Deploy `compose.yaml`
+  raptor deploy --dry-run                            Show what would change
+  raptor deploy --service web                        Deploy one service and leave the others
+  raptor deploy app.yaml --app shop --set TAG=1.4    Choose the file, app name and a variable
+  raptor deploy -f compose.yaml -f prod.yaml         Merge two Compose files
+  raptor services                                    Check what is running afterwards
+  raptor service rollback shop                       Return to the previous revision")]
 pub struct DeployArguments {
     #[command(flatten)]
     pub compose: ComposeArguments,
 
-    /// Only deploy this service, whatever its profile, and what it needs and is missing; may be repeated
+    /// Deploy only this service and its missing dependencies, even if its profile is not enabled (can be repeated)
     #[arg(long = "service", value_name = "SERVICE")]
     pub services: Vec<String>,
 
-    /// Do not wait until the services are ready
+    /// Return immediately instead of waiting for the services to become ready
     #[arg(short, long)]
     pub detach: bool,
 }
@@ -62,7 +63,7 @@ pub async fn run(
     run_reading(globals, reading, &arguments.services, arguments.detach, interrupt).await
 }
 
-/// Deploys what was read from files or arguments.
+/// Deploys a parsed Compose project. If `only` is not empty, deploys only those services.
 pub(super) async fn run_reading<'a>(
     globals: &'a GlobalOptions,
     reading: Reading,
@@ -91,21 +92,31 @@ impl Report for DeployPlan {
     fn text(&self, text: &mut Text) {
         text.push_labelled(&summary(self));
         for step in &self.steps {
-            text.line(describe(step));
+            text.line(describe_step(step));
         }
     }
 }
 
-/// The services of a deploy, one in a line.
-fn summary(
-    DeployPlan {
-        app, revision, changes, data, copies, files, open, needs_consent, workers, ..
-    }: &DeployPlan,
-) -> String {
+/// Renders the changes of a deploy, with one line for each service, followed by its ports, data and files.
+fn summary(plan: &DeployPlan) -> String {
+    let DeployPlan {
+        app,
+        revision,
+        changes,
+        data,
+        copies,
+        files,
+        open,
+        needs_consent,
+        workers,
+        ..
+    } = plan;
+
     let differing = changes.iter().filter(|change| change.change != ChangeKind::Keep).count();
     let count = changes.len();
     let what = if count == 1 { "service changes" } else { "services change" };
     let mut text = format!("{app} {revision}: {differing} of {count} {what}\n");
+
     let width = changes.iter().map(|change| change.service.len()).max().unwrap_or_default();
     for ServiceChange { service, change, details, replicas } in changes {
         let details = details.join(", ");
@@ -113,6 +124,7 @@ fn summary(
         let _ =
             writeln!(text, "  {} {service:width$}  {replicas} {tasks}  {details}", change.mark());
     }
+
     for (service, open) in open {
         for ports in open {
             let _ = writeln!(text, "  {service} {ports}{}", firewall_caveat(ports));
@@ -124,6 +136,7 @@ fn summary(
             "  to limit a port, give it `x-scope: private`, `x-scope: mesh` or `x-machines`\n",
         );
     }
+
     for (worker, items) in workers {
         let _ = writeln!(text, "  worker {worker} gets: {}", items.join(", "));
     }
@@ -136,7 +149,7 @@ fn summary(
     text
 }
 
-fn describe(step: &Step) -> String {
+fn describe_step(step: &Step) -> String {
     match step {
         Step::Fetch { service, slot, .. } => {
             format!("fetch the image and the files for {service}.{slot}")
@@ -180,11 +193,13 @@ impl Report for Deployed {
                     "`{command}` brings back the data from the start of the deploy"
                 ));
             }
-            return text
-                .fail(remedy(self, failure.kind).into_iter().fold(error, CommandError::with_hint));
+            return text.fail(
+                failure_hint(self, failure.kind).into_iter().fold(error, CommandError::with_hint),
+            );
         }
+
         for service in &self.services {
-            let note = Some(&service.note).filter(|note| !note.is_empty());
+            let note = if service.note.is_empty() { None } else { Some(&service.note) };
             let notices: BTreeSet<&String> =
                 service.tasks.iter().flat_map(|task| &task.notices).collect();
             let ports = service.unpublished.iter().map(|port| &port.message);
@@ -198,9 +213,10 @@ impl Report for Deployed {
         for line in &self.copies {
             text.note(line);
         }
-        for place in &self.published {
-            text.line(place);
+        for address in &self.published {
+            text.line(address);
         }
+
         let result = match self.result {
             DeployResult::AlreadyDeployed => "already deployed".to_owned(),
             DeployResult::Started => "started; `raptor services` shows how far it is".to_owned(),
@@ -214,8 +230,8 @@ impl Report for Deployed {
     }
 }
 
-/// What runs after a failed deploy, and what the person can do.
-fn remedy(deployed: &Deployed, kind: FailureKind) -> Option<String> {
+/// Returns a hint that says what is running after a failed deploy, and what the user can do next.
+fn failure_hint(deployed: &Deployed, kind: FailureKind) -> Option<String> {
     let Deployed { app, result, running, downtime_seconds, is_compose_back, .. } = deployed;
     let more = match (kind, result) {
         (FailureKind::NoNodes, _) => "`raptor members` lists the members".to_owned(),
@@ -248,46 +264,46 @@ fn remedy(deployed: &Deployed, kind: FailureKind) -> Option<String> {
     }
 }
 
-/// The file that is made of the arguments. There is none on disk.
-const FILE_NAME: &str = "raptor-run.json";
+/// The name of the Compose file that `raptor run` generates. The file exists only in memory.
+const GENERATED_FILE_NAME: &str = "raptor-run.json";
 
-/// Run an image as a service
+/// Run a container image as a service
 ///
-/// The service is an app of its own. raptor restarts it when it fails. The same command with another image
-/// or other options replaces it without dropping a request.
+/// raptor creates an app with a single service, and restarts the service when it fails. To update the service, run
+/// the command again with a different image or different options. raptor then performs a rolling update.
 ///
-/// What `docker compose run` does is `raptor service run`.
+/// To run a one-off command, as `docker compose run` does, use `raptor service run`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor run nginx -p 8080:80
-  raptor run --name cache -V data:/data redis:7
-  raptor run -e TZ=UTC alpine -- sh -c 'while true; do date; sleep 10; done'
-  raptor service rm nginx")]
+  raptor run nginx -p 8080:80                      Run nginx and publish it on port 8080
+  raptor run --name cache -V data:/data redis:7    Run Redis with a persistent volume
+  raptor run -e TZ=UTC alpine -- sleep infinity    Set an environment variable and the command
+  raptor service rm nginx                          Remove the app again")]
 pub struct RunArguments {
-    /// Image
+    /// Container image to run
     pub image: String,
 
-    /// Command for the container [default: the image's]
+    /// Command to run in the container [default: the image's command]
     #[arg(last = true, value_name = "CMD")]
     pub command: Vec<String>,
 
-    /// Name of the app [default: the image's]
+    /// Name of the app and its service [default: the name of the image]
     #[arg(long)]
     pub name: Option<String>,
 
-    /// Publish a port, such as 8080:80; may be repeated
+    /// Publish a container port, such as `8080:80` (can be repeated)
     #[arg(short, long = "publish", value_name = "PORT")]
     pub ports: Vec<String>,
 
-    /// Set an environment variable; may be repeated
+    /// Set an environment variable (can be repeated)
     #[arg(short, long = "env", value_name = "NAME=VALUE")]
     pub environment: Vec<String>,
 
-    /// Mount a volume or folder, such as data:/data; may be repeated
+    /// Mount a volume or a directory, such as `data:/data` (can be repeated)
     #[arg(short = 'V', long = "volume", value_name = "NAME:PATH")]
     pub volumes: Vec<String>,
 
-    /// Do not wait until the service is ready
+    /// Return immediately instead of waiting for the service to become ready
     #[arg(short, long)]
     pub detach: bool,
 }
@@ -297,20 +313,23 @@ pub async fn run_image(
     arguments: RunArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
-    let folder = std::env::current_dir();
-    let folder = folder.map_err(|error| CommandError::file("find", ".".as_ref(), &error))?;
-    let folder = folder.to_string_lossy().into_owned();
-    let path = format!("{}/{FILE_NAME}", folder.trim_end_matches('/'));
-    let files = Generated { path: path.clone(), text: compose_file(&arguments).to_string() };
-    let reading = read(&Request { files: vec![path], folder, ..Request::default() }, &files);
+    let directory = std::env::current_dir()
+        .map_err(|error| CommandError::file("find", ".".as_ref(), &error))?;
+    let directory = directory.to_string_lossy().into_owned();
+    let path = format!("{}/{GENERATED_FILE_NAME}", directory.trim_end_matches('/'));
+
+    let files =
+        ProjectWithGeneratedFile { path: path.clone(), text: compose_file(&arguments).to_string() };
+    let reading =
+        read(&Request { files: vec![path], folder: directory, ..Request::default() }, &files);
     run_reading(globals, reading, &[], arguments.detach, interrupt).await
 }
 
-/// The arguments as a Compose file.
+/// Builds the Compose file that is equivalent to the arguments of `raptor run`.
 fn compose_file(arguments: &RunArguments) -> Value {
-    let name = arguments.name.clone().unwrap_or_else(|| name_of(&arguments.image));
+    let name = arguments.name.clone().unwrap_or_else(|| app_name_for_image(&arguments.image));
     let escape = |texts: &[String]| -> Vec<String> {
-        // A file may contain variables; arguments do not.
+        // Compose interpolates variables in a file, but command-line arguments must be taken literally.
         texts.iter().map(|text| text.replace('$', "$$")).collect()
     };
     let mut service = json!({
@@ -323,6 +342,7 @@ fn compose_file(arguments: &RunArguments) -> Value {
     if !arguments.command.is_empty() {
         service["command"] = json!(escape(&arguments.command));
     }
+
     let sources = arguments.volumes.iter().filter_map(|volume| volume.split_once(':'));
     let named =
         sources.map(|(source, _)| source).filter(|source| !source.starts_with(['/', '.', '~']));
@@ -330,8 +350,8 @@ fn compose_file(arguments: &RunArguments) -> Value {
     json!({"name": name, "services": {&name: service}, "volumes": volumes})
 }
 
-/// `ghcr.io/a/web:1` is called `web`.
-fn name_of(image: &str) -> String {
+/// Derives an app name from an image reference. For example, `ghcr.io/a/web:1` becomes `web`.
+fn app_name_for_image(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
     let name = last.split(['@', ':']).next().unwrap_or(last).to_ascii_lowercase();
     let is_allowed =
@@ -339,13 +359,13 @@ fn name_of(image: &str) -> String {
     name.chars().filter(is_allowed).collect()
 }
 
-/// The person's files, and one that exists only here.
-struct Generated {
+/// A view of the project's files on disk, plus one generated Compose file that exists only in memory.
+struct ProjectWithGeneratedFile {
     path: String,
     text: String,
 }
 
-impl ProjectFiles for Generated {
+impl ProjectFiles for ProjectWithGeneratedFile {
     fn read(&self, path: &str) -> Result<Option<String>, raptor_compose::ProjectFileError> {
         if path == self.path { Ok(Some(self.text.clone())) } else { Project.read(path) }
     }
@@ -369,7 +389,10 @@ mod tests {
             detach: false,
         };
         let path = "/p/run.json".to_owned();
-        let files = Generated { path: path.clone(), text: compose_file(&arguments).to_string() };
+        let files = ProjectWithGeneratedFile {
+            path: path.clone(),
+            text: compose_file(&arguments).to_string(),
+        };
         let request = Request { files: vec![path], folder: "/p".to_owned(), ..Request::default() };
         let reading = read(&request, &files);
         assert_eq!((&reading.refusals[..], reading.app.name.as_str()), (&[][..], "web"));

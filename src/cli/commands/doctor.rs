@@ -1,4 +1,4 @@
-//! `raptor doctor`
+//! `raptor doctor`: diagnoses common problems, writes support bundles, and records SSH host keys.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,33 +21,34 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
 
+/// The maximum number of SSH host keys that `--record-host-keys` accepts from one machine.
 const HOST_KEYS_MAX: usize = 8;
 
-/// Look for the usual causes of trouble, also when no agent answers
+/// Diagnose common problems, even if no agent is reachable
 ///
-/// Checks SSH, disks, agents, firewalls, UDP, NAT, MTU, clocks, names, Docker, versions, equal host keys, the
-/// last backup, and whether the recovery key was saved. It changes nothing: each finding says what mends it.
+/// raptor checks SSH access, disks, agents, firewalls, UDP, NAT, MTU, clocks, name resolution, Docker and versions.
+/// It also looks for duplicate SSH host keys, and checks the last backup and whether you have saved the recovery key.
+/// For each member that this host can reach over SSH, it tries to connect to the published TCP ports.
 ///
-/// It also connects to the published TCP ports of each member that this computer reaches with SSH.
+/// The checks change nothing. Each finding comes with a hint on how to fix it.
 ///
-/// The exit status is 1 while there is a problem, also if something could not be checked. Warnings
-/// leave it 0.
+/// The exit status is 1 if there is a problem, or if something could not be checked. Warnings do not affect the exit
+/// status.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor doctor
-  raptor doctor web-1
-  raptor doctor --bundle          also write logs and state into a file, for a bug report
-  raptor doctor -o json")]
+  raptor doctor             Check the whole cluster
+  raptor doctor web-1       Show the findings for one member
+  raptor doctor --bundle    Also write a support bundle for a bug report")]
 pub struct DoctorArguments {
-    /// Show only what concerns this member
+    /// Show only the findings for this member
     pub node: Option<String>,
 
-    /// Also write logs and state, without secrets, to a new .tar.gz [default: raptor-doctor-TIME.tar.gz]
+    /// Also write a support bundle with logs and state, but no secrets [default: `raptor-doctor-TIME.tar.gz`]
     #[arg(long, value_name = "FILE", require_equals = true)]
     #[allow(clippy::option_option)] // clap's type for an option whose value may be left out.
     pub bundle: Option<Option<PathBuf>>,
 
-    /// Check nothing; ask the member's agent for its SSH host keys, and accept only those from now on
+    /// Skip the checks, fetch the member's SSH host keys through its agent, and accept only those keys from now on
     #[arg(long, requires = "node", conflicts_with = "bundle")]
     pub record_host_keys: bool,
 }
@@ -59,8 +60,8 @@ struct DoctorReport {
     bundle: Option<PathBuf>,
 }
 
-/// A word of the JSON, for people.
-fn word(value: impl Serialize) -> String {
+/// Returns the JSON name of an enum value with spaces for underscores, such as "not checked".
+fn display_name(value: impl Serialize) -> String {
     json!(value).as_str().unwrap_or_default().replace('_', " ")
 }
 
@@ -68,23 +69,27 @@ impl Report for DoctorReport {
     fn text(&self, text: &mut Text) {
         let mut table = Table::new(["Check", "Result"]);
         for (check, result) in &self.diagnosis.checks {
-            table.push([word(check), word(result)]);
+            table.push([display_name(check), display_name(result)]);
         }
         text.push(table.render());
         text.line("");
         let mut unchecked = BTreeMap::<_, Vec<String>>::new();
         for finding in &self.diagnosis.findings {
-            let (message, remedy) = (printable(&finding.message), printable(&finding.remedy));
+            let message = printable(&finding.message);
+            let remedy = printable(&finding.remedy);
             if finding.result == Verdict::NotChecked {
-                unchecked.entry((&finding.node, message)).or_default().push(word(finding.check));
+                unchecked
+                    .entry((&finding.node, message))
+                    .or_default()
+                    .push(display_name(finding.check));
             } else {
-                let label = word(finding.result);
+                let label = display_name(finding.result);
                 text.push_labelled(&format!("{label}: {message}\n   hint: {remedy}\n"));
             }
         }
-        for ((node, why), checks) in unchecked {
+        for ((node, reason), checks) in unchecked {
             let place = node.as_ref().map(|node| format!(" of {node}")).unwrap_or_default();
-            text.line(format!("not checked: {}{place}: {why}", checks.join(", ")));
+            text.line(format!("not checked: {}{place}: {reason}", checks.join(", ")));
         }
         if self.diagnosis.findings.is_empty() {
             text.line("no problems");
@@ -102,16 +107,21 @@ impl Report for DoctorReport {
 
 pub async fn run(globals: &GlobalOptions, arguments: DoctorArguments) -> CommandResult<'_> {
     let DoctorArguments { node, bundle, record_host_keys } = arguments;
-    let named = || format!("raptor-doctor-{}.tar.gz", wall_clock().as_millis() / 1000).into();
-    let path: Option<PathBuf> = bundle.map(|path| path.unwrap_or_else(named));
-    if let Some(path) = path.as_ref().filter(|path| path.symlink_metadata().is_ok()) {
+    let default_path =
+        || format!("raptor-doctor-{}.tar.gz", wall_clock().as_millis() / 1000).into();
+    let path: Option<PathBuf> = bundle.map(|path| path.unwrap_or_else(default_path));
+    if let Some(path) = &path
+        && path.symlink_metadata().is_ok()
+    {
         return Err(CommandError::user(format!("{} exists already", path.display()))
             .with_hint("remove it, or name another file with --bundle=FILE"));
     }
+
     let targets = Targets::find(globals).await?;
-    if let Some(node) = node.as_ref().filter(|_| record_host_keys) {
-        return record(globals, targets, node).await;
+    if record_host_keys && let Some(node) = &node {
+        return fetch_and_record_host_keys(globals, targets, node).await;
     }
+
     let examining = Box::pin(examine(globals, &targets, node.as_deref(), path.is_some()));
     let cluster = announced("the machines to answer", examining).await?;
     let diagnosis = diagnose(&cluster);
@@ -131,28 +141,41 @@ pub async fn run(globals: &GlobalOptions, arguments: DoctorArguments) -> Command
     }))
 }
 
-/// The mesh proves which machine answers, which SSH cannot do while its key is in doubt.
-async fn record<'a>(globals: &'a GlobalOptions, targets: Targets, node: &str) -> CommandResult<'a> {
+/// Reads a member's SSH host keys through its agent, and records them in the cluster and in `known_hosts`.
+///
+/// The mesh authenticates the machine, which SSH cannot do while the host key is in doubt.
+async fn fetch_and_record_host_keys<'a>(
+    globals: &'a GlobalOptions,
+    targets: Targets,
+    node: &str,
+) -> CommandResult<'a> {
     let client = targets.connection?.client;
     let target = targets.all[choose(&targets.all.iter().collect::<Vec<_>>(), node)?].clone();
     let name = &target.name;
-    let failed = |why: &str| {
-        CommandError::remote(format!("cannot record the host keys of {name}: {why}"))
+    let failed = |reason: &str| {
+        CommandError::remote(format!("cannot record the host keys of {name}: {reason}"))
             .with_hint(format!("`raptor doctor {name}` looks for the cause"))
     };
-    let id = target.request_id.filter(|_| !target.host_keys.is_empty());
-    let id = id.ok_or_else(|| failed("the cluster keeps none for it"))?;
+    let id = match target.request_id {
+        Some(id) if !target.host_keys.is_empty() => id,
+        _ => return Err(failed("the cluster keeps none for it")),
+    };
+
     let shell = target.through_agent(Some(&client)).await.map_err(|cause| failed(&cause.why))?;
     let (text, failure) = output(&shell, "cut -d ' ' -f 1,2 /etc/ssh/ssh_host_*_key.pub").await;
-    let is_plain =
-        |word: &str| word.chars().all(|it| it.is_ascii_alphanumeric() || "+/=-".contains(it));
-    let is_key =
-        |line: &&str| line.split_once(' ').is_some_and(|it| is_plain(it.0) && is_plain(it.1));
+    let is_plain = |part: &str| {
+        part.chars()
+            .all(|character| character.is_ascii_alphanumeric() || "+/=-".contains(character))
+    };
+    let is_key = |line: &&str| {
+        line.split_once(' ').is_some_and(|(algorithm, key)| is_plain(algorithm) && is_plain(key))
+    };
     let keys: Vec<String> =
         text.lines().filter(is_key).take(HOST_KEYS_MAX).map(str::to_owned).collect();
     if failure.is_some() || keys.is_empty() {
         return Err(failed(failure.as_deref().unwrap_or("it has none in /etc/ssh")));
     }
+
     let changes = vec![fields::machine(id).host_keys().set(&keys)];
     let request = WriteRequest { note: format!("record the host keys of {name}"), changes };
     Ok(Outcome::change(request.clone(), async move {

@@ -1,4 +1,4 @@
-//! `raptor drain`
+//! `raptor drain`: moves a member's services and volumes to other members.
 
 use clap::Args;
 use raptor_client::apps::moves::list;
@@ -10,29 +10,31 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Text};
 
-/// Move the services of a member to others, such as before a reboot
+/// Move all services off a member for maintenance
 ///
-/// A service without data moves as in a rolling update. One with volumes takes them along, stops for some
-/// seconds, and loses no write. Those whose data cannot move are listed. Members that run inside the machine
-/// are drained too. New services avoid them until `--undo`, which moves nothing back. The drain continues if
-/// you interrupt the command.
+/// Stateless services move in a rolling update. A service with volumes takes its data along. It stops for a few
+/// seconds, but loses no writes. The command lists any services whose data cannot be moved. Members that run inside
+/// the same machine are drained too.
 ///
-/// The command fails if a moved service does not become ready. It also fails if no other member can run a
-/// service without data, and that service then keeps running.
+/// raptor places no new services on a drained member until you run `raptor drain NODE --undo`. The drain continues
+/// in the background if you interrupt the command.
+///
+/// The command fails if a moved service does not become ready. It also fails if no other member can run a stateless
+/// service, in which case that service keeps running where it is.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor drain web-1
-  raptor ssh web-1 -- sudo reboot
-  raptor drain web-1 --undo")]
+  raptor drain web-1                 Move the services to other members
+  raptor ssh web-1 -- sudo reboot    Do the maintenance
+  raptor drain web-1 --undo          Let services run on web-1 again")]
 pub struct DrainArguments {
-    /// Member: name, id or unique prefix of an id
+    /// Name, ID or unique ID prefix of the member
     pub node: String,
 
-    /// Let services run there again
+    /// Let services run on the member again (this does not move them back)
     #[arg(long)]
     pub undo: bool,
 
-    /// Leave the services with data where they are
+    /// Move only stateless services, and leave services with data on the member
     #[arg(long, conflicts_with = "undo")]
     pub leave_data: bool,
 }
@@ -48,13 +50,13 @@ impl Report for DrainPlan {
         for service in &self.data.drain.stopping {
             text.line(format!("stop the task of the global service {service}"));
         }
-        for (service, why) in &self.data.drain.immovable {
-            text.line(format!("cannot move {service}: {}", printable(why)));
+        for (service, reason) in &self.data.drain.immovable {
+            text.line(format!("cannot move {service}: {}", printable(reason)));
         }
         self.data.text(text);
         for service in &self.staying {
-            let why = self.data.staying.get(service).map(|why| format!(": {why}"));
-            text.line(format!("leave {service} where its data is{}", why.unwrap_or_default()));
+            let reason = self.data.staying.get(service).map(|reason| format!(": {reason}"));
+            text.line(format!("leave {service} where its data is{}", reason.unwrap_or_default()));
         }
     }
 }
@@ -73,8 +75,8 @@ impl Report for Drained {
             let staying = list(&self.staying);
             text.note(format!("these stay with their data, and stop with the machine: {staying}"));
         }
-        for (service, why) in &self.data.staying {
-            text.note(format!("{service}: {why}"));
+        for (service, reason) in &self.data.staying {
+            text.note(format!("{service}: {reason}"));
         }
     }
 }

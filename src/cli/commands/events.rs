@@ -1,4 +1,4 @@
-//! `raptor events`
+//! `raptor events`: lists and follows the cluster's journal, and sends user events.
 
 use std::time::Duration;
 
@@ -25,48 +25,55 @@ const KINDS: [&str; 13] = [
     "volume", "config", "problem",
 ];
 
-/// Show outages, and who did what: machines, deploys, secrets, exec, ssh and notes
+/// Show the cluster's event log
 ///
-/// Every member keeps the journal of the last 30 days. The name of a person is their own claim; only the
-/// member that signed an event is proven, and `-o wide` shows it. With `-f -o json`, each line is an event,
-/// or a change of a member or a service.
+/// The event log records outages and who did what, including changes to machines, deploys, secrets, `exec` and `ssh`
+/// sessions, and chat notes. Every member keeps the events of the last 30 days.
+///
+/// The operator's name in an event is not authenticated. Only the member that signed the event is, and `-o wide` shows
+/// that member.
+///
+/// With `--follow -o json`, each line is either an event or a state change of a member or a service.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor events --since 2h
-  raptor events --kind problem    when each problem began and ended
-  raptor events --kind secret --since 2026-03-01
-  raptor events -f -o json        for programs, with changes of members and services
-  raptor events send flush-cache shop")]
+  raptor events --since 2h                          Show the last two hours
+  raptor events --kind problem                      Show when each problem began and ended
+  raptor events --kind secret --since 2026-03-01    Audit the secrets since a date
+  raptor events -f -o json                          Stream events and state changes as JSON
+  raptor events send flush-cache shop               Send a custom event to all members")]
 pub struct EventsArguments {
     #[command(subcommand)]
     pub command: Option<EventsCommand>,
 
-    /// Wait for new events
+    /// Keep printing new events as they happen
     #[arg(short, long)]
     pub follow: bool,
 
-    /// Only events of this kind
+    /// Show only events of this kind
     #[arg(long, value_parser = PossibleValuesParser::new(KINDS).try_map(parse_kind))]
     pub kind: Option<EventKind>,
 
-    /// Only events since then: 10m, 2026-03-01, 2026-03-01T14:00:00+01:00 or Unix time; UTC by default
+    /// Show only events after this time.
+    ///
+    /// Give a duration (`10m`), a date (`2026-03-01`), a timestamp (`2026-03-01T14:00:00+01:00`) or Unix time. A time
+    /// without an offset is in UTC.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_since(text, wall_clock()))]
     pub since: Option<Timestamp>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum EventsCommand {
-    /// Send an event of your own, which runs the hook user_event once on each member
+    /// Send a custom event to all members
     ///
-    /// A member that is away runs the hook if it returns within a day. The payload stays in the journal, so
-    /// it must not be a secret.
+    /// Each member runs its `user_event` hooks once. A member that is down runs the hooks if it returns within a day.
+    /// The payload stays in the event log, so it must not contain secrets.
     #[command(after_long_help = "Examples:
-  raptor events send reload
-  raptor events send flush-cache shop")]
+  raptor events send reload              Send the event `reload`
+  raptor events send flush-cache shop    Send `flush-cache` with the payload `shop`")]
     Send {
         /// Name of the event
         name: Name,
-        /// Text for the hooks
+        /// Text to pass to the hooks
         payload: Option<String>,
     },
 }
@@ -75,7 +82,7 @@ fn parse_kind(kind: String) -> Result<EventKind, serde_json::Error> {
     serde_json::from_value(Value::String(kind))
 }
 
-/// The forms of `docker logs --since`.
+/// Parses a Unix time, a duration before `now`, or a date and time, as `docker logs --since` does.
 fn parse_since(text: &str, now: Timestamp) -> Result<Timestamp, String> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let unix = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
@@ -86,7 +93,7 @@ fn parse_since(text: &str, now: Timestamp) -> Result<Timestamp, String> {
     time.ok_or_else(|| "write it as 10m, 2026-03-01 or 2026-03-01T14:00:00Z".to_owned())
 }
 
-/// RFC 3339, whose end may be missing, in milliseconds since 1970.
+/// Parses an RFC 3339 timestamp into milliseconds since the Unix epoch. The time, or its last parts, may be omitted.
 fn parse_time(text: &str) -> Option<u64> {
     const MIDNIGHT: &str = "T00:00:00";
     let (date, time) = text.split_at_checked("2026-03-01".len())?;
@@ -176,7 +183,7 @@ async fn follow(
     }
 }
 
-/// Changes are only printed as JSON.
+/// State changes are only printed as JSON, so their text form is empty.
 impl Report for StateChange {
     fn text(&self, _: &mut Text) {}
 }

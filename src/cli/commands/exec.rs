@@ -1,4 +1,4 @@
-//! `raptor exec`
+//! `raptor exec`: runs a command on several members and merges their output.
 
 use std::io::{Read as _, Write};
 use std::time::Duration;
@@ -17,53 +17,54 @@ use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{ExecPrinter, OutputText, Report, Text, unless_closed};
+use crate::cli::output::{ExecPrinter, OutputText, Report, Text, ignore_closed_pipe};
 
-/// Maximum length of standard input, in bytes: the API accepts requests of up to 4 MiB.
+/// The maximum size of standard input, in bytes. The encoded input must fit into an API request of 4 MiB.
 const INPUT_LENGTH_MAX: usize = 2 * 1024 * 1024;
 
-/// Run a program on all members, or on some
+/// Run a command on all members, or on selected members
 ///
-/// What follows `--` runs on all members, or on those of --on. Without `--`, a first word that names a member
-/// means that member, as with ssh; one that could be a mistyped member or a service is refused.
+/// The command after `--` runs on all members, or on those that `--on` selects. Without `--`, you can name one member
+/// before the command, as with `ssh`. raptor rejects a first word that looks like a mistyped member name or a service.
+/// To run a command in a container, use `raptor service exec`.
 ///
-/// Each line of output starts with the name of its member. A single argument with spaces is run by `sh`;
-/// otherwise the program is started directly. Standard input is only passed on with -i.
+/// If the command is a single argument that contains spaces, `sh` runs it. Otherwise it is started directly. Each
+/// line of output is prefixed with the member's name.
 ///
-/// The exit status is 3 if any run failed, or if a selected member is unreachable. `--on status=alive` selects
-/// only the reachable members.
+/// The exit status is 3 if the command failed on any member, or if a selected member is unreachable. Use
+/// `--on status=alive` to skip unreachable members.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor exec -- uname -a
-  raptor exec web-1 uptime
-  raptor exec 'cat /etc/*release'
-  raptor exec --on zone=home,status=alive 'df -h | tail -1'
-  raptor exec --on web-1,web-2 --timeout 30s -o json -- uptime
-  raptor exec -i 'cat >/etc/motd' <motd")]
+  raptor exec -- uname -a                          Run a command on all members
+  raptor exec web-1 uptime                         Run a command on one member
+  raptor exec --on web-1,web-2 -- uptime           Select members by name
+  raptor exec --on zone=home 'df -h | tail -1'     Run a pipeline on the members with a label
+  raptor exec --timeout 30s -o json -- uptime      Limit the run time, and print JSON
+  raptor exec -i 'cat >/etc/motd' <motd            Send standard input to every member")]
 pub struct ExecArguments {
-    /// Members to run on: NAME, KEY=VALUE or KEY!=VALUE, joined by commas [default: all]
+    /// Members to run on, as a comma-separated list of `NAME`, `KEY=VALUE` or `KEY!=VALUE` [default: all members]
     #[arg(long, value_name = "SELECTOR")]
     pub on: Option<Selector>,
 
-    /// Time limit for each run
+    /// Maximum time that the command may run on each member
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = display::parse_duration)]
     pub timeout: Duration,
 
-    /// Pass standard input to each program; at most 2 MiB, read completely before the start
+    /// Pass standard input to the command on each member (at most 2 MiB, which raptor reads before it starts)
     #[arg(short = 'i', long)]
     pub stdin: bool,
 
-    /// A member, if only one is meant; then the program and its arguments
+    /// Optional name of one member, followed by the command and its arguments
     #[arg(allow_hyphen_values = true, required_unless_present = "argv", value_name = "NODE CMD")]
     pub words: Vec<String>,
 
-    /// Program and its arguments
+    /// Command to run, and its arguments
     #[arg(last = true, value_name = "CMD")]
     pub argv: Vec<String>,
 }
 
-/// The command to run for `argv`: a single argument with spaces is for the shell.
-fn in_shell(argv: Vec<String>) -> Vec<String> {
+/// Wraps `argv` in `sh -c` if it is a single argument that contains spaces, and otherwise returns it unchanged.
+fn wrap_in_shell(argv: Vec<String>) -> Vec<String> {
     match argv.as_slice() {
         [line] if line.trim().contains([' ', '\t', '\n']) => {
             ["sh", "-c", line].map(str::to_owned).to_vec()
@@ -72,7 +73,7 @@ fn in_shell(argv: Vec<String>) -> Vec<String> {
     }
 }
 
-/// Refuses options of raptor after a shell line: the shell would get them as its arguments.
+/// Rejects arguments after a shell command line. They are probably options for raptor, but the shell would get them.
 fn check_order(argv: &[String]) -> Result<(), CommandError> {
     match argv {
         [line, word, ..] if line.contains([' ', '\t', '\n']) && !line.contains('/') => {
@@ -85,7 +86,7 @@ fn check_order(argv: &[String]) -> Result<(), CommandError> {
     }
 }
 
-/// Reads standard input completely, as base64.
+/// Reads all of standard input and returns it encoded as base64.
 fn read_input() -> Result<String, CommandError> {
     let mut input = Vec::new();
     let limit = u64::try_from(INPUT_LENGTH_MAX).unwrap_or(u64::MAX);
@@ -98,8 +99,8 @@ fn read_input() -> Result<String, CommandError> {
     Ok(BASE64.encode(&input))
 }
 
-/// True if data waits in a pipe on standard input. Files are ignored, because a shell loop may be
-/// reading one.
+/// Returns whether standard input is a pipe with unread data. Regular files are ignored, because the calling shell
+/// may be reading one in a loop.
 fn is_input_waiting() -> bool {
     let input = std::io::stdin();
     let is_pipe = rustix::fs::fstat(&input).is_ok_and(|stat| {
@@ -116,11 +117,11 @@ struct ExecPlan {
 
 impl Report for ExecPlan {
     fn text(&self, text: &mut Text) {
-        text.line(format!("run on {}: {}", place(&self.on), quote_all(&self.argv)));
+        text.line(format!("run on {}: {}", describe_selection(&self.on), quote_all(&self.argv)));
     }
 }
 
-fn place(on: &Selector) -> String {
+fn describe_selection(on: &Selector) -> String {
     if on.is_empty() { "all members".to_owned() } else { on.to_string() }
 }
 
@@ -135,8 +136,9 @@ pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandRe
     };
     check_order(&argv)?;
     let program = program_name(argv.first().map_or("", String::as_str));
-    let audit = AuditedCommand { kind: EventKind::Exec, place: place(&on), program };
-    let argv = in_shell(argv);
+
+    let audit = AuditedCommand { kind: EventKind::Exec, place: describe_selection(&on), program };
+    let argv = wrap_in_shell(argv);
     Ok(Outcome::change(ExecPlan { argv: argv.clone(), on: on.clone() }, async move {
         let input = if arguments.stdin { read_input()? } else { String::new() };
         if !arguments.stdin && is_input_waiting() {
@@ -169,11 +171,11 @@ async fn stream(
         return Err(CommandError::user(format!("no member matches {on:?}", on = on.to_string()))
             .with_hint("`raptor members` lists all members"));
     }
-    unless_closed(write(&printer.end()))?;
+    ignore_closed_pipe(write(&printer.end()))?;
     Ok(printer.exit_status())
 }
 
-/// Prints what the members report until the last one has ended.
+/// Prints the members' output until the command has finished on all of them.
 async fn print_events(
     events: &mut JsonLines<ExecEvent>,
     printer: &mut ExecPrinter,
@@ -207,7 +209,8 @@ mod tests {
 
     #[test]
     fn only_a_single_argument_with_spaces_runs_in_a_shell() {
-        let run = |argv: &[&str]| in_shell(argv.iter().map(|word| (*word).to_owned()).collect());
+        let run =
+            |argv: &[&str]| wrap_in_shell(argv.iter().map(|word| (*word).to_owned()).collect());
         assert_eq!(run(&["cat /etc/*release"]), ["sh", "-c", "cat /etc/*release"]);
         assert_eq!(run(&["uptime"]), ["uptime"]);
         assert_eq!(run(&["/opt/a b/c", "d e"]), ["/opt/a b/c", "d e"]);
@@ -218,10 +221,10 @@ mod tests {
         let check = |argv: &[&str]| {
             check_order(&argv.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>())
         };
-        let refused = check(&["echo a; exit 3", "-o", "json"]).unwrap_err();
-        assert!(refused.render(false).contains("options go before the command"));
-        for sound in [&["uname", "-a"][..], &["df -h"], &["/opt/a b/c", "-o"], &["touch", "a b"]] {
-            assert_eq!(check(sound), Ok(()));
+        let error = check(&["echo a; exit 3", "-o", "json"]).unwrap_err();
+        assert!(error.render(false).contains("options go before the command"));
+        for valid in [&["uname", "-a"][..], &["df -h"], &["/opt/a b/c", "-o"], &["touch", "a b"]] {
+            assert_eq!(check(valid), Ok(()));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `raptor image`: the images of services.
+//! `raptor image`: lists container images and uploads them to the cluster.
 
 use clap::Subcommand;
 use raptor_api::AppImage;
@@ -12,28 +12,28 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
 
-/// Manage the images of services
+/// Manage container images
 ///
-/// No registry is needed: `raptor deploy` copies images that only your computer has, and members copy
-/// them from each other. Only layers that are missing are sent.
+/// You do not need a registry. `raptor deploy` uploads the images that exist only on this host, and members copy
+/// images from each other. Only missing layers are transferred.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor image ls
-  raptor image push shop/web")]
+  raptor image ls               List the images that your apps use
+  raptor image push shop/web    Upload a local image to the cluster")]
 pub enum ImageCommand {
-    /// List the images of the apps and the members that have them
+    /// List the images that apps use, and the members that have them
     #[command(after_long_help = "Examples:
   raptor image ls
   raptor image ls -o json")]
     Ls,
-    /// Copy an image of this computer to the cluster
+    /// Upload a local image to the cluster
     ///
-    /// The member that the command talks to gets it. It stays there until you remove it.
+    /// The image goes to the member that this command connects to, and stays there until you remove it.
     #[command(after_long_help = "Examples:
   raptor image push shop/web
   raptor image push shop/web:1.4")]
     Push {
-        /// Image, as `docker image ls` shows it
+        /// Name of the image, as `docker image ls` shows it
         image: String,
     },
 }
@@ -64,7 +64,8 @@ impl Report for Pushed {
 
 impl Report for Vec<AppImage> {
     fn text(&self, text: &mut Text) {
-        let mut table = Table::new(["Image", "Apps", "On", "Size"]).shortening(&["Apps", "On"]);
+        let mut table =
+            Table::new(["Image", "Apps", "On", "Size"]).with_shortenable_columns(&["Apps", "On"]);
         for image in self {
             let nodes: Vec<&str> = image.nodes.iter().map(Name::as_str).collect();
             let size = image.size_bytes.map(|bytes| format!("{} MB", bytes.div_ceil(1_000_000)));

@@ -1,4 +1,4 @@
-//! `raptor join`
+//! `raptor join`: adds this machine to an existing cluster.
 
 use clap::Args;
 use raptor_api::ApiClient;
@@ -17,20 +17,19 @@ use crate::cli::terminal;
 
 const TICKET_PREFIX: &str = "raptor1-";
 
-/// More than the longest ticket, with two bytes per character and many line breaks.
+/// The maximum input size for a ticket, in bytes. It allows for two bytes per character and many line breaks.
 const TICKET_LENGTH_MAX: usize = 16 * 1024;
 
 /// Join this machine to an existing cluster
 ///
-/// Use SSH to any member, or a ticket that a member created with `raptor ticket create`. A ticket is a
-/// secret: with `-`, raptor reads it from the terminal or standard input, so that it does not appear on
-/// the command line.
+/// You need either SSH access to a member, or a ticket from `raptor ticket create`. A ticket is a secret. Pass `-` to
+/// enter it at a prompt or on standard input, which keeps it out of your shell history and the process list.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor join root@10.0.0.7
-  raptor join - < ticket.txt")]
+  raptor join root@10.0.0.7     Join through a member that you can reach over SSH
+  raptor join - < ticket.txt    Join with a ticket")]
 pub struct JoinArguments {
-    /// [USER@]HOST[:PORT] of a member, a ticket, or `-` to read a ticket
+    /// SSH address of a member (`[USER@]HOST[:PORT]`), a ticket, or `-` to read a ticket from standard input
     #[arg(value_name = "HOST|TICKET")]
     pub place: String,
 }
@@ -40,16 +39,17 @@ pub async fn run(
     arguments: JoinArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
-    let request = request(&Zeroizing::new(arguments.place))?;
+    let request = parse_join_argument(&Zeroizing::new(arguments.place))?;
     let plan = join::plan(globals, &request).await;
     Ok(machines::change(globals, plan, async move |_| {
-        // The cluster to join is not the one that this home knows.
+        // Start from an empty snapshot, because the cluster to join is not the one that this home directory knows.
         let known = ClusterSnapshot::nothing(globals)?;
         let settings = machines::settings(globals, &known);
         let executor = machines::executor(globals, &known, settings, interrupt)?;
         let report = RunReport::from(join::join(globals, &request, &executor).await?);
+
         let status = async { ApiClient::new(&globals.agent_socket()).ok()?.status().await.ok() };
-        // A server that joins as root is nobody's own computer.
+        // The warning is for a user's own computer. A machine that joins as root is assumed to be a server.
         if !rustix::process::geteuid().is_root() && status.await.is_some() {
             first_remote::warn(globals);
         }
@@ -68,9 +68,10 @@ pub async fn run(
     .into())
 }
 
-fn request(place: &str) -> Result<JoinOptions, CommandError> {
+/// Interprets the argument of `raptor join` as a ticket, an SSH address, or `-` to prompt for a ticket.
+fn parse_join_argument(place: &str) -> Result<JoinOptions, CommandError> {
     if place == "-" {
-        let ticket = cleaned(&terminal::ask_text("ticket: ", TICKET_LENGTH_MAX)?);
+        let ticket = sanitise_ticket(&terminal::ask_text("ticket: ", TICKET_LENGTH_MAX)?);
         return if ticket.starts_with(TICKET_PREFIX) {
             Ok(JoinOptions::Ticket(ticket))
         } else {
@@ -78,18 +79,20 @@ fn request(place: &str) -> Result<JoinOptions, CommandError> {
                 .with_hint("run `raptor ticket create` on a member to get one"))
         };
     }
-    let ticket = cleaned(place);
+    let ticket = sanitise_ticket(place);
     if ticket.starts_with(TICKET_PREFIX) {
         return Ok(JoinOptions::Ticket(ticket));
     }
     place.parse().map(JoinOptions::Host).map_err(|error| CommandError::usage(format!("{error}")))
 }
 
-/// The ticket without quotes, line breaks and invisible characters that were copied with it. A ticket
-/// consists of letters, digits and a hyphen.
-fn cleaned(text: &str) -> Zeroizing<String> {
-    let is_of_ticket = |character: &char| character.is_ascii_alphanumeric() || *character == '-';
-    Zeroizing::new(text.chars().filter(is_of_ticket).collect())
+/// Removes the quotes, line breaks and invisible characters that may have been copied along with a ticket.
+///
+/// A ticket consists only of letters, digits and a hyphen.
+fn sanitise_ticket(text: &str) -> Zeroizing<String> {
+    let is_ticket_character =
+        |character: &char| character.is_ascii_alphanumeric() || *character == '-';
+    Zeroizing::new(text.chars().filter(is_ticket_character).collect())
 }
 
 #[cfg(test)]
@@ -99,10 +102,10 @@ mod tests {
 
     #[test]
     fn join_argument_is_recognised_as_a_ticket_or_a_host() {
-        assert!(matches!(request("raptor1-abc"), Ok(JoinOptions::Ticket(_))));
-        let copied = request("\u{feff}\"raptor1-ab\r\nc\u{200b}\"\n");
+        assert!(matches!(parse_join_argument("raptor1-abc"), Ok(JoinOptions::Ticket(_))));
+        let copied = parse_join_argument("\u{feff}\"raptor1-ab\r\nc\u{200b}\"\n");
         assert!(matches!(copied, Ok(JoinOptions::Ticket(ticket)) if *ticket == "raptor1-abc"));
-        assert!(matches!(request("root@raptor-1:22"), Ok(JoinOptions::Host(_))));
-        assert_eq!(request("a b").unwrap_err().exit_status(), ExitStatus::USAGE);
+        assert!(matches!(parse_join_argument("root@raptor-1:22"), Ok(JoinOptions::Host(_))));
+        assert_eq!(parse_join_argument("a b").unwrap_err().exit_status(), ExitStatus::USAGE);
     }
 }

@@ -13,13 +13,16 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Table, Text};
 
-/// Install, list and remove modules, and run hooks
+/// Manage modules and run hooks
+///
+/// A module extends raptor with your own server types and compute types. A hook is a shell command that raptor runs
+/// when an event happens.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor module install ./modules/web
-  raptor module ls
-  raptor module rm web
-  raptor module hook cluster_change")]
+  raptor module install ./modules/web    Install a module from a directory
+  raptor module ls                       List the installed modules
+  raptor module rm web                   Remove a module
+  raptor module hook cluster_change      Run the hooks of an event now")]
 pub enum ModuleCommand {
     #[command(flatten)]
     Store(StoreCommand),
@@ -28,38 +31,40 @@ pub enum ModuleCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum StoreCommand {
-    /// Install modules on the whole cluster: your own server types and compute types
+    /// Install a module in the cluster
     ///
-    /// Modules are part of the cluster's configuration: every member gets them, including members that join
-    /// later. An installed module does not change when its source changes.
+    /// Modules are part of the cluster's configuration, so every member gets them, including members that join later.
+    /// raptor stores a copy of the module, and later changes to the source do not affect that copy.
     #[command(after_long_help = "Examples:
-  raptor module install ./modules/web
-  raptor module install web                        a folder of that name in the home's modules/
-  raptor module install owner/repository@v1.2      from GitHub, at that tag
+  raptor module install ./modules/web            Install from a directory
+  raptor module install web                      Install `modules/web` from raptor's home
+  raptor module install owner/repository@v1.2    Install a tag from GitHub
   raptor module install https://git.example.org/modules.git@4f2c91a")]
     Install {
-        /// Folder, module name, OWNER/REPOSITORY or URL of a git repository, with @REVISION
+        /// Directory, module name, GitHub `OWNER/REPOSITORY` or Git URL (append `@REVISION` to choose a Git revision)
         module: String,
     },
     /// List the installed modules
     #[command(after_long_help = "Examples:
   raptor module ls")]
     Ls,
-    /// Remove a module; a bundled module with the same name is used again
+    /// Remove an installed module
+    ///
+    /// If raptor has a bundled module with the same name, that module takes effect again.
     #[command(after_long_help = "Examples:
   raptor module rm web")]
     Rm {
-        /// Module
+        /// Name of the module
         module: String,
     },
 }
 
-/// Short form of `raptor module install`, `ls` and `rm`
+/// Shortcut for `raptor module install`, `raptor module ls` and `raptor module rm`
 #[derive(Debug, Args)]
 pub struct InstallShortArguments {
-    /// What to install [default: list the installed modules]
+    /// Module to install [default: list the installed modules]
     module: Option<String>,
-    /// Remove the module
+    /// Remove the module instead of installing it
     #[arg(long, requires = "module")]
     remove: bool,
 }
@@ -101,19 +106,27 @@ impl Report for Vec<ModuleRow> {
     }
 }
 
-/// Maximum size of the event on standard input, in bytes.
+/// The maximum size of the event JSON that `module hook` reads from standard input, in bytes.
 const PAYLOAD_SIZE_MAX: u64 = 16 * 1024 * 1024;
 
-/// Run a hook on this machine now, or all hooks of an event
+/// Run a hook on this machine now, for example to test it
+///
+/// Name a hook to run that hook, or name an event to run all of its hooks. To give the hooks your own event data, pass
+/// JSON on standard input.
+///
+/// The events are `after_start_instance`, `after_slave`, `after_mesh`, `after_assimilate`, `cluster_change`,
+/// `deployed`, `deploy_failed`, `task_failing`, `copy_late`, `user_event` and `tick`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor config set hooks.tell '{\"event\": \"cluster_change\", \"command\": \"cat >>/tmp/changes\"}'
-  raptor module hook tell
+  # Define a hook named `log`, and run it
+  raptor config set hooks.log '{\"event\": \"cluster_change\", \"command\": \"logger -t raptor\"}'
+  raptor module hook log
+
+  # Run all hooks of an event, without and with your own event data
   raptor module hook cluster_change
   echo '{\"event\": \"after_mesh\"}' | raptor module hook after_mesh")]
 pub struct HookArguments {
-    /// Name of a hook or of an event: `after_start_instance`, `after_slave`, `after_mesh`,
-    /// `after_assimilate`, `cluster_change`, `deployed`, `deploy_failed`, `task_failing`
+    /// Name of a hook, or of an event such as `cluster_change`
     pub name: String,
 }
 
@@ -145,7 +158,7 @@ impl Report for Vec<HookRun> {
 }
 
 pub async fn hook(globals: &GlobalOptions, arguments: HookArguments) -> CommandResult<'_> {
-    Ok(hooks::plan(globals, &arguments.name, payload).await?.into())
+    Ok(hooks::plan(globals, &arguments.name, read_payload).await?.into())
 }
 
 fn exit_status(runs: &[HookRun]) -> ExitStatus {
@@ -153,20 +166,21 @@ fn exit_status(runs: &[HookRun]) -> ExitStatus {
     ExitStatus::of_failures(runs.iter().filter(has_failed).count(), runs.len())
 }
 
-/// The event from standard input; none if that is a terminal or empty.
-fn payload() -> Result<Option<Value>, CommandError> {
+/// Reads the event JSON from standard input. Returns `None` if standard input is a terminal or is empty.
+fn read_payload() -> Result<Option<Value>, CommandError> {
     let input = std::io::stdin();
     if input.is_terminal() {
         return Ok(None);
     }
+
     let mut text = String::new();
     let read = input.lock().take(PAYLOAD_SIZE_MAX).read_to_string(&mut text);
     read.map_err(|error| CommandError::user(format!("standard input cannot be read: {error}")))?;
     if text.trim().is_empty() {
         return Ok(None);
     }
-    let value = serde_json::from_str(&text);
-    value
+
+    serde_json::from_str(&text)
         .map(Some)
         .map_err(|error| CommandError::user(format!("standard input is not valid JSON: {error}")))
 }

@@ -1,4 +1,4 @@
-//! `raptor net connect`: leads a program on this computer to the server of a module.
+//! `raptor net connect`: connects a local client, such as `docker`, to the server that a module runs on the members.
 
 use std::io::Cursor;
 
@@ -29,32 +29,33 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, print_message};
 
-/// Longest first line of a request, in bytes.
+/// The maximum length of an HTTP request line, in bytes.
 const LINE_MAX: u64 = 1024 * 1024;
 
 const PING_TIMEOUT_MS: u64 = 5_000;
 
-/// Connect your own docker or nomad to the Swarm or Nomad on the members
+/// Connect your local `docker` or `nomad` client to Swarm or Nomad on the members
 ///
-/// Runs a program here, or else your shell, with the variable that leads to a manager or server: DOCKER_HOST
-/// or NOMAD_ADDR. The connection is a socket that only you can open, needs no token, and ends with the
-/// program. The exit status is that of the program.
+/// raptor runs a command on this host, or your shell by default. It sets the environment variable `DOCKER_HOST` or
+/// `NOMAD_ADDR` to a socket that leads to a Swarm manager or a Nomad server.
+///
+/// Only you can open the socket, and you need no token. The socket is closed when the command exits, and raptor exits
+/// with the command's exit status.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor net connect swarm                                  a shell, in which docker commands the swarm
-  raptor net connect swarm -- docker stack deploy -c compose.yaml shop
-  raptor net connect swarm --node web-2 -- docker ps        the engine of one member
-  raptor net connect nomad -- nomad job run shop.nomad")]
-#[allow(clippy::doc_markdown)] // It is help for a terminal.
+  raptor net connect swarm                              Open a shell where `docker` uses Swarm
+  raptor net connect swarm --node web-2 -- docker ps    Use the Docker engine of one member
+  raptor net connect nomad -- nomad job run shop.nomad  Submit a job to Nomad
+  raptor net connect swarm -- docker stack deploy -c compose.yaml shop")]
 pub struct ConnectArguments {
-    /// Module: swarm, nomad, or one of your own
+    /// Module to connect to: `swarm`, `nomad`, or one of your own modules
     pub module: String,
 
-    /// Member to connect to [default: one on which the module works]
+    /// Member to connect to [default: any member on which the module is healthy]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
 
-    /// Program and its arguments [default: your shell]
+    /// Command to run, and its arguments [default: your shell]
     #[arg(trailing_var_arg = true, value_name = "CMD")]
     pub argv: Vec<String>,
 }
@@ -77,24 +78,28 @@ pub async fn run(globals: &GlobalOptions, arguments: ConnectArguments) -> Comman
     let ConnectArguments { module, node, mut argv } = arguments;
     let connection = agent::open(globals).await?;
     let document = connection.client.sections(&[CLUSTER, CONFIG]).await?;
-    // The module sets variables of a program that runs here.
-    let loaded = trust::confirmed(globals, Some(&document), |it| {
-        it.section() == "modules" && it.name() == Some(module.as_str())
+
+    // The module sets environment variables of a process on this host, so the user must trust it.
+    let loaded = trust::confirmed(globals, Some(&document), |setting| {
+        setting.section() == "modules" && setting.name() == Some(module.as_str())
     });
     let modules = loaded.await?.modules;
-    let Some(client) = modules.provisioning(&module).and_then(|it| it.manifest.client.clone())
+    let Some(client) =
+        modules.provisioning(&module).and_then(|found| found.manifest.client.clone())
     else {
         return Err(CommandError::user(format!("there is no module {module:?} with a client"))
             .with_hint("name swarm, nomad, or a module of your own with a section `client`"));
     };
+
     let node = match node {
         Some(node) => find_member(&connection.client.members().await?, &node)?.name.to_string(),
-        None => server_of(&connection.client, &connection.status, &module).await?,
+        None => choose_server(&connection.client, &connection.status, &module).await?,
     };
     let is_shell = argv.is_empty();
     if is_shell {
         argv.push(std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned()));
     }
+
     let plan = ConnectPlan { module, node, argv };
     Ok(Outcome::change(plan.clone(), async move {
         let ConnectPlan { module, node, argv } = &plan;
@@ -108,9 +113,11 @@ pub async fn run(globals: &GlobalOptions, arguments: ConnectArguments) -> Comman
     }))
 }
 
-/// The member that answers, if it can: that is the shortest way. Else the first server to answer a ping,
-/// because one may have died a moment ago.
-async fn server_of(
+/// Returns the name of a member that runs the server of `module`.
+///
+/// Prefers the connected member, which is the shortest route. Otherwise picks the first server that responds to a
+/// ping, because a listed server may have just failed.
+async fn choose_server(
     api: &ApiClient,
     status: &AgentStatus,
     module: &str,
@@ -120,16 +127,19 @@ async fn server_of(
     if servers.contains(&&status.name) {
         return Ok(status.name.to_string());
     }
+
     let ping = async |node: String| {
         let request = EchoRequest { node, ttl: None, timeout_ms: PING_TIMEOUT_MS };
         api.call(&request).await.ok()?.answer.map(|_| request.node)
     };
-    let mut pings: FuturesUnordered<_> = servers.iter().map(|it| ping(it.to_string())).collect();
-    while let Some(answer) = pings.next().await {
-        if let Some(node) = answer {
+    let mut pings: FuturesUnordered<_> =
+        servers.iter().map(|server| ping(server.to_string())).collect();
+    while let Some(response) = pings.next().await {
+        if let Some(node) = response {
             return Ok(node);
         }
     }
+
     servers.first().map(ToString::to_string).ok_or_else(|| {
         CommandError::user(format!("{module} works on no member")).with_hint(format!(
             "`raptor status` says why; `raptor slave --server-type {module} HOST` sets it up"
@@ -137,7 +147,9 @@ async fn server_of(
     })
 }
 
-/// The lines to add to each request; empty if the module has none.
+/// Runs `argv` on `node`, and returns its output as HTTP header lines to add to each request.
+///
+/// Returns an empty string if `argv` is empty, which means that the module needs no headers.
 async fn read_headers(
     api: &ApiClient,
     node: &str,
@@ -146,33 +158,45 @@ async fn read_headers(
     if argv.is_empty() {
         return Ok(String::new());
     }
-    let (input, mut output, mut errors) = (tokio::io::empty(), Vec::new(), Vec::new());
-    if remote_program::run_with(api, node, argv.to_vec(), input, &mut output, &mut errors).await?
-        != 0
-    {
-        let why = printable(String::from_utf8_lossy(&errors).trim());
+
+    let mut output = Vec::new();
+    let mut errors = Vec::new();
+    let status = remote_program::run_with(
+        api,
+        node,
+        argv.to_vec(),
+        tokio::io::empty(),
+        &mut output,
+        &mut errors,
+    )
+    .await?;
+    if status != 0 {
+        let reason = printable(String::from_utf8_lossy(&errors).trim());
         return Err(CommandError::remote(format!(
-            "{node} has no credentials for the module: {why}"
+            "{node} has no credentials for the module: {reason}"
         ))
         .with_hint("omit --node, or name a member that `raptor status` lists for it"));
     }
-    // Only the first request of a connection gets them, so it must be the last.
+
+    // The headers are only added to a connection's first request, so the connection must not be reused.
     let output = String::from_utf8_lossy(&output);
     Ok(output.lines().chain(["Connection: close"]).flat_map(|line| [line, "\r\n"]).collect())
 }
 
-/// `input`, with `headers` after its first line.
+/// Returns a reader that yields `input` with `headers` inserted after the first line.
 async fn with_headers(
     input: impl AsyncRead + Unpin,
     headers: &str,
 ) -> std::io::Result<impl AsyncRead + Unpin> {
-    let (mut input, mut start) = (BufReader::new(input), Vec::new());
+    let mut input = BufReader::new(input);
+    let mut start = Vec::new();
     if !headers.is_empty() && (&mut input).take(LINE_MAX).read_until(b'\n', &mut start).await? > 0 {
         start.extend(headers.as_bytes());
     }
     Ok(Cursor::new(start).chain(input))
 }
 
+/// Runs `argv` on this host, and forwards its connections to the module's server on `node` until it exits.
 async fn run_program(
     api: &ApiClient,
     client: &ModuleClient,
@@ -180,15 +204,18 @@ async fn run_program(
     argv: &[String],
 ) -> Result<ExitStatus, CommandError> {
     let headers = read_headers(api, node, &client.headers).await?;
-    // Not a port: every user of this computer could connect to that, and so be root on the members.
+
+    // Use a private Unix socket. Every user of this host could connect to a TCP port, and so become root on the
+    // members.
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-    let folder = tempfile::Builder::new().prefix("raptor-").permissions(private).tempdir()?;
-    let path = folder.path().join("socket");
+    let directory = tempfile::Builder::new().prefix("raptor-").permissions(private).tempdir()?;
+    let path = directory.path().join("socket");
     let listener =
         UnixListener::bind(&path).map_err(|error| CommandError::file("open", &path, &error))?;
     let variables = client
         .variables(&path.to_string_lossy())
         .map_err(|error| CommandError::config(error.to_string()))?;
+
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hang_up = signal(SignalKind::hangup())?;
     let mut command = Command::new(&argv[0]);
@@ -197,30 +224,35 @@ async fn run_program(
         CommandError::user(format!("cannot start {} on this computer: {error}", argv[0]))
     })?;
     let process = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-    let pass_on = |signal| {
-        // This fails if the process has just ended.
-        let _ = process.map(|process| rustix::process::kill_process(process, signal));
+    let forward_signal = |signal| {
+        if let Some(process) = process {
+            // This fails if the process has just exited.
+            let _ = rustix::process::kill_process(process, signal);
+        }
     };
+
     let mut connections = FuturesUnordered::new();
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
             accepted = listener.accept() => {
-                connections.push(carry(api, (node, &client.server), &headers, accepted?.0));
+                connections.push(forward_connection(api, node, &client.server, &headers, accepted?.0));
             }
             Some(ended) = connections.next() => if let Err(error) = ended {
                 print_message(error.message());
             },
-            _ = terminate.recv() => pass_on(Signal::TERM),
-            _ = hang_up.recv() => pass_on(Signal::HUP),
+            _ = terminate.recv() => forward_signal(Signal::TERM),
+            _ = hang_up.recv() => forward_signal(Signal::HUP),
         }
     };
     Ok(status.code().map_or(ExitStatus::INTERRUPTED, ExitStatus::of_program))
 }
 
-async fn carry(
+/// Forwards one client connection to the module's server on `node`, adding `headers` to its request.
+async fn forward_connection(
     api: &ApiClient,
-    (node, server): (&str, &ModuleServer),
+    node: &str,
+    server: &ModuleServer,
     headers: &str,
     mut socket: UnixStream,
 ) -> Result<(), CommandError> {
@@ -228,9 +260,9 @@ async fn carry(
     let input = with_headers(input, headers).await?;
     match server {
         ModuleServer::Port(port) => {
-            let far = api.upgrade(&OpenPort { node: node.to_owned(), port: *port }).await?;
-            // Either side may close the connection at any time: that is no error.
-            let _ = tcp_forward::carry(tokio::io::join(input, output), far).await;
+            let remote = api.upgrade(&OpenPort { node: node.to_owned(), port: *port }).await?;
+            // Either side may close the connection at any time, so errors are ignored.
+            let _ = tcp_forward::carry(tokio::io::join(input, output), remote).await;
         }
         ModuleServer::Command(argv) => {
             let mut errors = Vec::new();
@@ -238,8 +270,8 @@ async fn carry(
                 .await
             {
                 Ok(status) if status != 0 => {
-                    let why = printable(String::from_utf8_lossy(&errors).trim());
-                    return Err(CommandError::remote(format!("on {node}: {why}")));
+                    let reason = printable(String::from_utf8_lossy(&errors).trim());
+                    return Err(CommandError::remote(format!("on {node}: {reason}")));
                 }
                 Err(error) if error.kind() != ErrorKind::ClosedPipe => return Err(error),
                 _ => {}
@@ -264,8 +296,8 @@ mod tests {
             ("", "T: 1\r\n", ""),
             ("a\nb", "", "a\nb"),
         ] {
-            let (mut sent, mut text) =
-                (with_headers(input.as_bytes(), headers).await.unwrap(), String::new());
+            let mut sent = with_headers(input.as_bytes(), headers).await.unwrap();
+            let mut text = String::new();
             sent.read_to_string(&mut text).await.unwrap();
             assert_eq!(text, expected);
         }

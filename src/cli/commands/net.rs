@@ -1,4 +1,4 @@
-//! `raptor net`: `links`, `ping` and `trace`, which inspect the mesh, and `relay`.
+//! `raptor net`, and its subcommands `links`, `ping`, `trace` and `relay`.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -26,15 +26,14 @@ use crate::cli::commands::simulate::SimulateArguments;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::network::{hop_table, millis};
-use crate::cli::output::{Report, Table, Text, print_line, unless_closed};
+use crate::cli::output::{Report, Table, Text, ignore_closed_pipe, print_line};
 
-/// Inspect and use the members' network: links, ping, trace, ring, simulate, forward, proxy, connect, relay,
-/// ban
+/// Inspect and use the mesh network (links, ping, trace, ring, simulate, forward, proxy, connect, relay, ban)
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor net links
-  raptor net ping web-1
-  raptor net forward 8080:web-1:80")]
+  raptor net links                    Show how the members are connected
+  raptor net ping web-1               Check whether a member is reachable
+  raptor net forward 8080:web-1:80    Forward local port 8080 to port 80 of web-1")]
 pub enum NetCommand {
     Links(LinksArguments),
     Ping(PingArguments),
@@ -52,12 +51,11 @@ pub enum NetCommand {
 /// Show the links and routes between members
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor net links                    as the local agent sees it
-  raptor net links --node web-1       as web-1 sees it
-  raptor net links -o wide            with bytes, packets and costs
-  raptor net links -o json")]
+  raptor net links                 Show the mesh as the connected member sees it
+  raptor net links --node web-1    Show the mesh as web-1 sees it
+  raptor net links -o wide         Add packet counts, route costs and NAT details")]
 pub struct LinksArguments {
-    /// Show the mesh as this member sees it
+    /// Show the mesh from this member's point of view
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
 }
@@ -73,6 +71,7 @@ impl Report for MeshView {
     }
 }
 
+/// Renders a member's view of the mesh: its endpoints, a table of its links, and a table of its routes.
 pub fn mesh_text(view: &MeshView, wide: bool, now: Timestamp) -> String {
     let mut text = String::new();
     let endpoints: Vec<String> = view.endpoints.iter().map(ToString::to_string).collect();
@@ -82,9 +81,10 @@ pub fn mesh_text(view: &MeshView, wide: bool, now: Timestamp) -> String {
     }
     match (view.link_mode, &view.parent) {
         (LinkMode::Full, _) => {}
-        (reach, None) => drop(writeln!(text, "link mode: {reach}")),
-        (reach, Some(parent)) => drop(writeln!(text, "link mode: {reach}, through {parent}")),
+        (mode, None) => drop(writeln!(text, "link mode: {mode}")),
+        (mode, Some(parent)) => drop(writeln!(text, "link mode: {mode}, through {parent}")),
     }
+
     text.push('\n');
     if view.links.is_empty() {
         text.push_str("no links to other members\n");
@@ -102,7 +102,8 @@ fn link_table(links: &[LinkView], wide: bool, now: Timestamp) -> String {
     let narrow = ["Link", "Endpoint", "MTU", "RTT", "Loss", "Sent", "Received", "Up"];
     let rest: &[&str] = if wide { &["Packets", "Wanted"] } else { &[] };
     let shortened: &[&str] = if wide { &[] } else { &["Endpoint"] };
-    let mut table = Table::new(narrow.iter().chain(rest).copied()).shortening(shortened);
+    let mut table =
+        Table::new(narrow.iter().chain(rest).copied()).with_shortenable_columns(shortened);
     for link in links {
         let mut cells = vec![
             link.node.to_string(),
@@ -144,47 +145,49 @@ fn route_table(routes: &[RouteView], wide: bool) -> String {
     table.render()
 }
 
-/// Shortest interval between pings: a member answers a limited number of them.
+/// The shortest allowed interval between pings. Members rate-limit their responses to pings.
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// Check whether a member answers, and how fast
+/// Check whether a member is reachable, and measure the round-trip time
 ///
-/// The ping goes through the mesh from agent to agent, over other members if needed. Each answer proves
-/// which member sent it. No root is needed. The exit status is 1 if no answer came, and 130 after Ctrl-C.
+/// The ping travels through the mesh from agent to agent, relayed by other members if necessary. Every response is
+/// authenticated. You do not need root.
+///
+/// The exit status is 1 if no response arrived, and 130 if you pressed Ctrl-C.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor net ping web-1
-  raptor net ping web-1 -n 100 -i 200ms
-  raptor net ping web-1 -n 0             until Ctrl-C
-  raptor net ping web-1 -q -n 1 && echo it answers
-  raptor net ping web-1 -o json          one object per line, the summary last")]
+  raptor net ping web-1                       Send four pings
+  raptor net ping web-1 -n 100 -i 200ms       Send 100 pings, five per second
+  raptor net ping web-1 -n 0                  Ping until you press Ctrl-C
+  raptor net ping web-1 -q -n 1 && echo up    Test reachability in a script
+  raptor net ping web-1 -o json               Print one JSON object per ping, then a summary")]
 pub struct PingArguments {
-    /// Member: name, id or unique prefix of an id
+    /// Name, ID or unique ID prefix of the member
     pub node: String,
 
-    /// Number of pings; 0 for no limit
+    /// Number of pings to send, or 0 for no limit
     #[arg(short = 'n', long, value_name = "N", default_value_t = 4)]
     pub count: u64,
 
-    /// Interval between pings, at least 20ms
-    #[arg(short, long, value_name = "TIME", default_value = "1s", value_parser = interval)]
+    /// Time between pings, at least `20ms`
+    #[arg(short, long, value_name = "TIME", default_value = "1s", value_parser = parse_interval)]
     pub interval: Duration,
 
-    /// Time to wait for an answer, at most 1m
-    #[arg(short, long, value_name = "TIME", default_value = "2s", value_parser = timeout)]
+    /// Time to wait for each response, at most `1m`
+    #[arg(short, long, value_name = "TIME", default_value = "2s", value_parser = parse_timeout)]
     pub timeout: Duration,
 }
 
-fn interval(text: &str) -> Result<Duration, String> {
+fn parse_interval(text: &str) -> Result<Duration, String> {
     let interval = display::parse_duration(text)?;
     let shortest = INTERVAL_MIN.as_millis();
     let message = format!("expected at least {shortest}ms");
     if interval >= INTERVAL_MIN { Ok(interval) } else { Err(message) }
 }
 
-fn timeout(text: &str) -> Result<Duration, String> {
+fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = display::parse_duration(text)?;
     if timeout <= TIMEOUT_MAX { Ok(timeout) } else { Err("expected at most 1m".to_owned()) }
 }
@@ -198,11 +201,11 @@ impl Report for PingAnswer<'_> {
 }
 
 #[derive(Debug, Serialize)]
-struct PingEnd {
+struct PingSummaryReport {
     summary: PingSummary,
 }
 
-impl Report for PingEnd {
+impl Report for PingSummaryReport {
     fn text(&self, text: &mut Text) {
         text.line(&self.summary);
     }
@@ -215,16 +218,20 @@ pub async fn ping(
 ) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
     let member = connection.member(&arguments.node).await?;
-    let (mut sent, mut rtts_ms) = (0, Vec::new());
+
+    let mut sent = 0;
+    let mut rtts_ms = Vec::new();
     loop {
         let began = Instant::now();
-        let answer = tokio::select! {
-            answer = probe::ping(&connection.client, &member, sent + 1, arguments.timeout) => answer?,
+        let response = tokio::select! {
+            response = probe::ping(&connection.client, &member, sent + 1, arguments.timeout) => response?,
             () = interrupt.raised() => break,
         };
         sent += 1;
-        rtts_ms.extend(answer.rtt_ms);
-        print_line(&answer, globals.style())?;
+        if let Some(rtt_ms) = response.rtt_ms {
+            rtts_ms.push(rtt_ms);
+        }
+        print_line(&response, globals.style())?;
         if sent == arguments.count {
             break;
         }
@@ -233,27 +240,28 @@ pub async fn ping(
             () = interrupt.raised() => break,
         }
     }
+
     let summary = PingSummary::new(member.name, sent, &rtts_ms);
-    unless_closed(print_line(&PingEnd { summary }, globals.style()))?;
+    ignore_closed_pipe(print_line(&PingSummaryReport { summary }, globals.style()))?;
     if interrupt.is_raised() {
         return Ok(Outcome::Ended(ExitStatus::INTERRUPTED));
     }
     Ok(Outcome::Ended(if rtts_ms.is_empty() { ExitStatus::FAILED } else { ExitStatus::DONE }))
 }
 
-/// Show the route to a member, and the time to each hop
+/// Show the route to a member, and the round-trip time to each hop
 ///
-/// Like traceroute, for members. Each answer proves which member sent it. The exit status is 1 if the
-/// member itself does not answer.
+/// This command works like `traceroute`, but inside the mesh. Every response is authenticated. The exit status is 1
+/// if the destination does not respond.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor net trace web-1
-  raptor net trace web-1 -n 10 -o json")]
+  raptor net trace web-1                  Show the route to web-1
+  raptor net trace web-1 -n 10 -o json    Send ten probes per hop, and print JSON")]
 pub struct TraceArguments {
-    /// Member: name, id or unique prefix of an id
+    /// Name, ID or unique ID prefix of the member
     pub node: String,
 
-    /// Number of probes per hop
+    /// Number of probes to send to each hop
     #[arg(
         short = 'n',
         long,
@@ -290,24 +298,25 @@ impl Report for Vec<TraceHop> {
     }
 }
 
-/// Connect a member through SSH if UDP is blocked there
+/// Tunnel mesh traffic to a member over SSH when UDP is blocked
 ///
-/// raptor carries the packets of the mesh inside an SSH connection, to any port where sshd listens. The
-/// other end is the member on this machine, or any other member that this machine can reach. raptor
-/// connects again when the connection breaks, and runs until Ctrl-C.
+/// raptor carries the mesh's packets inside an SSH connection to `HOST`, on any port where its SSH server listens. The
+/// near end of the tunnel is the member on this machine, or any other member that this machine can reach.
+///
+/// raptor reconnects if the connection breaks, and runs until you press Ctrl-C.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor net relay root@web.example.org:443
-  raptor net relay --via jump.example.org admin@10.0.0.7")]
+  raptor net relay root@web.example.org:443                 Tunnel over SSH on port 443
+  raptor net relay --via jump.example.org admin@10.0.0.7    Tunnel through a jump host")]
 pub struct RelayArguments {
-    /// Member to connect to: [USER@]HOST[:PORT]
+    /// SSH address of the member, as `[USER@]HOST[:PORT]`
     pub host: SshDestination,
 
-    /// Private SSH key to use
+    /// Private SSH key to log in with
     #[arg(short, long, value_name = "KEY")]
     pub identity_file: Option<PathBuf>,
 
-    /// Jump host, or several: HOST,HOST
+    /// SSH jump host, or a comma-separated list of jump hosts
     #[arg(long, value_name = "HOST")]
     pub via: Option<JumpHosts>,
 }

@@ -1,4 +1,4 @@
-//! `raptor notify`: who is told about problems.
+//! `raptor notify`: manages the targets that are alerted about problems.
 
 use std::time::Duration;
 
@@ -20,72 +20,77 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
 use crate::cli::terminal;
 
-/// Get a message when something breaks: ntfy, Slack, Discord or your own webhook
+/// Send alerts to ntfy, Slack, Discord or a webhook
 ///
-/// The cluster sends a message when a problem of `raptor status` has lasted for a minute, when the problem
-/// is over, and when a rule creates or destroys a machine. If the sending member dies, another full member
-/// takes over.
+/// The cluster sends a notification when a problem in `raptor status` has lasted for a minute, and again when the
+/// problem is resolved. It also notifies you when a rule creates or destroys a machine. If the member that sends the
+/// notifications fails, another full member takes over.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor notify add phone https://ntfy.sh/my-secret-topic
-  raptor notify test
-  raptor notify mute 2h")]
+  raptor notify add phone https://ntfy.sh/my-secret-topic    Send alerts to an ntfy topic
+  raptor notify test                                         Send a test notification
+  raptor notify mute 2h                                      Silence alerts for two hours")]
 pub enum NotifyCommand {
     Add(AddArguments),
-    /// List the targets, and show which of them fail
+    /// List the notification targets, and any delivery failures
     #[command(after_long_help = "Examples:
   raptor notify ls")]
     Ls,
-    /// Send a test message from the cluster, even while it is muted
+    /// Send a test notification from the cluster, even if notifications are muted
     #[command(after_long_help = "Examples:
-  raptor notify test
-  raptor notify test phone")]
+  raptor notify test          Test all targets
+  raptor notify test phone    Test one target")]
     Test {
-        /// Target [default: all targets]
+        /// Name of the target [default: all targets]
         name: Option<Name>,
     },
-    /// Remove a target and its URL
+    /// Remove a notification target and its stored URL
     #[command(after_long_help = "Examples:
   raptor notify rm phone")]
     Rm {
-        /// Target
+        /// Name of the target
         name: Name,
     },
-    /// Send no messages for some time, such as during maintenance
+    /// Silence notifications for a while, such as during maintenance
     ///
-    /// Problems that still exist afterwards are sent then. Heartbeats continue.
+    /// Problems that still exist when the time is up are reported then. Heartbeats are not muted.
     #[command(after_long_help = "Examples:
-  raptor notify mute 2h
-  raptor notify mute off")]
+  raptor notify mute 2h     Silence notifications for two hours
+  raptor notify mute off    Turn notifications back on")]
     Mute {
-        /// How long: 30m, 2h or 1d; `off` ends a mute
+        /// How long to mute, such as `30m`, `2h` or `1d`, or `off` to unmute
         #[arg(value_parser = parse_mute_duration)]
         duration: Duration,
     },
 }
 
-/// Add a target, or replace its URL
+/// Add a notification target, or replace its URL
 ///
-/// The URL is stored as the secret notify-NAME. A full member must be able to reach the URL; this computer
-/// does not have to.
+/// raptor stores the URL as the secret `notify-NAME`. A full member must be able to reach the URL, but this host does
+/// not need to.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
+  # Send push notifications through ntfy
   raptor notify add phone https://ntfy.sh/my-secret-topic
+
+  # Post to Slack, and read the webhook URL from a file
   raptor notify add team - --format slack < webhook-url.txt
+
+  # Let an external monitor notice when the whole cluster is down
   raptor notify add watchdog https://hc-ping.com/UUID --heartbeat")]
 pub struct AddArguments {
     /// Name of the target
     name: Name,
 
-    /// URL to call; `-` reads it from standard input, which keeps it out of your shell's history
+    /// Webhook URL, or `-` to read it from standard input and keep it out of your shell history
     url: String,
 
-    /// What the URL expects [default: recognised from the hosts of ntfy, Slack and Discord, otherwise json]
+    /// Message format that the URL expects [default: detected for ntfy, Slack and Discord URLs, otherwise `json`]
     #[arg(long)]
     format: Option<MessageFormat>,
 
-    /// Send no messages, but call the URL every minute, so that an outside service notices when all
-    /// machines are down
+    /// Call the URL every minute instead of sending alerts, so that an external monitor notices when all machines are
+    /// down
     #[arg(long, conflicts_with = "format")]
     heartbeat: bool,
 }

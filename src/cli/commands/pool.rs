@@ -1,4 +1,4 @@
-//! `raptor pool`: the spare hosts that the cluster may take over.
+//! `raptor pool`: manages the spare hosts that the cluster can add as members.
 
 use std::path::PathBuf;
 
@@ -14,71 +14,73 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Table, Text};
 
-/// Manage spare hosts, which rules may take over
+/// Manage spare hosts that can replace failed machines
 ///
-/// A spare host runs nothing of raptor until a rule needs a machine, or until you run `raptor spawn
-/// --compute-type pool`. Any full member that reaches the host then takes it over, without your computer.
-/// `raptor destroy` returns it to the pool.
+/// raptor installs nothing on a spare host until a rule needs a machine, or until you run
+/// `raptor spawn --compute-type pool`. Any full member that can reach the host then adds it to the cluster, even while
+/// your own computer is offline. `raptor destroy` returns the host to the pool.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor pool add root@10.0.0.8 admin@old-desktop
-  raptor pool ls
-  raptor pool rm 10.0.0.8")]
+  raptor pool add root@10.0.0.8 admin@old-desktop    Add two spare hosts
+  raptor pool ls                                     Check which hosts are available
+  raptor pool rm 10.0.0.8                            Remove a spare host")]
 pub enum PoolCommand {
     Add(Box<AddArguments>),
-    /// List the spare hosts, and check now which are free
+    /// List the spare hosts, and check which of them are available
     #[command(after_long_help = "Examples:
   raptor pool ls
   raptor pool ls -o json")]
     Ls,
-    /// Remove spare hosts, and take the pool's SSH key away from them
+    /// Remove spare hosts from the pool, and delete the pool's SSH key from them
     #[command(after_long_help = "Examples:
   raptor pool rm 10.0.0.8")]
     Rm {
-        /// Spare hosts: [USER@]HOST[:PORT]
+        /// Hosts to remove, as `[USER@]HOST[:PORT]`
         #[arg(value_name = "HOST", required = true)]
         hosts: Vec<SshDestination>,
 
-        /// Forget a host even if the key cannot be removed from it
+        /// Remove a host from the pool even if the SSH key cannot be deleted from it
         #[arg(long)]
         force: bool,
     },
-    /// Print the pool's public SSH key, for the image of a future host
+    /// Print the pool's public SSH key, to include in the disk image of a future host
     #[command(after_long_help = "Examples:
   raptor pool key >> image/root/.ssh/authorized_keys")]
     Key,
 }
 
-/// Add spare hosts
+/// Add spare hosts to the pool
 ///
-/// raptor logs in with your SSH settings, adds the pool's key to authorized_keys, and records the host key. It
-/// installs nothing. The key gives every full member root on the host, so the login must be root, or have
-/// sudo without a password.
+/// raptor logs in with your SSH settings, adds the pool's key to `authorized_keys`, and records the host key. It
+/// installs nothing. The user must be root or have passwordless sudo, so the pool's key gives every full member root
+/// access to the host.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor pool add root@10.0.0.8 admin@old-desktop
-  raptor pool add root@10.0.0.9 --wake 00:11:22:aa:bb:cc
-  raptor pool add --inventory spares.toml
-  raptor pool add root@10.0.0.10 --host-key ssh_host_ed25519_key.pub")]
+  raptor pool add root@10.0.0.8 admin@old-desktop           Add two hosts
+  raptor pool add root@10.0.0.9 --wake 00:11:22:aa:bb:cc    Add a host that uses Wake-on-LAN
+  raptor pool add --inventory spares.toml                   Add the hosts from a file
+  raptor pool add root@10.0.0.10 --host-key host_key.pub    Add a host that does not exist yet")]
 pub struct AddArguments {
-    /// Hosts to add: [USER@]HOST[:PORT]
+    /// Hosts to add, as `[USER@]HOST[:PORT]`
     #[arg(value_name = "HOST", required_unless_present = "inventory")]
     hosts: Vec<SshDestination>,
 
-    /// Private SSH key to use
+    /// Private SSH key to log in with
     #[arg(short, long, value_name = "KEY")]
     identity_file: Option<PathBuf>,
 
-    /// JSON or TOML file with more hosts, as for `raptor slave`
+    /// JSON or TOML file that lists more hosts, in the same format as for `raptor slave`
     #[arg(long, value_name = "FILE")]
     inventory: Option<PathBuf>,
 
-    /// Send a Wake-on-LAN packet to this address when the host is needed
+    /// Send a Wake-on-LAN packet to this MAC address when the host is needed
     #[arg(long, value_name = "MAC")]
     wake: Option<MacAddress>,
 
-    /// The host's public SSH key, or a file with it. The host then need not exist yet; put `raptor pool key`
-    /// into its image
+    /// Public SSH host key of the host, or a file that contains it.
+    ///
+    /// With this option, the host does not need to exist yet. Put the output of `raptor pool key` into the
+    /// `authorized_keys` file of its disk image.
     #[arg(long, value_name = "KEY")]
     host_key: Option<String>,
 }

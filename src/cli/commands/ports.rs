@@ -1,4 +1,4 @@
-//! `raptor net forward` and `proxy`: local ports that lead to members.
+//! `raptor net forward` and `raptor net proxy`, which tunnel local TCP connections to members.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
@@ -29,23 +29,25 @@ use crate::cli::tunnel::{
 
 /// Forward local ports to TCP ports of members
 ///
-/// Like `ssh -L`, but through the agents: it works wherever members can reach each other, directly or
-/// not. A connection ends at the member's own port, on its loopback or mesh address. No root is needed.
-/// raptor prints a line for each open port, and runs until Ctrl-C.
+/// This command works like `ssh -L`, but the traffic goes through the mesh, so it also reaches members that have no
+/// direct connection to you. Each connection arrives on the member's loopback or mesh address. You do not need root.
+///
+/// raptor prints a line for each forwarded port, and runs until you press Ctrl-C.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor net forward 8080:web-1:80                      http://127.0.0.1:8080 is port 80 of web-1
-  raptor net forward 5432:db-1:5432 6379:cache-1:6379   several at once
-  raptor net forward 0:web-1:80                         any free port; raptor prints which
-  raptor net forward '*:8080:web-1:80'                  also open to other computers")]
+  raptor net forward 8080:web-1:80                   Reach port 80 of web-1 at 127.0.0.1:8080
+  raptor net forward 5432:db-1:5432 6379:db-2:6379   Forward several ports at once
+  raptor net forward 0:web-1:80                      Let raptor choose a free local port
+  raptor net forward '*:8080:web-1:80'               Also accept connections from other hosts")]
 pub struct ForwardArguments {
-    /// Local address [default: loopback] and port, then the member and its port
+    /// Local address (loopback if omitted) and port, followed by the member and its port
     #[arg(required = true, value_name = "[LOCAL:]PORT:NODE:PORT")]
     pub forwards: Vec<ForwardSpec>,
 }
 
-/// Opens all ports, then forwards connections until the program ends.
-/// If one port cannot be opened, none stays open.
+/// Opens all local ports, and forwards connections until the process exits.
+///
+/// If any port cannot be opened, the other ports are closed again.
 pub async fn forward(globals: &GlobalOptions, arguments: ForwardArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
     let members = connection.client.members().await?;
@@ -57,6 +59,7 @@ pub async fn forward(globals: &GlobalOptions, arguments: ForwardArguments) -> Co
         forward.node = member.name.to_string();
         wanted.push((member.id.to_string(), forward));
     }
+
     let shown: Vec<ForwardSpec> = wanted.iter().map(|(_, forward)| forward.clone()).collect();
     let plan = async move {
         for forward in &shown {
@@ -67,7 +70,7 @@ pub async fn forward(globals: &GlobalOptions, arguments: ForwardArguments) -> Co
     Ok(Outcome::change_with(plan, serve_forwards(globals, connection, wanted)))
 }
 
-/// `wanted` has the id of each member.
+/// Listens on the local ports and forwards their connections. `wanted` pairs each forward with its member's ID.
 async fn serve_forwards(
     globals: &GlobalOptions,
     connection: Connection,
@@ -79,15 +82,16 @@ async fn serve_forwards(
         forward.local = listener.local;
         listeners.push((listener, node, forward));
     }
+
     let client = Arc::new(ReconnectingClient::new(globals, connection));
     let mut serving = JoinSet::new();
     for (listener, node, forward) in listeners {
         print_line(&forward, globals.style())?;
         let client = Arc::clone(&client);
         let port = forward.port;
-        serving.spawn(
-            listener.serve(move |socket| carry(Arc::clone(&client), node.clone(), port, socket)),
-        );
+        serving.spawn(listener.serve(move |socket| {
+            forward_connection(Arc::clone(&client), node.clone(), port, socket)
+        }));
     }
     serving.join_next().await;
     Err(CommandError::bug("a listener closed unexpectedly"))
@@ -99,64 +103,78 @@ impl Report for ForwardSpec {
     }
 }
 
-async fn carry(client: Arc<ReconnectingClient>, node: String, port: u16, socket: TcpStream) {
+async fn forward_connection(
+    client: Arc<ReconnectingClient>,
+    node: String,
+    port: u16,
+    socket: TcpStream,
+) {
     match client.connect(&node, port).await {
-        Ok(far) => tunnel::join(socket, far).await,
-        Err(error) => tunnel::turn_away(&socket, &error),
+        Ok(remote) => tunnel::copy_both_ways(socket, remote).await,
+        Err(error) => tunnel::reset_connection(&socket, &error),
     }
 }
 
+/// How long a client may take to complete the SOCKS5 handshake.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time limit for a destination outside the mesh to answer.
+/// The timeout for connecting to a destination outside the mesh.
 const DIRECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// First byte of every mesh address.
+/// The first byte of every IPv6 address in the mesh.
 const MESH_PREFIX: u8 = 0xfc;
 
-/// Reach all ports of all members through a SOCKS5 proxy
+/// Run a SOCKS5 proxy that reaches any port of any member
 ///
-/// Programs reach NODE.raptor, NODE.CLUSTER.raptor and the members' addresses through the proxy. The
-/// proxy must resolve the names, as with `curl --socks5-hostname`. Other destinations are refused unless
-/// --direct is given. No root is needed. raptor runs until Ctrl-C.
+/// Through the proxy, a client can connect to `NODE.raptor`, `NODE.CLUSTER.raptor`, or a member's address. Let the
+/// proxy resolve host names, as `curl --socks5-hostname` does. The proxy rejects other destinations unless you pass
+/// `--direct`.
+///
+/// You do not need root. The proxy runs until you press Ctrl-C.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor net proxy 1080
+  raptor net proxy 1080                           Start the proxy on port 1080
+  raptor net proxy 1080 --direct                  Also allow other destinations, for a browser
+  raptor net proxy '*:1080' --login-file login    Accept other hosts, and require a password
+
+  # Use the proxy from another terminal
   curl --socks5-hostname 127.0.0.1:1080 http://web-1.raptor/
-  ssh -o ProxyCommand='nc -X 5 -x 127.0.0.1:1080 %h %p' web-1.raptor
-  raptor net proxy 1080 --direct                     also allow other destinations, for a browser
-  raptor net proxy '*:1080' --login-file login      open to other computers, with a login")]
+  ssh -o ProxyCommand='nc -X 5 -x 127.0.0.1:1080 %h %p' web-1.raptor")]
 pub struct ProxyArguments {
-    /// Local address [default: loopback] and port
+    /// Local address (loopback if omitted) and port to listen on
     #[arg(value_name = "[LOCAL:]PORT")]
     pub local: ListenAddress,
 
-    /// Also connect to hosts that are not members, from this computer
+    /// Also allow destinations outside the cluster, and connect to them directly from this host
     #[arg(long)]
     pub direct: bool,
 
-    /// File with one line, NAME:PASSWORD, that clients must log in with
+    /// Require clients to log in with the `NAME:PASSWORD` in this file
     #[arg(long, value_name = "FILE")]
     pub login_file: Option<PathBuf>,
 }
 
+/// The state that all connections of the SOCKS5 proxy share.
 struct Proxy {
     client: ReconnectingClient,
     cluster: Name,
+    /// Whether destinations outside the cluster are allowed.
     direct: bool,
     login: Option<SocksLogin>,
 }
 
+/// Where the host in a SOCKS5 request leads.
 #[derive(Debug, PartialEq, Eq)]
 enum ProxyDestination {
-    /// A member, by name or address.
+    /// A member, identified by its name or its mesh address.
     Member(String),
+    /// A host that is not in the cluster's domain or address range.
     Outside,
-    /// Nothing: the name is in our domain, but cannot be a member's.
-    Nobody,
+    /// A name in the cluster's domain that no member can have.
+    InvalidMember,
 }
 
-/// Opens the port, then serves connections until the program ends.
+/// Opens the local port, and serves SOCKS5 connections until the process exits.
 pub async fn proxy(globals: &GlobalOptions, arguments: ProxyArguments) -> CommandResult<'_> {
     let ListenAddress(wanted) = arguments.local;
     let login = arguments.login_file.as_deref().map(read_login).transpose()?;
@@ -166,6 +184,7 @@ pub async fn proxy(globals: &GlobalOptions, arguments: ProxyArguments) -> Comman
         ))
         .with_hint("ask for a password with --login-file FILE, or omit the address"));
     }
+
     let connection = agent::open(globals).await?;
     let cluster = connection.status.cluster.clone();
     let planned = ProxyAddress { cluster: cluster.clone(), local: wanted };
@@ -211,69 +230,78 @@ fn read_login(path: &Path) -> Result<SocksLogin, CommandError> {
 
 impl Proxy {
     async fn serve(self: Arc<Self>, mut socket: TcpStream) {
-        let greeting = tunnel::socks_greet(&mut socket, self.login.as_ref());
+        let greeting = tunnel::socks_handshake(&mut socket, self.login.as_ref());
         let (host, port) = match timeout(GREETING_TIMEOUT, greeting).await {
             Ok(Ok(wanted)) => wanted,
             Ok(Err(tunnel::SocksError::Gone(_))) => return,
             Ok(Err(error)) => return print_message(&error.to_string()),
             Err(_) => return print_message("a client sent no request in time"),
         };
+
         let target = destination(&host, &self.cluster);
-        // Only the cluster knows whether an IPv4 address is a member's. If so, it must not go out directly.
-        if target == ProxyDestination::Outside && shown(&host).parse::<Ipv4Addr>().is_ok() {
-            match self.client.connect(&shown(&host), port).await {
-                Ok(far) => return connect_both(socket, far).await,
+        // Only the cluster knows whether an IPv4 address belongs to a member. If it does, the connection must go
+        // through the mesh.
+        if target == ProxyDestination::Outside && printable_host(&host).parse::<Ipv4Addr>().is_ok()
+        {
+            match self.client.connect(&printable_host(&host), port).await {
+                Ok(remote) => return accept_and_forward(socket, remote).await,
                 Err(ClientError::Refused(AgentError::NotFound(_))) => {}
                 Err(error) => {
                     print_message(&error.to_string());
-                    return drop(tunnel::socks_reply(&mut socket, reply_to(&error)).await);
+                    return drop(tunnel::socks_reply(&mut socket, socks_reply_for(&error)).await);
                 }
             }
         }
-        let refused = match target {
+
+        let failure = match target {
             ProxyDestination::Member(node) => match self.client.connect(&node, port).await {
-                Ok(far) => return connect_both(socket, far).await,
+                Ok(remote) => return accept_and_forward(socket, remote).await,
                 Err(error) => {
                     print_message(&error.to_string());
-                    reply_to(&error)
+                    socks_reply_for(&error)
                 }
             },
-            ProxyDestination::Outside if self.direct => match direct(&host, port).await {
-                Ok(far) => return connect_both(socket, far).await,
+            ProxyDestination::Outside if self.direct => match connect_directly(&host, port).await {
+                Ok(remote) => return accept_and_forward(socket, remote).await,
                 Err(reply) => reply,
             },
             ProxyDestination::Outside => {
-                let host = shown(&host);
+                let host = printable_host(&host);
                 print_message(&format!(
                     "{host} is not a member of {}; --direct allows other hosts",
                     self.cluster
                 ));
                 SocksReply::NotAllowed
             }
-            ProxyDestination::Nobody => {
-                print_message(&format!("{} is not a member of {}", shown(&host), self.cluster));
+            ProxyDestination::InvalidMember => {
+                print_message(&format!(
+                    "{} is not a member of {}",
+                    printable_host(&host),
+                    self.cluster
+                ));
                 SocksReply::Unreachable
             }
         };
-        // The client may be gone already.
-        let _ = tunnel::socks_reply(&mut socket, refused).await;
+        // The client may already have disconnected.
+        let _ = tunnel::socks_reply(&mut socket, failure).await;
     }
 }
 
-async fn connect_both(mut socket: TcpStream, far: impl AsyncRead + AsyncWrite + Unpin) {
+/// Reports success to the SOCKS5 client, and then copies data between the client and `remote`.
+async fn accept_and_forward(mut socket: TcpStream, remote: impl AsyncRead + AsyncWrite + Unpin) {
     if tunnel::socks_reply(&mut socket, SocksReply::Done).await.is_ok() {
-        tunnel::join(socket, far).await;
+        tunnel::copy_both_ways(socket, remote).await;
     }
 }
 
-fn shown(host: &SocksHost) -> String {
+fn printable_host(host: &SocksHost) -> String {
     match host {
         SocksHost::Name(name) => printable(name),
         SocksHost::Address(address) => address.to_string(),
     }
 }
 
-/// What `host` refers to, seen from `cluster`.
+/// Classifies `host` as a member of `cluster`, an outside host, or an invalid member name.
 fn destination(host: &SocksHost, cluster: &Name) -> ProxyDestination {
     let name = match host {
         SocksHost::Address(IpAddr::V6(address)) if address.octets()[0] == MESH_PREFIX => {
@@ -286,6 +314,7 @@ fn destination(host: &SocksHost, cluster: &Name) -> ProxyDestination {
     if let Ok(address) = name.parse::<IpAddr>() {
         return destination(&SocksHost::Address(address), cluster);
     }
+
     let mut labels = name.rsplit('.');
     if labels.next() != Some(DOMAIN) {
         return ProxyDestination::Outside;
@@ -293,15 +322,15 @@ fn destination(host: &SocksHost, cluster: &Name) -> ProxyDestination {
     let labels: Vec<&str> = labels.collect();
     let node = match labels.as_slice() {
         [node] => node,
-        [of, node] if *of == cluster.as_str() => node,
-        _ => return ProxyDestination::Nobody,
+        [cluster_label, node] if *cluster_label == cluster.as_str() => node,
+        _ => return ProxyDestination::InvalidMember,
     };
-    // A word that is not a valid name could be read as a prefix of an id.
+    // Reject invalid names, which the agent could otherwise interpret as an ID prefix.
     node.parse::<Name>()
-        .map_or(ProxyDestination::Nobody, |name| ProxyDestination::Member(name.to_string()))
+        .map_or(ProxyDestination::InvalidMember, |name| ProxyDestination::Member(name.to_string()))
 }
 
-async fn direct(host: &SocksHost, port: u16) -> Result<TcpStream, SocksReply> {
+async fn connect_directly(host: &SocksHost, port: u16) -> Result<TcpStream, SocksReply> {
     let connecting = async {
         match host {
             SocksHost::Name(name) => TcpStream::connect((name.as_str(), port)).await,
@@ -317,7 +346,7 @@ async fn direct(host: &SocksHost, port: u16) -> Result<TcpStream, SocksReply> {
     }
 }
 
-fn reply_to(error: &ClientError) -> SocksReply {
+fn socks_reply_for(error: &ClientError) -> SocksReply {
     let ClientError::Refused(error) = error else { return SocksReply::Failed };
     match error {
         AgentError::Refused(_) => SocksReply::Refused,
@@ -332,22 +361,22 @@ fn reply_to(error: &ClientError) -> SocksReply {
 mod tests {
     use super::*;
 
-    fn leads(host: &str) -> ProxyDestination {
+    fn destination_of(host: &str) -> ProxyDestination {
         destination(&SocksHost::Name(host.to_owned()), &"lab".parse().unwrap())
     }
 
     #[test]
     fn proxy_recognises_members_by_cluster_domain_or_mesh_address() {
         let member = |name: &str| ProxyDestination::Member(name.to_owned());
-        assert_eq!(leads("web-1.raptor"), member("web-1"));
-        assert_eq!(leads("WEB-1.Lab.Raptor."), member("web-1"));
-        assert_eq!(leads("fc00::1"), member("fc00::1"));
-        for nobody in ["raptor", "web-1.other.raptor", "a.web-1.lab.raptor", ".raptor", "-.raptor"]
+        assert_eq!(destination_of("web-1.raptor"), member("web-1"));
+        assert_eq!(destination_of("WEB-1.Lab.Raptor."), member("web-1"));
+        assert_eq!(destination_of("fc00::1"), member("fc00::1"));
+        for invalid in ["raptor", "web-1.other.raptor", "a.web-1.lab.raptor", ".raptor", "-.raptor"]
         {
-            assert_eq!(leads(nobody), ProxyDestination::Nobody, "{nobody}");
+            assert_eq!(destination_of(invalid), ProxyDestination::InvalidMember, "{invalid}");
         }
         for outside in ["web-1", "example.org", "raptor.example.org", "xraptor", "", "10.0.0.1"] {
-            assert_eq!(leads(outside), ProxyDestination::Outside, "{outside}");
+            assert_eq!(destination_of(outside), ProxyDestination::Outside, "{outside}");
         }
         let address = |text: &str| {
             destination(&SocksHost::Address(text.parse().unwrap()), &"lab".parse().unwrap())

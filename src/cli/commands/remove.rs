@@ -1,4 +1,4 @@
-//! `raptor evict`, `destroy` and `prune`: take machines out of the cluster.
+//! `raptor evict`, `raptor destroy` and `raptor prune`, which remove machines from the cluster.
 
 use std::time::Duration;
 
@@ -19,41 +19,45 @@ use crate::cli::output::{Report, Text};
 
 /// Remove a member from the cluster, but keep its machine
 ///
-/// The other members stop accepting it. To destroy the machine, too, use `raptor destroy`.
+/// raptor first moves the member's volumes to the remaining members, which then stop accepting its connections. If any
+/// data would be lost, the command lists that data and stops, unless you pass `--force`. To delete the machine too,
+/// use `raptor destroy`.
 ///
-/// Its volumes first move to members that stay. If any data would be lost, the command names it and stops,
-/// unless you add --force. --stolen acts at once, and takes no data from the member.
+/// If the machine was stolen or compromised, pass `--stolen`. raptor then evicts the member immediately and takes no
+/// data from it. It also revokes tickets and SSH keys, and replaces its own keys and certificates.
 ///
-/// With --stolen, raptor also revokes tickets and SSH keys, and replaces its own keys and certificates. It offers
-/// to remove the members, hooks, modules, artefacts and backup targets that the member added or changed. --yes
-/// removes them all; but without --since, it keeps added machines and trusted settings if that member founded the
-/// cluster or admitted the member that this command uses. Members that joined with a ticket are never kept.
+/// With `--stolen`, raptor offers to remove the members, hooks, modules, artefacts and backup targets that the stolen
+/// member added or changed. `--yes` removes all of them, with one exception. If you omit `--since`, and the stolen
+/// member founded the cluster or admitted the member that you are connected to, raptor keeps the machines that it added
+/// and the settings that you trusted. Members that joined with a ticket are never kept.
 ///
-/// The member's other changes, such as deploys, stay in effect. They are listed, and are a
-/// problem in `raptor status` until you acknowledge them.
+/// The stolen member's other changes, such as deploys, stay in effect. The command lists them, and `raptor status`
+/// reports a problem until you accept them with `--acknowledge`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor evict web-1
-  raptor evict 7fqk2 --yes
-  raptor evict --stolen laptop --since 2d
-  raptor evict --stolen laptop --acknowledge")]
+  raptor evict web-1                            Evict a member by name
+  raptor evict 7fqk2 --yes                      Evict by ID prefix, without confirmation
+  raptor evict --stolen laptop --since 2d       Lock out a machine stolen in the last two days
+  raptor evict --stolen laptop --acknowledge    Accept its remaining changes after a review")]
 pub struct EvictArguments {
-    /// Member: name, id or unique prefix of an id
+    /// Name, ID or unique ID prefix of the member
     pub node: String,
 
-    /// Evict it even if data cannot be moved; --yes does not imply this
+    /// Evict the member even if its data cannot be moved (`--yes` does not imply this)
     #[arg(long)]
     pub force: bool,
 
-    /// Lock out whoever has its disk; repeat this if `raptor status` asks for it
+    /// Treat the machine as stolen, and lock out anyone who has its disk.
+    ///
+    /// Repeat the command if `raptor status` asks you to.
     #[arg(long)]
     pub stolen: bool,
 
-    /// How long ago it was stolen at most; what it wrote before counts as yours
+    /// Longest time ago that the theft could have happened, such as `2d` (earlier changes are trusted)
     #[arg(long, value_name = "TIME", requires = "stolen", value_parser = parse_duration)]
     pub since: Option<Duration>,
 
-    /// Accept the remaining changes of a stolen member, after you have checked them
+    /// Accept the stolen member's remaining changes, after you have reviewed them
     #[arg(long, requires = "stolen")]
     pub acknowledge: bool,
 }
@@ -138,25 +142,25 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
 
 /// Remove machines from the cluster and destroy them
 ///
-/// A machine that you added with `raptor slave` is not destroyed. raptor is uninstalled from it over
-/// SSH, and what modules installed stays. If SSH does not work, run `raptor clean` on that machine.
-/// Its volumes, recovery keys and last copies of snapshots stay there, and the command names them.
+/// raptor first moves the volumes to the remaining members. If any data would be lost, the command lists that data and
+/// stops, unless you pass `--force`. You also need `--force` for an unreachable virtual machine or cloud server that
+/// still exists, because raptor cannot check its disk for data.
 ///
-/// Volumes first move to members that stay. If any data would be lost, the command names it and stops,
-/// unless you add --force. --all destroys the data on the machines that raptor created, too. An unreachable
-/// virtual machine or cloud server that still exists needs --force, because raptor cannot read its disk.
+/// A machine that you added with `raptor slave` is not deleted. Instead, raptor uninstalls itself over SSH. If SSH
+/// does not work, run `raptor clean` on that machine. The machine keeps the software that modules installed. It also
+/// keeps its volumes, its recovery keys and any last copies of snapshots, which the command lists.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor destroy web-1 web-2
-  raptor destroy --all --yes
-  raptor destroy --all --dry-run
-  raptor destroy --force web-1    even if it is unreachable, or its data cannot move")]
+  raptor destroy web-1 web-2        Destroy two machines
+  raptor destroy --force web-1      Destroy a machine even if its data would be lost
+  raptor destroy --all --dry-run    Show what deleting the cluster would do
+  raptor destroy --all --yes        Delete the whole cluster without confirmation")]
 pub struct DestroyArguments {
-    /// Members: names, ids or unique prefixes of ids
+    /// Names, IDs or unique ID prefixes of the members to destroy
     #[arg(value_name = "NODE", required_unless_present = "all", conflicts_with = "all")]
     pub nodes: Vec<String>,
 
-    /// Destroy all machines of the cluster
+    /// Destroy the whole cluster, including all data on the machines that raptor created
     #[arg(long)]
     pub all: bool,
 
@@ -179,30 +183,33 @@ pub async fn destroy(
     })
 }
 
-/// Remove failed and departed members, and machines that are not needed any more
+/// Remove dead members and leftover machines
 ///
-/// Members that were shut down have ten minutes to return (fleet.replace_stopped_after_ms).
+/// This command removes members that have failed or left, and machines that are no longer needed. A member that shut
+/// down cleanly gets ten minutes to return. The setting `fleet.replace_stopped_after_ms` changes that time.
 ///
-/// If a machine may have data that exists nowhere else, the command names it and stops, unless you add --force.
-/// An unreachable virtual machine or cloud server that still exists needs --force, because raptor cannot read
-/// its disk.
+/// If a machine may have the only copy of some data, the command lists that data and stops, unless you pass `--force`.
+/// You also need `--force` for an unreachable virtual machine or cloud server that still exists, because raptor cannot
+/// check its disk for data.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor prune --dry-run
-  raptor prune --yes
-  raptor prune web-1            at once, even if it may be restarting
-  raptor prune --force web-1    even if the other members may be the ones that are cut off")]
+  raptor prune --dry-run        List what would be removed
+  raptor prune --yes            Remove all dead members without confirmation
+  raptor prune web-1            Remove web-1 now, even if it may only be rebooting
+  raptor prune --force web-1    Remove web-1 even if it may be behind a network partition")]
 pub struct PruneArguments {
-    /// Members or machines to remove: names, ids or unique prefixes of ids [default: all that are dead]
+    /// Names, IDs or unique ID prefixes of the members or machines to remove [default: all that are dead]
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
 
-    /// Also remove members that have data or may return; if they still run, the cluster refuses them then
+    /// Also remove members that have data or may return.
+    ///
+    /// If such a member is still running, the cluster rejects it from then on.
     #[arg(long)]
     pub force: bool,
 }
 
-/// Shows the plan, asks for confirmation, then removes.
+/// Plans the removal of dead members and unneeded machines. Performing the plan asks for confirmation first.
 pub async fn prune(
     globals: &GlobalOptions,
     arguments: PruneArguments,

@@ -1,4 +1,4 @@
-//! `raptor restore`
+//! `raptor restore`: recreates a cluster from a backup.
 
 use std::path::PathBuf;
 
@@ -15,56 +15,65 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
 use crate::cli::output::{Report, Text, print_report};
 
-/// Create a cluster again from a backup and the recovery key
+/// Restore a cluster from a backup
 ///
-/// raptor creates one machine with the backup's configuration and secrets. The cluster's rules create
-/// the others. First, raptor looks for machines of the old cluster. If it finds any, it does nothing.
-/// The new cluster has an id of its own, and never touches machines of the old one. To test a backup,
-/// use --drill: rules, hooks and scheduled backups are off, and no volume is recovered. Otherwise the apps
-/// get their data back, if a target in the backup's configuration has "volumes": true.
+/// You need the backup and the cluster's recovery key. raptor creates one machine with the configuration and secrets
+/// from the backup, and the cluster's rules then create the other machines. Apps get their data back if a backup
+/// target in that configuration has `"volumes": true`.
+///
+/// raptor first looks for machines of the old cluster, and stops if it finds any. The new cluster has its own ID, and
+/// never manages the machines of the old cluster.
+///
+/// To test a backup while the cluster is still running, use `--drill`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor restore /mnt/backups --key recovery.key
-  raptor restore s3://my-backups/raptor?region=eu-central-1 --key k --credentials-file c
+  raptor restore /mnt/backups --key recovery.key            Restore the latest backup
+  raptor restore /mnt/backups --key recovery.key --drill    Test it in a separate cluster
+
+  # Show what restoring one specific backup would do
   raptor restore /mnt/backups/default-20261121T180000.000Z.raptor --dry-run
-  raptor restore /mnt/backups --key recovery.key --drill      test it beside the running cluster")]
+
+  # Restore from S3
+  raptor restore s3://my-backups/raptor?region=eu-central-1 --credentials-file s3.txt")]
 #[allow(clippy::struct_excessive_bools)] // Each is a flag of the command line.
 pub struct RestoreArguments {
-    /// Folder or URL with backups, of which the latest is used, or a single backup
+    /// Path or URL of a backup, or of a directory whose latest backup is restored
     pub target: String,
 
-    /// Recovery key [default: the one in this home]
+    /// File with the recovery key [default: the key in raptor's home directory]
     #[arg(long, value_name = "FILE")]
     pub key: Option<PathBuf>,
 
-    /// Compute type of the first machine [default: from the backup; with --drill `local`, on a Mac `docker`]
+    /// Compute type of the first machine [default: as in the backup; with `--drill`, `local`, or `docker` on macOS]
     #[arg(long, value_name = "TYPE")]
     pub compute_type: Option<String>,
 
-    /// File with the credentials for TARGET, mode 0600
+    /// File that contains the credentials for `TARGET` (must have mode 0600)
     #[arg(long, value_name = "FILE")]
     pub credentials_file: Option<PathBuf>,
 
-    /// Private SSH key for sftp
+    /// Private SSH key for an `sftp://` target
     #[arg(long, value_name = "FILE")]
     pub identity: Option<PathBuf>,
 
-    /// Restore a backup even if nothing proves that a member of the cluster made it
+    /// Restore the backup even if raptor cannot verify that a member of the cluster made it
     #[arg(long)]
     pub allow_unverified: bool,
 
-    /// Restore even if the old cluster still exists; changes after the backup are lost
+    /// Restore even if the old cluster still exists, and lose the changes made since the backup.
     ///
-    /// If this home reaches a member, raptor replaces the document of the running cluster with the
-    /// backup's. Otherwise raptor creates a new cluster, and leaves the old machines as they are.
+    /// If a member is reachable, raptor replaces the running cluster's replicated document with the one from the
+    /// backup. Otherwise raptor creates a new cluster, and leaves the old machines untouched.
     #[arg(long)]
     pub force: bool,
 
-    /// Destroy the old machines that the compute types still list, after the new cluster is created
+    /// After creating the new cluster, destroy the old machines that the compute types still list
     #[arg(long, requires = "force")]
     pub destroy_old: bool,
 
-    /// Test the backup: create a separate cluster named CLUSTER-drill that does nothing by itself
+    /// Test the backup by restoring it into a separate cluster named `CLUSTER-drill`.
+    ///
+    /// Rules, hooks and scheduled backups are turned off in that cluster, and no volumes are recovered.
     #[arg(long, conflicts_with = "force")]
     pub drill: bool,
 }
@@ -79,7 +88,7 @@ impl Report for RestorePlan {
 }
 
 impl Report for Restored {
-    // Programs have got the outcome of the first machine.
+    // The JSON output is the result of creating the first machine, which has already been printed.
     const HAS_JSON: bool = false;
 
     fn text(&self, text: &mut Text) {

@@ -1,4 +1,4 @@
-//! `raptor net ring`: watches the token go round ring 0.
+//! `raptor net ring`: shows the laps of the token that travels round all members on ring 0.
 
 use std::time::{Duration, Instant};
 
@@ -17,35 +17,39 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::network::millis;
 use crate::cli::output::{Report, Table, Text, print_line};
 
-/// A lap that is this late is worth a message.
+/// How late a lap must be before the user is told that the token is overdue.
 const OVERDUE: Duration = Duration::from_secs(30);
 
-/// How long to look for an agent after one is lost, and the pause before each attempt.
-const OUTAGE_MAX: Duration = Duration::from_secs(30);
+/// How long to keep trying to reconnect after the connection to the agent is lost.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The pause before each attempt to reconnect.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Send a token round all members, and show each hop
+/// Pass a token round all members, and show the time of each hop
 ///
-/// While somebody watches, one signed token goes from member to member, like a particle in an accelerator.
-/// Each arrival runs the hook `tick` there. A member that does not answer is passed over and named. All
-/// watchers see the same token, at the pace of the fastest.
+/// While this command runs, a signed token travels from member to member, like a particle in an accelerator. Each
+/// member runs its `tick` hooks when the token arrives. Unreachable members are skipped and listed.
+///
+/// If several users run the command at once, they all see the same token, at the shortest interval that any of them
+/// chose.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor net ring                        until Ctrl-C
-  raptor net ring --laps 1
-  raptor net ring --every 10s -q         one line for each lap
-  raptor net ring --laps 5 -o json       one object per line")]
+  raptor net ring                     Show laps until you press Ctrl-C
+  raptor net ring --laps 1            Check every member once
+  raptor net ring --every 10s -q      Print one summary line every ten seconds
+  raptor net ring --laps 5 -o json    Print one JSON object per lap")]
 pub struct RingArguments {
-    /// Number of laps; 0 for no limit
+    /// Number of laps to show, or 0 for no limit
     #[arg(short = 'n', long, value_name = "N", default_value_t = 0)]
     pub laps: usize,
 
-    /// Time from the start of one lap to the next, from 100ms to 1h
-    #[arg(long = "every", value_name = "TIME", default_value = "1s", value_parser = every_ms)]
+    /// Time between the starts of two laps, from `100ms` to `1h`
+    #[arg(long = "every", value_name = "TIME", default_value = "1s", value_parser = parse_interval_ms)]
     pub every_ms: u64,
 }
 
-fn every_ms(text: &str) -> Result<u64, String> {
+fn parse_interval_ms(text: &str) -> Result<u64, String> {
     let every_ms = u64::try_from(parse_duration(text)?.as_millis()).ok();
     let every_ms = every_ms.filter(|every_ms| EVERY_MS_RANGE.contains(every_ms));
     every_ms.ok_or_else(|| "expected at least 100ms and at most 1h".to_owned())
@@ -85,7 +89,8 @@ fn summary(lap: &Lap) -> String {
         parts.push(format!("passed over {}", names.join(", ")));
     }
     for hop in lap.hops.iter().filter(|hop| hop.ticks_dropped > 0) {
-        let (member, missed) = (&hop.member, hop.ticks_dropped);
+        let member = &hop.member;
+        let missed = hop.ticks_dropped;
         parts.push(format!("the hook on {member} was too slow for {missed} of its ticks"));
     }
     parts.join("; ")
@@ -97,7 +102,7 @@ pub async fn run(
     arguments: RingArguments,
     mut interrupt: Interrupt,
 ) -> CommandResult<'_> {
-    let laps = Some(arguments.laps).filter(|laps| *laps > 0);
+    let laps = if arguments.laps > 0 { Some(arguments.laps) } else { None };
     let request = WatchRing { every_ms: Some(arguments.every_ms), laps };
     Ok(Outcome::change(RingPlan(request), async move {
         tokio::select! {
@@ -117,11 +122,11 @@ async fn watch(globals: &GlobalOptions, mut request: WatchRing) -> CommandResult
         if request.laps == Some(0) {
             return Ok(Outcome::ENDED);
         }
-        connection = replace(globals, &connection).await?;
+        connection = reconnect(globals, &connection).await?;
     }
 }
 
-/// Ends when the stream does or its agent is gone. `request` counts the laps that are left.
+/// Prints laps until the stream finishes or the agent disconnects. Decrements `request.laps` for each printed lap.
 async fn print_laps(
     globals: &GlobalOptions,
     client: &ApiClient,
@@ -134,6 +139,7 @@ async fn print_laps(
         Ok(laps) => laps,
         Err(error) => return unless_gone(error),
     };
+
     let mut due_in = OVERDUE;
     loop {
         let overdue = async move {
@@ -155,12 +161,12 @@ async fn print_laps(
     }
 }
 
-async fn replace(globals: &GlobalOptions, lost: &Connection) -> Result<Connection, CommandError> {
+async fn reconnect(globals: &GlobalOptions, lost: &Connection) -> Result<Connection, CommandError> {
     let began = Instant::now();
     loop {
         sleep(RETRY_INTERVAL).await;
         match agent::reopen(globals, lost).await {
-            Err(_) if began.elapsed() < OUTAGE_MAX => {}
+            Err(_) if began.elapsed() < RECONNECT_TIMEOUT => {}
             result => return result,
         }
     }

@@ -1,4 +1,4 @@
-//! `raptor rule` and `scale`: how many machines the cluster keeps running.
+//! `raptor rule` and `raptor scale`, which set how many machines the cluster keeps running.
 
 use std::time::Duration;
 
@@ -16,29 +16,36 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
 
-/// Manage rules: how many machines the cluster keeps running
+/// Manage self-healing rules, which keep a number of machines running
+///
+/// A rule sets the minimum, and optionally the maximum, number of machines that match a selector. The cluster creates
+/// and removes machines to satisfy its rules, and so replaces machines that fail.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor rule add default --min 3 --max 5
-  raptor rule add home --select zone=home --min 2 --compute-type pool,docker
-  raptor rule add builders --select purpose=build --min 4 --ttl 2h --note 'removed after 2 hours'
-  raptor rule ls
-  raptor rule rm builders")]
+  raptor rule add default --min 3 --max 5    Keep three to five machines running
+  raptor rule ls                             List the rules
+  raptor rule rm builders                    Remove a rule")]
 pub enum RuleCommand {
     /// Add a rule, or replace the rule with the same name
     #[command(after_long_help = "Examples:
+  # Keep three to five machines running
   raptor rule add default --min 3 --max 5
-  raptor rule add home --select zone=home --min 2 --compute-type docker")]
+
+  # Keep two machines with a label, and prefer spare hosts to Docker
+  raptor rule add home --select zone=home --min 2 --compute-type pool,docker
+
+  # Run four build machines with a lifetime of two hours
+  raptor rule add builders --select purpose=build --min 4 --ttl 2h --note 'for the release'")]
     Add(Box<RuleAddArguments>),
     /// List the rules
     #[command(after_long_help = "Examples:
   raptor rule ls")]
     Ls,
-    /// Remove a rule; its machines stay
+    /// Remove a rule, but keep its machines
     #[command(after_long_help = "Examples:
   raptor rule rm builders")]
     Rm {
-        /// Rule
+        /// Name of the rule
         name: Name,
     },
 }
@@ -48,11 +55,11 @@ pub struct RuleAddArguments {
     /// Name of the rule
     pub name: Name,
 
-    /// Machines that count: KEY=VALUE and KEY!=VALUE joined by commas [default: all]
+    /// Count only machines that match this comma-separated list of `KEY=VALUE` or `KEY!=VALUE` [default: all machines]
     #[arg(long, value_name = "SELECTOR")]
     pub select: Option<Selector>,
 
-    /// Role of the machines that count, and of new ones: `full` or `worker`
+    /// Role of the machines that the rule counts and creates: `full` or `worker`
     #[arg(long, value_name = "ROLE", default_value = "full")]
     pub role: Role,
 
@@ -60,12 +67,13 @@ pub struct RuleAddArguments {
     #[arg(long, value_name = "N")]
     pub min: u32,
 
-    /// Maximum number of running machines; the newest are removed first
+    /// Maximum number of running machines (if there are more, the newest are removed first)
     #[arg(long, value_name = "N")]
     pub max: Option<u32>,
 
-    /// Compute types for new machines, best first. `auto` is the default compute type, then spare hosts, then
-    /// Vagrant or Docker inside members [default: auto]
+    /// Compute types for new machines, in order of preference [default: auto].
+    ///
+    /// `auto` tries the default compute type, then spare hosts, and finally Vagrant or Docker inside existing members.
     #[arg(long = "compute-type", value_name = "TYPE,...", value_delimiter = ',')]
     pub compute_types: Vec<String>,
 
@@ -77,11 +85,11 @@ pub struct RuleAddArguments {
     #[arg(long, value_name = "N")]
     pub max_creates_per_hour: Option<u32>,
 
-    /// Lifetime of each machine
+    /// Lifetime of each machine, such as `2h`
     #[arg(long, value_name = "TIME", value_parser = display::parse_duration)]
     pub ttl: Option<Duration>,
 
-    /// Note for people, such as the cost and who pays
+    /// Description of the rule, such as what it costs and who pays
     #[arg(long, value_name = "TEXT", default_value = "")]
     pub note: String,
 }
@@ -122,7 +130,7 @@ pub async fn run(globals: &GlobalOptions, command: RuleCommand) -> CommandResult
     }
 }
 
-/// Writes the rule `name`, and then says who could replace its machines.
+/// Saves the rule `name`, and then reports which members would be able to replace its machines.
 async fn save<'g>(
     globals: &'g GlobalOptions,
     client: &ApiClient,
@@ -166,29 +174,30 @@ fn table(rules: &ScalingRules) -> String {
     table.render()
 }
 
-/// Set the number of members
+/// Set the number of machines in the cluster
 ///
-/// The cluster creates missing members, removes the newest if there are too many, and replaces dead
-/// ones. `raptor scale` sets the minimum and the maximum of the rule `default`.
+/// The cluster creates missing machines, replaces dead machines, and removes the newest machines if there are too
+/// many. This command sets both the minimum and the maximum of a rule. To change the number of replicas of a service,
+/// use `raptor service scale` instead.
 ///
-/// New machines come from the default compute type if a member can create it, then from the spare hosts of
-/// `raptor pool`. As a last resort, members that have Vagrant or Docker run stand-ins inside themselves.
+/// New machines come from the default compute type if a member can use it, and otherwise from the spare hosts in
+/// `raptor pool`. As a last resort, members that have Vagrant or Docker host the new machines themselves.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor scale 5
-  raptor scale 3 --rule builders
-  raptor scale 3 --compute-type pool,hetzner
-  raptor plan                         what the cluster will do")]
+  raptor scale 5                                Keep five machines running
+  raptor scale 3 --rule builders                Change the rule `builders`
+  raptor scale 3 --compute-type pool,hetzner    Use spare hosts first, then Hetzner
+  raptor plan                                   Show what the cluster will do next")]
 pub struct ScaleArguments {
-    /// Number of members
+    /// Number of machines to keep running
     #[arg(value_parser = parse_count)]
     pub count: u32,
 
-    /// Rule to change [default: default]
+    /// Name of the rule to change [default: the rule named `default`]
     #[arg(long, value_name = "NAME")]
     pub rule: Option<Name>,
 
-    /// Compute types for new machines, best first [default: those that the rule has, or auto]
+    /// Compute types for new machines, in order of preference [default: the rule's current types, or `auto`]
     #[arg(long = "compute-type", value_name = "TYPE,...", value_delimiter = ',')]
     pub compute_types: Vec<String>,
 }
@@ -200,7 +209,7 @@ fn parse_count(text: &str) -> Result<u32, &'static str> {
 }
 
 pub async fn scale(globals: &GlobalOptions, arguments: ScaleArguments) -> CommandResult<'_> {
-    // Without a cluster, no member would follow the rule.
+    // A cluster must exist, because otherwise no member would enforce the rule.
     let source = ConfigSource::of_cluster(globals).await?;
     let client = source.client()?;
     let name = arguments.rule.unwrap_or_else(|| Name::from_hostname(DEFAULT_RULE));

@@ -1,4 +1,4 @@
-//! `raptor secret`: values that only selected members can read, and the recovery key that opens them all.
+//! `raptor secret`: manages encrypted values, and the recovery key that can decrypt all of them.
 
 use std::io::IsTerminal as _;
 
@@ -20,72 +20,76 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, print};
 use crate::cli::terminal;
 
-/// Manage secrets: tokens, passwords and keys that only selected members can read
+/// Manage secrets, such as passwords, API tokens and keys
 ///
-/// Secrets are stored in the cluster's document, encrypted for the selected members and for the recovery
-/// key. raptor reads a value from standard input, or asks for it, so that it never appears on a command
-/// line. `token_secret` of a compute type names the secret with its API token. A program on a member
-/// reads a secret with `raptor secret get NAME`, as root.
+/// Secrets are stored in the cluster's replicated document. Each secret is encrypted for the members that you select,
+/// and for the recovery key. raptor reads the value from standard input or a prompt, so that it never appears on a
+/// command line.
+///
+/// To give a compute type its API token, put the secret's name in the type's `token_secret` setting. To read a secret
+/// from a script on a member, run `raptor secret get NAME` as root.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor secret set hetzner < token.txt
-  raptor secret set do-token --select zone=home --note 'DigitalOcean, may make droplets'
-  raptor secret ls
-  DB_PASSWORD=$(raptor secret get db-password)    in a program on a member, as root
-  raptor secret rotate hetzner < new-token.txt
-  raptor secret rm hetzner
-  raptor secret recovery")]
+  raptor secret set hetzner < token.txt           Store a secret from a file
+  raptor secret ls                                List the secrets
+  raptor secret get db-password                   Print a secret
+  raptor secret rotate hetzner < new-token.txt    Replace the value of a secret
+  raptor secret rm hetzner                        Delete a secret
+  raptor secret recovery                          Show where the recovery key is")]
 pub enum SecretCommand {
-    /// Store a secret; the value comes from standard input
+    /// Store a secret, reading its value from standard input or a prompt
     ///
-    /// If the secret exists, this also replaces its selector and its note. `raptor secret rotate` keeps both.
+    /// If the secret already exists, this command also replaces its selector and its note. To change only the value,
+    /// use `raptor secret rotate`.
     #[command(after_long_help = "Examples:
-  raptor secret set hetzner < token.txt
-  raptor secret set do-token --select zone=home --note 'DigitalOcean'")]
+  raptor secret set hetzner < token.txt            Read the value from a file
+  raptor secret set do-token --select zone=home    Let only members with this label read it")]
     Set(SecretSetArguments),
-    /// List the secrets, how many members can read them, and which to replace
+    /// List the secrets, how many members can read each, and which need to be rotated
     #[command(after_long_help = "Examples:
   raptor secret ls")]
     Ls,
     /// Print the value of a secret
     ///
-    /// This works as root on a member that can read the secret, and wherever the recovery key is.
+    /// Run this command as root on a member that may read the secret, or on any host that has the recovery key.
     #[command(after_long_help = "Examples:
   raptor secret get db-password
   DB_PASSWORD=$(raptor secret get db-password) ./my-program
   raptor secret get tls-key > /etc/ssl/private/my.key")]
     Get {
-        /// Secret
+        /// Name of the secret
         name: Name,
     },
     /// Delete a secret
     #[command(after_long_help = "Examples:
   raptor secret rm hetzner")]
     Rm {
-        /// Secret
+        /// Name of the secret
         name: Name,
     },
-    /// Replace the value of a secret; the same members can read it
+    /// Replace the value of a secret, without changing who can read it
     ///
-    /// The new value comes from standard input. For `cluster-ssh`, the cluster's own SSH key, raptor
-    /// creates it.
+    /// raptor reads the new value from standard input or a prompt. For `cluster-ssh`, the cluster's own SSH key, raptor
+    /// generates the new value itself.
     #[command(after_long_help = "Examples:
-  raptor secret rotate hetzner < new-token.txt
-  raptor secret rotate cluster-ssh")]
+  raptor secret rotate hetzner < new-token.txt    Replace an API token
+  raptor secret rotate cluster-ssh                Generate a new SSH key for the cluster")]
     Rotate {
-        /// Secret
+        /// Name of the secret
         name: Name,
     },
-    /// Show where the recovery key is, or replace it with --new
+    /// Locate or replace the recovery key
+    ///
+    /// The recovery key decrypts the cluster's backups and all of its secrets. Keep a private copy somewhere safe.
     #[command(after_long_help = "Examples:
-  raptor secret recovery
-  raptor secret recovery --saved
-  raptor secret recovery --new")]
+  raptor secret recovery            Print the path of the recovery key
+  raptor secret recovery --saved    Confirm that you have saved a copy
+  raptor secret recovery --new      Replace the recovery key")]
     Recovery {
-        /// Create a new key; the old one cannot open later secrets and backups
+        /// Generate a new recovery key (the old key cannot decrypt later secrets and backups)
         #[arg(long)]
         new: bool,
-        /// Confirm that you keep a copy of the key in a safe place; `raptor doctor` warns until then
+        /// Confirm that you have saved a copy of the key, so that `raptor doctor` stops warning about it
         #[arg(long, conflicts_with = "new")]
         saved: bool,
     },
@@ -96,11 +100,12 @@ pub struct SecretSetArguments {
     /// Name of the secret
     pub name: Name,
 
-    /// Full members that can read it: KEY=VALUE and KEY!=VALUE joined by commas [default: all]
+    /// Let only the full members that match this comma-separated list of `KEY=VALUE` or `KEY!=VALUE` read the secret
+    /// [default: all full members]
     #[arg(long, value_name = "SELECTOR")]
     pub select: Option<Selector>,
 
-    /// Note for people: what it is for
+    /// Description of what the secret is for
     #[arg(long, value_name = "TEXT", default_value = "")]
     pub note: String,
 }
@@ -129,7 +134,7 @@ impl Report for SecretChanged {
 
 pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResult<'_> {
     let connection = match agent::open(globals).await {
-        // The recovery key is needed most when no member answers.
+        // The recovery key is needed most when no member is reachable.
         Err(error) if matches!(command, SecretCommand::Recovery { new: false, saved: false }) => {
             return Ok(recovery::kept_recovery_keys(globals, error)?.into());
         }
@@ -178,8 +183,13 @@ fn ask_value(name: &Name) -> Result<Zeroizing<String>, CommandError> {
 }
 
 fn print_value(value: &str) -> Result<(), CommandError> {
-    if std::io::stdout().is_terminal() { print(value) } else { output::print_raw(value) }?;
-    // `$(...)` removes the line break again.
+    if std::io::stdout().is_terminal() {
+        print(value)?;
+    } else {
+        output::print_raw(value)?;
+    }
+
+    // Adding a line break is harmless, because `$(...)` strips it.
     if value.ends_with('\n') { Ok(()) } else { print("\n") }
 }
 
@@ -189,13 +199,14 @@ impl Report for Vec<SecretRow> {
         let now = wall_clock();
         for row in self {
             let select = if row.select.is_empty() { "all" } else { &row.select };
-            let holders = match row.holders.len() {
+            let recipients = match row.holders.len() {
                 0 => "none".to_owned(),
                 count => count.to_string(),
             };
             let set =
                 row.set_at.map(|at| format!("{} ago", display::format_duration(now.since(at))));
-            let former: Vec<&str> = row.rotate.iter().map(|holder| holder.node.as_str()).collect();
+            let former: Vec<&str> =
+                row.rotate.iter().map(|recipient| recipient.node.as_str()).collect();
             let rotate = match former.as_slice() {
                 [] => String::new(),
                 names => format!("yes, known to {}", names.join(", ")),
@@ -203,7 +214,7 @@ impl Report for Vec<SecretRow> {
             table.push([
                 row.name.as_str(),
                 select,
-                &holders,
+                &recipients,
                 &set.unwrap_or_default(),
                 &rotate,
                 &row.note,

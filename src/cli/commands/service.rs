@@ -1,4 +1,4 @@
-//! `raptor service`: inspects services and their certificates, and changes them.
+//! `raptor service`: inspects and controls deployed services, and lists their TLS certificates.
 
 mod session;
 
@@ -35,122 +35,138 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::apps::describe_unconfirmed;
 use crate::cli::output::{AlwaysJson, Report, Table, Text, print};
 
-/// Inspect services and change them
+/// Inspect and control services
+///
+/// A service is written as `APP/SERVICE`, such as `shop/web`. In the app's project directory, `web` is enough. A task
+/// is one running replica of a service, usually a container.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor service tasks shop/web
-  raptor service exec shop/db -- psql -U postgres
-  raptor service run shop/web ./manage.py migrate
-  raptor service scale shop/web=3
-  raptor service restart shop/web
-  raptor service rollback shop
-  raptor service rm shop")]
+  raptor service tasks shop/web                      List the tasks of a service
+  raptor service exec shop/db -- psql -U postgres    Run a command in a running container
+  raptor service run shop/web ./manage.py migrate    Run a command in a new container
+  raptor service scale shop/web=3                    Run three replicas
+  raptor service restart shop/web                    Restart with a rolling update
+  raptor service rollback shop                       Return to the previous revision
+  raptor service rm shop                             Remove an app, but keep its volumes")]
 pub enum ServiceCommand {
-    /// Print everything that is known about a service, as JSON
+    /// Print all details of a service or an app as JSON
     #[command(after_long_help = "Examples:
   raptor service inspect shop/web")]
-    Inspect(OneService),
-    /// List the tasks of an app or service
+    Inspect(ServiceArgument),
+    /// List the tasks of an app or a service
     #[command(after_long_help = "Examples:
-  raptor service tasks shop
-  raptor service tasks shop/web -o json")]
-    Tasks(OneService),
+  raptor service tasks shop                List the tasks of all services in an app
+  raptor service tasks shop/web -o json    List the tasks of one service as JSON")]
+    Tasks(ServiceArgument),
     /// List the services of all apps, as `raptor services` does
     #[command(hide = true, alias = "ps")]
     Ls(ServicesArguments),
-    /// Print what services write, as `raptor logs` does
+    /// Show the logs of services, as `raptor logs` does
     #[command(hide = true)]
     Logs(LogsArguments),
-    /// List the revisions of an app: when, by whom, what changed and what became of it
+    /// Show the deployment history of an app
+    ///
+    /// For each revision, the list shows when and by whom it was deployed, what changed, and whether it succeeded.
     #[command(after_long_help = "Examples:
   raptor service history shop")]
-    History(OneService),
-    /// Print the Compose files as one, with their variables filled in
+    History(ServiceArgument),
+    /// Print the merged Compose file, with its variables interpolated
     ///
-    /// This is what `raptor deploy` would read. It needs no cluster. Paths stay relative to the app's folder.
+    /// This command is the equivalent of `docker compose config`. It shows what `raptor deploy` would read, and works
+    /// without a cluster. Paths stay relative to the project directory.
     #[command(after_long_help = "Examples:
-  raptor service config
-  raptor service config -f compose.yaml -f prod.yaml --env-file prod.env
-  raptor service config --services")]
+  raptor service config                                 Print `compose.yaml` as raptor reads it
+  raptor service config -f compose.yaml -f prod.yaml    Merge two files
+  raptor service config --services                      List the names of the services")]
     Config(ConfigArguments),
-    /// Run a program in a task of a service
+    /// Run a command in a running task of a service
     ///
-    /// While it runs, the list of the member's processes shows the values of -e.
+    /// Do not pass secrets with `--env`, because the member's process list shows the values while the command runs.
     #[command(mut_arg("argv", |argv| argv.required(true)), after_long_help = "Examples:
-  raptor service exec shop/db psql -U postgres
-  raptor service exec -u root -w /app shop/web -- sh")]
+  raptor service exec shop/db psql -U postgres          Open a database prompt
+  raptor service exec -u root -w /app shop/web -- sh    Open a root shell in `/app`")]
     Exec(SessionArguments),
-    /// Run a program in a new task of a service, and remove the task afterwards
+    /// Run a one-off command in a new task of a service
     ///
-    /// The task has the image, variables, secrets and data of the service as it was deployed, and reaches the
-    /// other services. It has no ports. This also works while the service crashes or is stopped.
+    /// The task has the image, environment variables, secrets and volumes of the deployed service, and can reach the
+    /// other services. It publishes no ports, and is removed when the command exits. This also works while the service
+    /// is crashing or stopped.
     ///
-    /// In the app's folder, what the service needs is deployed first if the service itself is not.
+    /// If you are in the project directory and the service has not been deployed yet, raptor first deploys the
+    /// service's dependencies.
     #[command(after_long_help = "Examples:
-  raptor service run shop/web ./manage.py migrate
-  raptor service run --entrypoint sh shop/db")]
+  raptor service run shop/web ./manage.py migrate    Run a database migration
+  raptor service run --entrypoint sh shop/db         Open a shell to debug a crashing service")]
     Run(OneOffArguments),
-    /// Replace the tasks of a service one by one, without dropping a request
+    /// Restart a service with a rolling update
+    ///
+    /// raptor replaces the tasks one at a time. The new tasks are new containers, so files outside volumes are lost.
     #[command(after_long_help = "Examples:
   raptor service restart shop/web")]
-    Restart(OneService),
-    /// Stop a service; it stays stopped until `start`
+    Restart(ServiceArgument),
+    /// Stop a service
     ///
-    /// The exit status is 3 if the service may still run on a member that is unreachable.
+    /// The service stays stopped until you run `raptor service start`. The exit status is 3 if the service may still
+    /// be running on an unreachable member.
     #[command(after_long_help = "Examples:
   raptor service stop shop/cron")]
-    Stop(OneService),
+    Stop(ServiceArgument),
     /// Start a stopped service
     #[command(after_long_help = "Examples:
   raptor service start shop/cron")]
-    Start(OneService),
-    /// Set the number of tasks, as long as the file names none
+    Start(ServiceArgument),
+    /// Set the number of replicas of a service
+    ///
+    /// The number stays in effect across later deploys, unless the Compose file sets `replicas` for the service.
     #[command(after_long_help = "Examples:
   raptor service scale shop/web=3")]
     Scale(ScaleArguments),
-    /// Move a service to another member, without dropping a request
+    /// Move a service and its volumes to another member
     ///
-    /// Its volumes go along, with all services that share them. The data is sent while they run. Then they
-    /// stop for a few seconds, and start on the other member. No write is lost.
+    /// A stateless service moves with zero downtime. A service with volumes takes them along, together with all
+    /// services that share those volumes. raptor copies the data while the services are running, then stops them for a
+    /// few seconds and starts them on the other member. No writes are lost.
     #[command(after_long_help = "Examples:
-  raptor service move shop/web web-2
-  raptor service move shop/db db-2 --dry-run     what would go along, and its size")]
+  raptor service move shop/web web-2            Move a service to web-2
+  raptor service move shop/db db-2 --dry-run    Show what would move, and how much data")]
     Move(MoveArguments),
-    /// Go back to the revision that ran before
+    /// Roll an app back to an earlier revision
     ///
-    /// What the services have written to their volumes stays as it is. `raptor service history` lists the
-    /// revisions.
+    /// A rollback does not change the data in volumes. `raptor service history` lists the revisions.
     #[command(after_long_help = "Examples:
-  raptor service rollback shop
-  raptor service rollback shop 9f3c1ab27d05")]
+  raptor service rollback shop                 Return to the previous revision
+  raptor service rollback shop 9f3c1ab27d05    Return to a specific revision")]
     Rollback(RollbackArguments),
-    /// List the certificates of the services that are published as https
+    /// List or renew the TLS certificates of services that are published over HTTPS
     #[command(after_long_help = "Examples:
-  raptor service certificates
-  raptor service certificates --renew shop.example.org
-  raptor service certificates --root > root.pem")]
+  raptor service certificates                             List the certificates
+  raptor service certificates --renew shop.example.org    Renew a certificate now
+  raptor service certificates --root > root.pem           Export the cluster's root certificate")]
     Certificates(CertificatesArguments),
-    /// Stop all services of an app and remove them; volumes stay
+    /// Stop and remove an app with all its services
     ///
-    /// The exit status is 3 if a service may still run on a member that is unreachable. If the command is
-    /// interrupted before it has deleted the volumes, run it again.
+    /// This command is the equivalent of `docker compose down`. The app's volumes are kept unless you pass
+    /// `--volumes`. If the command is interrupted before it has deleted the volumes, run it again.
+    ///
+    /// The exit status is 3 if a service may still be running on an unreachable member.
     #[command(after_long_help = "Examples:
-  raptor service rm shop
-  raptor service rm shop --volumes     also its data")]
+  raptor service rm shop              Remove the app, but keep its data
+  raptor service rm shop --volumes    Remove the app and delete its data")]
     Rm {
-        /// App
+        /// Name of the app
         app: String,
 
-        /// Delete the app's named and unnamed volumes, too; external ones and folders stay, and snapshots
-        /// for 7 days
+        /// Also delete the app's named and anonymous volumes.
+        ///
+        /// External volumes and host directories are kept. Snapshots are kept for 7 days.
         #[arg(long)]
         volumes: bool,
     },
 }
 
 impl ServiceCommand {
-    /// True if it waits for a change, and says after Ctrl-C that the change goes on.
-    pub fn waits(&self) -> bool {
+    /// Returns whether the command waits for a change that continues in the cluster after Ctrl-C.
+    pub fn waits_for_cluster(&self) -> bool {
         matches!(
             self,
             Self::Restart(_)
@@ -164,17 +180,17 @@ impl ServiceCommand {
     }
 }
 
-/// A service or an app.
+/// The argument that selects a service or an app.
 #[derive(Debug, Args)]
-pub struct OneService {
-    /// App and service, such as shop/web; in the app's folder, web [default: the app of this folder]
+pub struct ServiceArgument {
+    /// Service, such as `shop/web`, or just `web` in the project directory [default: the app in the current directory]
     #[arg(value_name = "APP/SERVICE", default_value = CURRENT_APP, hide_default_value = true)]
     pub target: ServiceSelector,
 }
 
 #[derive(Debug, Args)]
 pub struct ScaleArguments {
-    /// Service and its number of tasks, such as shop/web=3
+    /// Service and its number of replicas, such as `shop/web=3`
     #[arg(value_name = "APP/SERVICE=N", value_parser = parse_scale)]
     pub target: (ServiceSelector, u32),
 }
@@ -188,19 +204,19 @@ fn parse_scale(text: &str) -> Result<(ServiceSelector, u32), String> {
 
 #[derive(Debug, Args)]
 pub struct MoveArguments {
-    /// App and service, such as shop/web
+    /// Service to move, such as `shop/web`
     #[arg(value_name = "APP/SERVICE")]
     pub target: ServiceSelector,
-    /// Member: name, id or unique prefix of an id
+    /// Name, ID or unique ID prefix of the member to move the service to
     pub node: String,
 }
 
 #[derive(Debug, Args)]
 pub struct RollbackArguments {
-    /// App
+    /// Name of the app
     pub app: String,
 
-    /// Revision to go back to [default: the one before]
+    /// Revision to return to, from `raptor service history` [default: the previous revision]
     pub revision: Option<String>,
 }
 
@@ -210,75 +226,75 @@ pub async fn run(
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
     let command = match command {
-        ServiceCommand::Config(it) => return compose_files::config(globals, &it),
-        ServiceCommand::Ls(it) => return Box::pin(services::services(globals, it)).await,
-        ServiceCommand::Logs(it) => return Box::pin(services::logs(globals, it)).await,
-        ServiceCommand::Run(it) => return Box::pin(session::run(globals, it, interrupt)).await,
+        ServiceCommand::Config(arguments) => return compose_files::config(globals, &arguments),
+        ServiceCommand::Ls(arguments) => {
+            return Box::pin(services::services(globals, arguments)).await;
+        }
+        ServiceCommand::Logs(arguments) => {
+            return Box::pin(services::logs(globals, arguments)).await;
+        }
+        ServiceCommand::Run(arguments) => {
+            return Box::pin(session::run(globals, arguments, interrupt)).await;
+        }
         command => command,
     };
+
     let client = agent::open(globals).await?.client;
     if let ServiceCommand::Certificates(arguments) = command {
         return list_or_renew(globals, client, arguments).await;
     }
+
     let apps = client.apps().await?;
-    let changer = Changer { client, interrupt };
+    let runner = ChangeRunner { client, interrupt };
     match command {
-        ServiceCommand::Inspect(one) => {
-            let inspected = inspect(&apps, &one.target)?;
-            Unconfirmed::find_and_warn(globals, &changer.client).await?;
+        ServiceCommand::Inspect(arguments) => {
+            let inspected = inspect(&apps, &arguments.target)?;
+            Unconfirmed::find_and_warn(globals, &runner.client).await?;
             Ok(inspected)
         }
-        ServiceCommand::Tasks(one) => {
-            let (app, chosen) = one.target.find(&apps)?;
+        ServiceCommand::Tasks(arguments) => {
+            let (app, chosen) = arguments.target.find(&apps)?;
             check_tasks_known(app)?;
-            Unconfirmed::find_and_warn(globals, &changer.client).await?;
+            Unconfirmed::find_and_warn(globals, &runner.client).await?;
 
             let services = chosen.map_or(app.services.as_slice(), std::slice::from_ref);
             let tasks: Vec<TaskReport> =
                 services.iter().flat_map(|service| service.tasks.clone()).collect();
             Ok(tasks.into())
         }
-        ServiceCommand::History(one) => {
-            let (app, _) = one.target.find(&apps)?;
-            Ok(history(&changer.client, &app.app).await?.deploys.into())
+        ServiceCommand::History(arguments) => {
+            let (app, _) = arguments.target.find(&apps)?;
+            Ok(history(&runner.client, &app.app).await?.deploys.into())
         }
-        ServiceCommand::Exec(arguments) => session::exec(globals, changer.client, &apps, arguments),
-        ServiceCommand::Restart(one) => {
-            Ok(changer.change(globals, restart(one.target.find_service(&apps)?)?))
+        ServiceCommand::Exec(arguments) => session::exec(globals, runner.client, &apps, arguments),
+        ServiceCommand::Restart(arguments) => {
+            Ok(runner.change(globals, restart(arguments.target.find_service(&apps)?)?))
         }
-        ServiceCommand::Stop(one) => {
-            Ok(changer.change(globals, stop(one.target.find_service(&apps)?)))
+        ServiceCommand::Stop(arguments) => {
+            Ok(runner.change(globals, stop(arguments.target.find_service(&apps)?)))
         }
-        ServiceCommand::Start(one) => {
-            Ok(changer.change(globals, start(one.target.find_service(&apps)?)?))
+        ServiceCommand::Start(arguments) => {
+            Ok(runner.change(globals, start(arguments.target.find_service(&apps)?)?))
         }
         ServiceCommand::Scale(ScaleArguments { target: (target, count) }) => {
-            Ok(changer.change(globals, scale(target.find_service(&apps)?, count)))
+            Ok(runner.change(globals, scale(target.find_service(&apps)?, count)))
         }
         ServiceCommand::Move(arguments) => {
             let target = arguments.target.find_service(&apps)?;
-            Ok(
-                match relocation::plan(
-                    globals,
-                    changer.client,
-                    target,
-                    arguments.node,
-                    changer.interrupt,
-                )
-                .await?
-                {
-                    Relocation::WithData(change) => change.into(),
-                    Relocation::Tasks(change) => change.into(),
-                },
-            )
+            let planned =
+                relocation::plan(globals, runner.client, target, arguments.node, runner.interrupt);
+            Ok(match planned.await? {
+                Relocation::WithData(change) => change.into(),
+                Relocation::Tasks(change) => change.into(),
+            })
         }
         ServiceCommand::Rollback(RollbackArguments { app, revision }) => {
             check_app(&apps, &app)?;
-            changer.roll_back(globals, app, revision).await
+            runner.roll_back(globals, app, revision).await
         }
         ServiceCommand::Rm { app, volumes } => {
-            check_removable(&changer.client, &apps, &app, volumes).await?;
-            Ok(plan_removal(globals, changer.client, app, volumes, changer.interrupt).await?.into())
+            check_removable(&runner.client, &apps, &app, volumes).await?;
+            Ok(plan_removal(globals, runner.client, app, volumes, runner.interrupt).await?.into())
         }
         _ => Ok(Outcome::ENDED),
     }
@@ -398,13 +414,13 @@ impl Report for AppRemoved {
     }
 }
 
-/// Writes changes, and waits for their effect.
-struct Changer {
+/// Applies a change to a service or an app, and waits until the change takes effect or the user interrupts.
+struct ChangeRunner {
     client: ApiClient,
     interrupt: Interrupt,
 }
 
-impl Changer {
+impl ChangeRunner {
     fn change(self, globals: &GlobalOptions, write: ServiceWrite) -> Outcome<'_> {
         Outcome::change(write.request.clone(), async move {
             Ok(write.perform(globals, &self.client, &self.interrupt).await?.into())
@@ -430,11 +446,11 @@ impl Changer {
 
 #[derive(Debug, Args)]
 pub struct CertificatesArguments {
-    /// Order a new certificate for this host now, also after failed orders
+    /// Request a new certificate for this host name now, even if earlier requests failed
     #[arg(long, value_name = "HOST")]
     pub renew: Option<String>,
 
-    /// Print the root certificate of the cluster's own authority, which visitors must trust
+    /// Print the root certificate of the cluster's own certificate authority, which clients must trust
     #[arg(long, conflicts_with = "renew")]
     pub root: bool,
 }
@@ -485,13 +501,25 @@ impl Report for Vec<HistoryRow> {
     fn text(&self, text: &mut Text) {
         let mut table = Table::new(["Revision", "When", "Who", "State", "Changes"]);
         for HistoryRow { revision, at, by, state, error, changes, .. } in self {
-            let describe = |it: &ServiceChange| {
-                format!("{} {} {}", it.change.mark(), it.service, it.details.join(", "))
+            let describe = |service: &ServiceChange| {
+                format!(
+                    "{} {} {}",
+                    service.change.mark(),
+                    service.service,
+                    service.details.join(", ")
+                )
             };
-            let failure = error.iter().map(|error| format!("failed because of {error}"));
-            let changes: Vec<String> = changes.iter().map(describe).chain(failure).collect();
-            let (at, state) = (at.to_string(), (*state).to_owned());
-            table.push([revision.clone(), at, by.clone(), state, changes.join("; ")]);
+            let mut changes: Vec<String> = changes.iter().map(describe).collect();
+            if let Some(error) = error {
+                changes.push(format!("failed because of {error}"));
+            }
+            table.push([
+                revision.clone(),
+                at.to_string(),
+                by.clone(),
+                (*state).to_owned(),
+                changes.join("; "),
+            ]);
         }
         text.push(table.render());
     }

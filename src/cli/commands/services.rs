@@ -1,4 +1,4 @@
-//! `raptor services` and `logs`: what runs, and what it writes.
+//! `raptor services` and `raptor logs`, which list the deployed services and show their output.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,20 +23,23 @@ use crate::cli::output::{Report, Table, Text, print_line};
 
 /// List the services of all apps
 ///
-/// Kind says what happens if a member fails. A stateless service starts on another one. A stateful one has
-/// its data there, and waits. An exclusive one waits too, because it must never run twice.
+/// The `Kind` column says what happens when a member fails. A `stateless` service restarts on another member. A
+/// `stateful` service waits for the member, because its data is there. An `exclusive` service also waits, because it
+/// must never run twice.
+///
+/// `raptor ps` is an alias for this command.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor services
-  raptor services shop
-  raptor services -o json")]
+  raptor services         List all services
+  raptor services shop    List the services of one app
+  raptor services -q      Print only the names, for scripts")]
 pub struct ServicesArguments {
-    /// List only this app or service, such as shop or shop/web
+    /// List only this app or service, such as `shop` or `shop/web`
     #[arg(value_name = "APP/SERVICE")]
     pub target: Option<ServiceSelector>,
 }
 
-/// The apps; as JSON, one row for each service.
+/// The report of `raptor services`. Its JSON form is a flat list with one object for each service.
 #[derive(Debug)]
 struct Services {
     apps: Vec<AppStatus>,
@@ -47,7 +50,7 @@ struct Services {
 struct ServiceRow<'a> {
     app: &'a str,
     service: &'a str,
-    /// Both counts are `None` while the coordinator does not respond.
+    /// The number of ready tasks. This and `replicas` are `None` while the coordinator is unreachable.
     ready: Option<u32>,
     replicas: Option<u32>,
     kind: ServiceKind,
@@ -146,23 +149,28 @@ pub async fn services(globals: &GlobalOptions, arguments: ServicesArguments) -> 
     Ok(Services { apps, unconfirmed }.into())
 }
 
-/// The members that run a service.
+/// Returns the names of the members that run tasks of `service`.
 fn nodes(service: &ServiceReport) -> BTreeSet<&Name> {
     service.tasks.iter().filter_map(|task| task.node.as_ref()).collect()
 }
 
-/// What is wrong. The failure of the last deploy is shown at the service that caused it, or else at the first.
+/// Returns the `Note` column for `service`, which lists its problems.
+///
+/// The error of the last deploy is shown for the service that caused it, or else for the app's first service.
 fn note(app: &AppStatus, service: &ServiceReport) -> String {
     let blamed = app.blamed_service().or(app.services.first());
     let is_blamed = blamed.is_some_and(|blamed| blamed.service == service.service);
-    // `raptor status` warns of the failed deploy. It is not the fault of the revision that runs.
+    // After a rollback, a healthy service is not to blame for the failed deploy. `raptor status` still warns of it.
     let is_over = app.state == AppState::RolledBack && service.is_ready();
-    let error = app.error.as_ref().filter(|_| is_blamed && !is_over);
+    let error = if is_blamed && !is_over { app.error.as_ref() } else { None };
+
     let engines: Vec<String> = service.engine_problems.iter().map(ToString::to_string).collect();
-    let lately = service.tasks.iter().find(|task| task.severity.is_some()).map(|task| &task.note);
+    let task_note =
+        service.tasks.iter().find(|task| task.severity.is_some()).map(|task| &task.note);
     let ports = service.unpublished.iter().map(|port| &port.message);
     let count_note = old_tasks_note(service).or_else(|| extra_tasks_note(service));
-    let own = std::iter::once(&service.note).chain(&count_note).chain(ports).chain(lately);
+    let own = std::iter::once(&service.note).chain(&count_note).chain(ports).chain(task_note);
+
     let mut notes: Vec<&str> = Vec::new();
     for note in error.into_iter().chain(&engines).chain(own) {
         if !note.is_empty() && !notes.iter().any(|known| known.contains(note.as_str())) {
@@ -172,7 +180,9 @@ fn note(app: &AppStatus, service: &ServiceReport) -> String {
     notes.join("; ")
 }
 
-/// During a rolling update, only the new tasks count as ready. Without this note, `0/3` would look like an outage.
+/// Returns a note about old tasks that still serve requests during a rolling update.
+///
+/// Only the new tasks count as ready, so without this note `0/3` would look like an outage.
 fn old_tasks_note(service: &ServiceReport) -> Option<String> {
     let counts = service.counts?;
     if service.job.is_some() || service.is_ready() {
@@ -186,7 +196,9 @@ fn old_tasks_note(service: &ServiceReport) -> Option<String> {
     }
 }
 
-/// A member that returns still runs the tasks that were replaced meanwhile. This note explains counts such as `4/2`.
+/// Returns a note that explains a count such as `4/2`, where more tasks are ready than were requested.
+///
+/// This happens when a member returns and still runs tasks that were replaced in the meantime.
 fn extra_tasks_note(service: &ServiceReport) -> Option<String> {
     let counts = service.counts?;
     match counts.ready.saturating_sub(counts.replicas) {
@@ -196,7 +208,7 @@ fn extra_tasks_note(service: &ServiceReport) -> Option<String> {
     }
 }
 
-/// A job that has succeeded counts as ready, but `1/1` would say that it runs.
+/// Returns the `Ready` column, such as `2/3`. A job shows its state, because `1/1` would suggest that it is running.
 fn readiness(service: &ServiceReport) -> String {
     if let Some(job) = &service.job {
         let idle = if job.schedule.is_some() { "scheduled" } else { "not run" };
@@ -210,7 +222,7 @@ fn readiness(service: &ServiceReport) -> String {
 
 fn table(apps: &[AppStatus]) -> String {
     let headings = ["App", "Service", "Ready", "Kind", "On", "Revision", "Published", "Note"];
-    let mut table = Table::new(headings).shortening(&["On"]);
+    let mut table = Table::new(headings).with_shortenable_columns(&["On"]);
     for app in apps {
         for service in &app.services {
             let nodes: Vec<&str> = nodes(service).into_iter().map(Name::as_str).collect();
@@ -243,45 +255,44 @@ fn table(apps: &[AppStatus]) -> String {
     table.render()
 }
 
-/// Print what services write
+/// Show the logs of an app or a service
 ///
-/// The lines of all tasks are in the order of time. With -f, raptor goes on with new lines and with the
-/// tasks that replace the old ones.
+/// raptor merges the output of all tasks, on all members, in chronological order. With `--follow`, it keeps printing
+/// new lines, including those of the tasks that replace the current ones.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor logs                          the app of this folder
-  raptor logs web                      one of its services
-  raptor logs shop/web
-  raptor logs -f shop
-  raptor logs shop/web --previous
-  raptor logs shop/web --since 10m -n 100")]
+  raptor logs                               Show the logs of the app in the current directory
+  raptor logs web                           Show one service of that app
+  raptor logs -f shop                       Follow all services of the app `shop`
+  raptor logs shop/web --previous           Find out why a deploy failed
+  raptor logs shop/web --since 10m -n 100   Show up to 100 recent lines of each task")]
 #[allow(clippy::struct_excessive_bools)] // They are independent flags.
 pub struct LogsArguments {
-    /// App or service, such as shop or shop/web [default: the app of this folder]
+    /// App or service, such as `shop` or `shop/web` [default: the app in the current directory]
     #[arg(value_name = "APP/SERVICE", default_value = CURRENT_APP, hide_default_value = true)]
     pub target: ServiceSelector,
 
-    /// Wait for new lines
+    /// Keep printing new lines as they are written
     #[arg(short, long)]
     pub follow: bool,
 
-    /// Only what tasks wrote that were replaced, moved or removed in the last day
+    /// Show the logs of tasks that were replaced, moved or removed in the last day
     #[arg(long, conflicts_with = "follow")]
     pub previous: bool,
 
-    /// Show the HTTP requests that the gateways of all members got
+    /// Show the HTTP access log from the gateways of all members
     #[arg(long, conflicts_with = "previous")]
     pub access: bool,
 
-    /// Show the time of each line
+    /// Prefix each line with its timestamp
     #[arg(short, long)]
     pub timestamps: bool,
 
-    /// Only the last lines of each task; with --access, of each member
+    /// Show only the last `N` lines of each task, or of each member with `--access`
     #[arg(short = 'n', long, value_name = "N")]
     pub tail: Option<usize>,
 
-    /// Only lines of this time
+    /// Show only lines that are newer than this duration, such as `10m`
     #[arg(long, value_name = "TIME", value_parser = display::parse_duration)]
     pub since: Option<Duration>,
 }
@@ -301,7 +312,8 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
         previous: arguments.previous,
         access: arguments.access,
     };
-    let (mut lines, mut is_empty) = (client.lines(&request).await?, true);
+    let mut lines = client.lines(&request).await?;
+    let mut is_empty = true;
     while let Some(line) = lines.next().await? {
         if arguments.access {
             print_line(&AccessLine(line), globals.style())?;
@@ -313,21 +325,27 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
         }
         is_empty = false;
     }
+
     if is_empty && arguments.access {
         globals.remark("found no requests; only `x-ports` and `app_protocol: http` have a log");
-    } else if is_empty && let Some(why) = why_no_lines(app, service, arguments.previous) {
-        globals.remark(&why);
+    } else if is_empty
+        && let Some(explanation) = explain_empty_log(app, service, arguments.previous)
+    {
+        globals.remark(&explanation);
     }
     Ok(Outcome::ENDED)
 }
 
-/// None if there is a task, which has then written nothing.
-fn why_no_lines(
+/// Explains why there are no log lines. Returns `None` if a task exists and has simply written nothing.
+fn explain_empty_log(
     app: &AppStatus,
     service: Option<&ServiceReport>,
     previous: bool,
 ) -> Option<String> {
-    let name = service.map_or_else(|| app.app.clone(), |it| format!("{}/{}", app.app, it.service));
+    let name = match service {
+        Some(service) => format!("{}/{}", app.app, service.service),
+        None => app.app.clone(),
+    };
     if previous {
         return Some(format!("found no lines of removed tasks of {name}; they are kept for a day"));
     }
@@ -338,12 +356,13 @@ fn why_no_lines(
         ));
     }
 
-    services.iter().all(|it| it.tasks.is_empty()).then(|| {
-        format!(
-            "{name} has no task, and logs go with their task; `raptor logs {name} --previous` has the last \
-             lines of those that raptor has removed in the last day"
-        )
-    })
+    if services.iter().any(|service| !service.tasks.is_empty()) {
+        return None;
+    }
+    Some(format!(
+        "{name} has no task, and logs go with their task; `raptor logs {name} --previous` has the last \
+         lines of those that raptor has removed in the last day"
+    ))
 }
 
 #[derive(serde::Serialize)]
@@ -442,9 +461,9 @@ mod tests {
             "log": [], "services": [service(1, &json!({"state": "succeeded"}))],
         });
         let app: AppStatus = serde_json::from_value(app).unwrap();
-        let why = |service, previous| why_no_lines(&app, service, previous).unwrap();
-        assert!(why(app.services.first(), false).starts_with("shop/web has no task"));
-        assert!(why(None, false).starts_with("shop has no task"));
-        assert!(!why(None, true).contains("--previous"));
+        let explanation = |service, previous| explain_empty_log(&app, service, previous).unwrap();
+        assert!(explanation(app.services.first(), false).starts_with("shop/web has no task"));
+        assert!(explanation(None, false).starts_with("shop has no task"));
+        assert!(!explanation(None, true).contains("--previous"));
     }
 }

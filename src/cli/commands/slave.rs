@@ -1,4 +1,4 @@
-//! `raptor slave`
+//! `raptor slave`: adds existing machines to the cluster over SSH.
 
 use std::path::PathBuf;
 
@@ -16,33 +16,37 @@ use crate::cli::outcome::CommandResult;
 
 /// Add existing machines to the cluster over SSH
 ///
-/// Running it again on the same machine repairs it. raptor uses your normal SSH settings, keys and jump
-/// hosts. For a machine with another processor, such as a Raspberry Pi, it offers to download its own
-/// version from the signed release; without a terminal it does so without asking.
+/// raptor logs in with your usual SSH settings, keys and jump hosts, and installs its agent. To repair a machine, run
+/// the command again. `raptor add` is an alias for this command.
 ///
-/// If sudo needs a password, raptor asks for it, and offers that login lasting access to the agent. Such access
-/// equals root on every member. --yes accepts the offer.
+/// If a machine has a different CPU architecture, such as a Raspberry Pi, raptor offers to download the matching
+/// binary from the signed release. Without a terminal, it downloads the binary without asking.
+///
+/// If sudo needs a password, raptor asks for it, and offers to give that user permanent access to the agent. Such
+/// access is equivalent to root on every member. `--yes` accepts the offer.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor slave root@10.0.0.7
-  raptor slave admin@[2001:db8::7]:2222 other-host -i ~/.ssh/id_ed25519
-  raptor slave --role worker root@vps.example.org
-  raptor slave --via jump.example.org root@10.0.0.7
-  raptor slave --inventory hosts.toml --concurrent 32")]
+  raptor slave root@10.0.0.7                            Add one machine
+  raptor slave admin@web-1:2222 web-2 -i ~/.ssh/key     Add two machines with a specific key
+  raptor slave --role worker root@vps.example.org       Add a machine that you trust less
+  raptor slave --via jump.example.org root@10.0.0.7     Connect through a jump host
+  raptor slave --inventory hosts.toml                   Add the machines from a file")]
 pub struct SlaveArguments {
-    /// Machines to add: [USER@]HOST[:PORT], or the name of a full member to repair
+    /// Machines to add, as `[USER@]HOST[:PORT]`, or names of full members to repair.
+    ///
+    /// Put an IPv6 address in brackets, as in `admin@[2001:db8::7]:2222`.
     #[arg(value_name = "HOST", required_unless_present = "inventory")]
     pub hosts: Vec<SshDestination>,
 
-    /// Private SSH key to use
+    /// Private SSH key to log in with
     #[arg(short, long, value_name = "KEY")]
     pub identity_file: Option<PathBuf>,
 
-    /// Jump host, or several: HOST,HOST
+    /// SSH jump host, or a comma-separated list of jump hosts
     #[arg(long, value_name = "HOST")]
     pub via: Option<JumpHosts>,
 
-    /// JSON or TOML file with more machines
+    /// JSON or TOML file that lists more machines to add
     #[arg(long, value_name = "FILE")]
     pub inventory: Option<PathBuf>,
 
@@ -62,7 +66,7 @@ pub struct SlaveArguments {
     #[command(flatten)]
     pub options: MachineOptions,
 
-    /// Also add machines that belong to another cluster, or have a newer raptor
+    /// Add a machine even if it belongs to another cluster or runs a newer version of raptor
     #[arg(long)]
     pub force: bool,
 }
@@ -72,7 +76,7 @@ pub async fn run(
     arguments: SlaveArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
-    let targets = targets(&arguments)?;
+    let targets = collect_targets(&arguments)?;
     let options = SlaveOptions {
         identity_file: arguments.identity_file,
         concurrent: arguments.concurrent.into(),
@@ -83,8 +87,10 @@ pub async fn run(
     Ok(slave::plan(globals, targets, options, interrupt).await?.into())
 }
 
-/// The machines of the command line and of the inventory. Options apply where an entry sets nothing.
-fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CommandError> {
+/// Returns the machines from the command line and the inventory file, without duplicates.
+///
+/// The command-line options are defaults, which an inventory entry can override.
+fn collect_targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CommandError> {
     let labels = arguments.options.labels();
     let mut targets: Vec<SlaveTarget> = arguments
         .hosts
@@ -105,6 +111,7 @@ fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CommandError>
         return Err(CommandError::usage("--name works for one machine only")
             .with_hint("for several machines, put their names into a file: --inventory FILE"));
     }
+
     for target in &mut targets {
         target.via = target.via.take().or_else(|| arguments.via.clone());
         target.server_type =
@@ -138,7 +145,7 @@ mod tests {
 
     #[test]
     fn duplicate_targets_are_merged_and_options_apply_to_all_targets() {
-        let targets = targets(&parse("slave a b a --via jump --label zone=home")).unwrap();
+        let targets = collect_targets(&parse("slave a b a --via jump --label zone=home")).unwrap();
         assert_eq!(targets.len(), 2);
         assert!(targets.iter().all(|target| target.via.as_ref().unwrap().to_string() == "jump"));
         assert_eq!(targets[1].labels["zone"], "home");
@@ -146,7 +153,7 @@ mod tests {
 
     #[test]
     fn name_option_is_refused_for_several_machines() {
-        let error = targets(&parse("slave a b --name web-1")).unwrap_err();
+        let error = collect_targets(&parse("slave a b --name web-1")).unwrap_err();
         assert_eq!(error.exit_status(), ExitStatus::USAGE);
     }
 }

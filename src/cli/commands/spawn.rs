@@ -1,4 +1,4 @@
-//! `raptor spawn`, and the options that it shares with `slave`.
+//! `raptor spawn`, which creates machines, and the options that it shares with `raptor slave`.
 
 use std::time::Duration;
 
@@ -15,25 +15,32 @@ use crate::cli::outcome::CommandResult;
 
 /// Create machines and add them to the cluster
 ///
-/// The first machine creates the cluster. The compute type `local` needs neither root nor network: its
-/// machines are processes on this computer.
+/// If there is no cluster yet, the first machine creates it. The compute type determines where the machines come from,
+/// such as Docker, Vagrant or a cloud provider. The compute type `local` runs members as processes on this host, and
+/// needs neither root nor a network.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor spawn --count 3
-  raptor spawn --compute-type docker --count 2 --label zone=home
-  raptor spawn --compute-type docker --server-type docker --count 3    for `raptor deploy`
-  raptor spawn --compute-type vagrant --server-type consul --keep 3    two are inside the first
-  raptor spawn --name web-1
-  raptor spawn --compute-type pool                              takes a spare host over
-  raptor spawn --compute-type hetzner --role worker             it commands nobody
-  RAPTOR_CLUSTER=test-$$ raptor spawn --count 3 --ttl 2h        a cluster for one test run
-  raptor spawn --count 5 --dry-run")]
+  raptor spawn --count 3                               Create three machines
+  raptor spawn --count 5 --dry-run                     Show what would be created
+  raptor spawn --name web-1 --label zone=home          Create a machine with a name and a label
+  raptor spawn --compute-type pool                     Use one of the spare hosts
+  raptor spawn --compute-type hetzner --role worker    Rent a server as a worker
+
+  # Create three containers that have Docker installed, ready for `raptor deploy`
+  raptor spawn --compute-type docker --server-type docker --count 3
+
+  # Create one Vagrant VM that hosts two more members as containers
+  raptor spawn --compute-type vagrant --server-type consul --keep 3
+
+  # Create a temporary cluster for a test run
+  RAPTOR_CLUSTER=test-$$ raptor spawn --count 3 --ttl 2h")]
 pub struct SpawnArguments {
-    /// Compute type [default: default_compute_type]
+    /// Where to create the machines, such as `local`, `docker` or `hetzner` [default: the setting
+    /// `default_compute_type`]
     #[arg(long, value_name = "TYPE")]
     pub compute_type: Option<String>,
 
-    /// Number of machines
+    /// Number of machines to create
     #[arg(
         long,
         value_name = "N",
@@ -42,8 +49,10 @@ pub struct SpawnArguments {
     )]
     pub count: u32,
 
-    /// Also add a rule that keeps N machines running, and wait for them. With Vagrant or Docker,
-    /// and with `--server-type docker`, the others are containers inside the first
+    /// Also add a self-healing rule that keeps `N` machines running, and wait for those machines.
+    ///
+    /// With Vagrant or Docker, and with `--server-type docker`, the additional machines are containers inside the
+    /// first machine.
     #[arg(
         long,
         value_name = "N",
@@ -52,15 +61,16 @@ pub struct SpawnArguments {
     )]
     pub keep: Option<u32>,
 
-    /// Name of the machine, if there is only one
+    /// Name of the machine (only when you create a single machine)
     #[arg(long)]
     pub name: Option<Name>,
 
     #[command(flatten)]
     pub options: MachineOptions,
 
-    /// Lifetime of the machines; then they are destroyed with their data, also if this command is killed.
-    /// A Docker machine is also removed when it is stopped
+    /// Destroy the machines and their data after this time, such as `2h`.
+    ///
+    /// The machines expire even if this command is killed. A Docker machine is also removed as soon as it stops.
     #[arg(long, value_name = "TIME", value_parser = display::parse_duration)]
     pub ttl: Option<Duration>,
 
@@ -69,7 +79,7 @@ pub struct SpawnArguments {
     pub check_available: bool,
 }
 
-/// Creates machines, then shows the members and what to try next.
+/// Plans the creation of machines. Performing the plan shows the members and suggests what to try next.
 pub async fn run(
     globals: &GlobalOptions,
     arguments: SpawnArguments,
@@ -98,19 +108,21 @@ pub async fn run(
     Ok(spawn::plan(globals, options, interrupt).await?.into())
 }
 
-/// How to set up machines.
+/// The options for setting up machines, which `spawn` and `slave` share.
 #[derive(Debug, Args)]
 pub struct MachineOptions {
-    /// Server type [default: default_server_type]
+    /// Server type, which defines the software to install [default: the setting `default_server_type`]
     #[arg(long, value_name = "TYPE")]
     pub server_type: Option<String>,
 
-    /// Label for each machine; may be repeated
+    /// Add a label to each machine (can be repeated)
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<Label>,
 
-    /// `full` commands all members; `worker` commands nobody, and gets only the apps that ask for it
-    /// [default: full, or the role that the machine has]
+    /// Role of the machines: `full` or `worker` [default: `full`, or the machine's current role].
+    ///
+    /// A full member can control every other member. A worker cannot control other members, and runs only the apps that
+    /// ask for it.
     #[arg(long, value_name = "ROLE")]
     pub role: Option<Role>,
 
@@ -118,13 +130,13 @@ pub struct MachineOptions {
     #[arg(long)]
     pub no_provision: bool,
 
-    /// Do not add the machines to the cluster
+    /// Set up the machines, but do not join them to the cluster
     #[arg(long)]
     pub no_join: bool,
 }
 
 impl MachineOptions {
-    /// The labels by key. If a key is repeated, the last value counts.
+    /// Returns the labels as a map. If a key is repeated, its last value wins.
     pub fn labels(&self) -> Labels {
         self.labels.iter().map(|label| (label.key.clone(), label.value.clone())).collect()
     }

@@ -17,26 +17,28 @@ use crate::cli::terminal::{self, SshResult};
 
 /// Open a shell on a member
 ///
-/// raptor runs your own ssh if an sshd answers, through other members if needed. If there is no sshd, or if
-/// it refuses the login, raptor opens a terminal through the agent. Words after the member are joined with
-/// spaces and run by the remote shell, as ssh does. The exit status is that of the shell or command.
+/// raptor runs your own `ssh` client, and routes the connection through other members if necessary. If the member has
+/// no SSH server, or if the server rejects the login, raptor opens a terminal through the agent instead.
+///
+/// As with `ssh`, any arguments after the member are joined with spaces and run by the remote shell. raptor exits with
+/// the exit status of the shell or the command.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor ssh                      the first member that answers
-  raptor ssh web-1
-  raptor ssh ann@web-1 uptime
-  raptor ssh web-1 -- journalctl -f
-  raptor ssh -t web-1 -- top
-  raptor ssh web-1 --info-only    print the ssh command, to adapt it for rsync")]
+  raptor ssh                           Open a shell on the first reachable member
+  raptor ssh web-1                     Open a shell on web-1
+  raptor ssh ann@web-1 uptime          Run a command as the user `ann`
+  raptor ssh web-1 -- journalctl -f    Run a command that has its own options
+  raptor ssh -t web-1 -- top           Run an interactive command
+  raptor ssh web-1 --info-only         Print the `ssh` command, for example to use with rsync")]
 pub struct SshArguments {
-    /// Member: name, id or unique prefix of an id; USER@ before it chooses the login
+    /// Name, ID or unique ID prefix of the member, optionally preceded by `USER@`
     pub node: Option<String>,
 
-    /// Print the ssh command instead of running it; exit status 1 if there is none
+    /// Print the `ssh` command instead of running it (the exit status is 1 if SSH is not available)
     #[arg(long)]
     pub info_only: bool,
 
-    /// Give the command a terminal, for programs like `top`
+    /// Allocate a terminal, which interactive commands such as `top` need
     #[arg(short = 't', long)]
     pub tty: bool,
 
@@ -44,7 +46,7 @@ pub struct SshArguments {
     #[arg(allow_hyphen_values = true, value_name = "CMD")]
     pub words: Vec<String>,
 
-    /// The same; after `--` it needs no member before it
+    /// Command to run, given after `--` (in this form, you can omit the member)
     #[arg(last = true, value_name = "CMD")]
     pub argv: Vec<String>,
 }
@@ -94,9 +96,12 @@ async fn open_session(
     login: &MemberLogin,
 ) -> Result<ExitStatus, CommandError> {
     if let Some(ssh) = login.ssh_command(globals).await? {
-        match terminal::run_ssh(&ssh.words, &ssh.options).await.map_err(|error| no_ssh(&error))? {
+        match terminal::run_ssh(&ssh.words, &ssh.options)
+            .await
+            .map_err(|error| ssh_start_error(&error))?
+        {
             SshResult::Ended(status) => return Ok(status),
-            // Another machine may answer at this address. `ssh` has said so.
+            // A different machine may be at this address, so do not fall back. `ssh` has already warned the user.
             SshResult::Refused if terminal::is_host_key_refused(&ssh.words, &ssh.options).await => {
                 return Ok(ExitStatus::of_program(255));
             }
@@ -111,7 +116,7 @@ async fn open_session(
     terminal::run(login.client(), login.node(), argv, terminal::is_interactive()).await
 }
 
-fn no_ssh(error: &std::io::Error) -> CommandError {
+fn ssh_start_error(error: &std::io::Error) -> CommandError {
     CommandError::user(format!("cannot run ssh: {error}"))
         .with_hint("check that openssh-client is installed")
 }
@@ -119,13 +124,13 @@ fn no_ssh(error: &std::io::Error) -> CommandError {
 /// Connect standard input and output to a TCP port of a member
 #[derive(Debug, Args)]
 pub struct ConnectStreamArguments {
-    /// Member: name, id or unique prefix of an id
+    /// Name, ID or unique ID prefix of the member
     pub node: String,
-    /// Port on that machine
+    /// TCP port on the member
     pub port: u16,
 }
 
-/// Copies bytes until either side ends.
+/// Connects standard input and output to a TCP port of a member, until the member closes the connection.
 pub async fn connect_stream(
     globals: &GlobalOptions,
     arguments: ConnectStreamArguments,
@@ -139,8 +144,9 @@ pub async fn connect_stream(
     Ok(Outcome::ENDED)
 }
 
-/// Copies between a stream and standard input and output until the remote side ends. If the input ends
-/// first, the remote side is told, and its remaining output is still printed.
+/// Copies data between `stream` and standard input and output until the remote side closes the stream.
+///
+/// If standard input finishes first, the stream is shut down for writing, and the remaining output is still printed.
 pub async fn join_stdio(stream: impl AsyncRead + AsyncWrite) -> Result<(), CommandError> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let upstream = async {

@@ -11,16 +11,18 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
 use crate::cli::output::{Report, Text};
 
-/// Start agents and machines that are not running, for example after a reboot
+/// Start stopped agents and machines, for example after a reboot
 ///
-/// Starts this machine's agent and all `local` members of this home, then the cluster's stopped containers
-/// and Vagrant machines. If no member answers then, it also starts the agents of the members that this home
-/// reaches over SSH. Running agents are not touched. The exit status is 3 if members are still unreachable.
+/// raptor starts this machine's agent and its `local` members, followed by the cluster's stopped Docker and Vagrant
+/// machines. If no member is reachable after that, raptor also starts the agents on the members that it can reach over
+/// SSH. Agents that are already running are not affected.
+///
+/// The exit status is 3 if some members are still unreachable.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor agent start
-  raptor agent start --dry-run
-  sudo raptor agent start            on a machine that was added with `raptor slave`")]
+  raptor agent start              Start everything that is stopped
+  raptor agent start --dry-run    Show what would be started
+  sudo raptor agent start         Start the agent on a machine added with `raptor slave`")]
 pub struct StartArguments {}
 
 impl Report for StartPlan {
@@ -55,7 +57,7 @@ impl Report for Started {
         if !self.down.is_empty() {
             return ExitStatus::PARTIAL;
         }
-        let failed = self.started.iter().filter(|one| one.error.is_some()).count();
+        let failed = self.started.iter().filter(|agent| agent.error.is_some()).count();
         ExitStatus::of_failures(failed, self.started.len())
     }
 }

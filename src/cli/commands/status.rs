@@ -1,4 +1,4 @@
-//! `raptor status`, `members` and `plan`: what holds, and what the cluster does about the rest.
+//! `raptor status`, `raptor members` and `raptor plan`, which show the cluster's state and its planned changes.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -27,17 +27,17 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
 use crate::cli::output::{self, Report, Table, Text, print_line};
 
-/// Show the cluster's problems, warnings and health
+/// Show the health of the cluster
 ///
-/// The exit status is 1 while there is a problem, also if something could not be checked. Warnings, which
-/// threaten nothing now, leave it 0.
+/// raptor lists each problem and warning with a hint on how to fix it. The exit status is 1 if there is a problem, or
+/// if something could not be checked. Warnings are not urgent, and do not affect the exit status.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor status
-  raptor status --watch
-  raptor status --connect root@10.0.0.7 -o json")]
+  raptor status                                    Check the current cluster
+  raptor status --watch                            Print the status whenever it changes
+  raptor status --connect root@10.0.0.7 -o json    Query a specific member, and print JSON")]
 pub struct StatusArguments {
-    /// Print again whenever the problems or warnings change; with -o json, one object a line
+    /// Print the status again whenever the problems or warnings change (with `-o json`, one object per line)
     #[arg(long)]
     pub watch: bool,
 }
@@ -70,21 +70,25 @@ pub async fn status(globals: &GlobalOptions, arguments: StatusArguments) -> Comm
     }
     let reading =
         ClusterStatus::read(&connection.client, with_own_warnings(globals, &connection.status));
-    Ok(tokio::join!(reading, notes::show_new(globals, &connection)).0.into())
+    let (status, ()) = tokio::join!(reading, notes::show_new(globals, &connection));
+    Ok(status.into())
 }
 
-/// Adds the warnings that only this computer can know.
+/// Returns the agent's status, plus the warnings that only this host can detect.
 fn with_own_warnings(globals: &GlobalOptions, agent: &AgentStatus) -> AgentStatus {
     let mut status = agent.clone();
     status.set_problems([agent.details.clone(), foreign_recovery_keys(globals, agent)].concat());
     status
 }
 
+/// Prints the cluster's status whenever its problems or warnings change, until the user interrupts the command.
 async fn watch(globals: &GlobalOptions, connection: Connection) -> CommandResult<'_> {
     let mut agent = connection.status.clone();
     let request = WatchRequest { status: true, apps: true, ..WatchRequest::default() };
     let mut updates = ClusterWatch::new(globals, connection, request);
-    let (mut fleet, mut apps, mut shown) = (None, None, None);
+    let mut fleet = None;
+    let mut apps = None;
+    let mut shown = None;
     loop {
         let mut lost = None;
         match updates.next().await {
@@ -93,10 +97,13 @@ async fn watch(globals: &GlobalOptions, connection: Connection) -> CommandResult
             WatchItem::Update(Update::Apps(all)) => apps = Some(all),
             WatchItem::Update(_) => {}
             WatchItem::Connected(found) => {
-                (agent, fleet, apps) = (found.status.clone(), None, None);
+                agent = found.status.clone();
+                fleet = None;
+                apps = None;
             }
             WatchItem::Lost(error) => lost = Some(lost_agent(error.message())),
         }
+
         let status = if let Some(lost) = lost {
             agent.set_problems(vec![lost]);
             ClusterStatus { agent: agent.clone(), fleet: None }
@@ -105,6 +112,7 @@ async fn watch(globals: &GlobalOptions, connection: Connection) -> CommandResult
         } else {
             continue;
         };
+
         if shown.as_ref() != Some(&status.agent.details) {
             if !globals.format.is_json() {
                 output::print(&format!("--- {}\n", wall_clock()))?;
@@ -115,7 +123,7 @@ async fn watch(globals: &GlobalOptions, connection: Connection) -> CommandResult
     }
 }
 
-/// Prints each problem with its consequences and its remedy below it.
+/// Renders each problem, followed by its consequences and a hint on how to fix it.
 pub fn problems_text(problems: &[Problem]) -> String {
     let mut text = String::new();
     for problem in problems {
@@ -129,7 +137,7 @@ pub fn problems_text(problems: &[Problem]) -> String {
     text
 }
 
-/// The agent and its links, for people.
+/// Renders an agent's identity, version, modules and links as text.
 pub fn agent_text(status: &AgentStatus, now: Timestamp) -> String {
     let endpoints: Vec<String> = status.endpoints.iter().map(ToString::to_string).collect();
     let up = display::format_duration(now.since(status.started_at));
@@ -148,16 +156,19 @@ pub fn agent_text(status: &AgentStatus, now: Timestamp) -> String {
         ("names", printable(&status.names)),
         ("document", format!("{} changes to the cluster's state so far", status.document_updates)),
     ];
-    let confined = ("confined", printable(&status.confinement));
-    let confined = (!status.confinement.is_empty()).then_some(confined);
-    for (key, value) in rows.into_iter().chain(confined) {
+    for (key, value) in rows {
         let _ = writeln!(text, "{key:9} {value}");
+    }
+    if !status.confinement.is_empty() {
+        let _ = writeln!(text, "{:9} {}", "confined", printable(&status.confinement));
     }
     for health in &status.modules {
         let members: Vec<String> = health.members.iter().map(ToString::to_string).collect();
-        let (module, summary) = (printable(&health.module), printable(&health.summary));
+        let module = printable(&health.module);
+        let summary = printable(&health.summary);
         let _ = writeln!(text, "{module:9} {summary} (on {})", members.join(", "));
     }
+
     text.push('\n');
     if status.links.is_empty() {
         text.push_str("no links to other members\n");
@@ -180,15 +191,18 @@ fn links(status: &AgentStatus) -> String {
     table.render()
 }
 
-/// Show which machines the cluster will create or remove, and the problems of `raptor status`
+/// Show which machines the cluster will create or remove
+///
+/// The output also includes the problems that `raptor status` reports. This command changes nothing.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor plan
-  raptor plan --without web1 web2     what would happen if both died
-  raptor plan -o json")]
+  raptor plan                          Show what the cluster will do next
+  raptor plan --without web-1 web-2    Show what would happen if both members failed")]
 pub struct PlanArguments {
-    /// Show what would happen if these members died: which machines are created, which services move, and
-    /// which volumes wait for recovery. This changes nothing
+    /// Simulate the failure of these members.
+    ///
+    /// raptor shows which machines it would create, which services would move, and which volumes would wait for
+    /// recovery.
     #[arg(long, value_name = "NODE", num_args = 1.., value_delimiter = ',')]
     pub without: Vec<String>,
 }
@@ -197,7 +211,7 @@ pub struct PlanArguments {
 struct ClusterPlan {
     #[serde(flatten)]
     fleet: FleetPlan,
-    /// What services wait for.
+    /// The messages of the problems that concern services.
     services: Vec<String>,
     problems: Vec<String>,
     warnings: Vec<String>,
@@ -210,10 +224,13 @@ impl Report for ClusterPlan {
     fn text(&self, text: &mut Text) {
         let lines = plan_lines(&self.fleet);
         let mut problems = self.details.clone();
-        // What the fleet waits for is a line of the plan already.
-        let may_repeat = |it: &Problem| it.is_warning() || it.command.as_deref() == Some("plan");
-        problems
-            .retain(|it| !may_repeat(it) || !lines.iter().any(|line| line.contains(&it.message)));
+        // Leave out problems that the lines of the plan already mention.
+        let may_repeat =
+            |problem: &Problem| problem.is_warning() || problem.command.as_deref() == Some("plan");
+        let is_in_plan =
+            |problem: &Problem| lines.iter().any(|line| line.contains(&problem.message));
+        problems.retain(|problem| !may_repeat(problem) || !is_in_plan(problem));
+
         text.push_labelled(&problems_text(&problems));
         for line in lines {
             text.line(printable(&line));
@@ -243,21 +260,21 @@ pub async fn plan(globals: &GlobalOptions, arguments: PlanArguments) -> CommandR
     Ok(ClusterPlan { fleet, services, problems, warnings, details }.into())
 }
 
-/// List the members and their status
+/// List the members of the cluster
 ///
-/// Type is the server type: what raptor has set the machine up for. `headless`, the default, is a plain
-/// server. Address is the member's address inside the cluster; a narrow terminal shortens it, while a pipe
-/// and -o json have all of it. DC is the cluster. SSH is the address that you gave to `raptor slave`, or that the
-/// compute type has chosen. Inside names the member in whose machine a member runs. Last seen appears while a member
-/// is unreachable.
+/// `Address` is the member's address inside the cluster. It is shortened on a narrow terminal, but never in a pipe or
+/// with `-o json`. `Type` is the server type that the machine was set up with, and the default, `headless`, is a plain
+/// server. `DC` is the name of the cluster.
+///
+/// `SSH` is the address that you gave to `raptor slave`, or that the compute type chose. `Inside` names the member whose
+/// machine hosts this member. `Last seen` appears while a member is unreachable.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor members
-  raptor members -o wide      with compute type, path, round-trip time and age
-  raptor members -o json
-  raptor members --rejoin     reconnect to missing members now")]
+  raptor members             List the members and their status
+  raptor members -o wide     Add the compute type, path, round-trip time and age
+  raptor members --rejoin    Try to reconnect to unreachable members now")]
 pub struct MembersArguments {
-    /// Try to reconnect to missing members now
+    /// Try to reconnect to unreachable members now
     #[arg(long)]
     pub rejoin: bool,
 }
@@ -277,7 +294,7 @@ pub async fn members(globals: &GlobalOptions, arguments: MembersArguments) -> Co
 async fn list_members(globals: &GlobalOptions, connection: Rc<Connection>) -> CommandResult<'_> {
     let members = connection.client.members().await?;
     let members = Members::new(introduce(globals, &connection, members).await);
-    // A worker does not tell how members are logged in to.
+    // A worker does not reveal the members' SSH addresses.
     if globals.format.is_json() || connection.status.role.is_worker() {
         return Ok(members.into());
     }

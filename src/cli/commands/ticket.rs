@@ -1,4 +1,4 @@
-//! `raptor ticket`
+//! `raptor ticket`: manages the short-lived tokens with which machines join the cluster.
 
 use std::time::Duration;
 
@@ -16,17 +16,22 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
 
-/// Manage tickets: each lets machines join the cluster for a limited time
+/// Manage tickets, which let machines join without SSH
+///
+/// A ticket is a join token that is valid for a limited time. Create a ticket, and then pass it to `raptor join` on the
+/// new machine.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor ticket create --ttl 10m > ticket.txt
-  raptor ticket ls
-  raptor ticket revoke 3fk2")]
+  raptor ticket create > ticket.txt    Create a ticket for one machine
+  raptor ticket ls                     List the valid tickets
+  raptor ticket revoke 3fk2            Revoke a ticket before it expires")]
 pub enum TicketCommand {
-    /// Create a ticket and print it; it is shown only once
+    /// Create a ticket and print it
+    ///
+    /// The ticket is a secret, and raptor shows it only once.
     #[command(after_long_help = "Examples:
-  raptor ticket create > ticket.txt
-  raptor ticket create --ttl 1h --uses 5 > ticket.txt")]
+  raptor ticket create > ticket.txt                      Admit one machine within ten minutes
+  raptor ticket create --ttl 1h --uses 5 > ticket.txt    Admit five machines within an hour")]
     Create(TicketCreateArguments),
     /// List the valid tickets
     #[command(after_long_help = "Examples:
@@ -37,7 +42,7 @@ pub enum TicketCommand {
     #[command(after_long_help = "Examples:
   raptor ticket revoke 3fk2")]
     Revoke {
-        /// Id from `raptor ticket ls`
+        /// ID of the ticket, from `raptor ticket ls`
         id: String,
     },
 }
@@ -48,7 +53,7 @@ pub struct TicketCreateArguments {
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = display::parse_duration)]
     pub ttl: Duration,
 
-    /// Number of machines that can join with it
+    /// Number of machines that can join with the ticket
     #[arg(
         long,
         value_name = "N",
@@ -57,7 +62,10 @@ pub struct TicketCreateArguments {
     )]
     pub uses: u32,
 
-    /// `full` commands all members; `worker` commands nobody, and gets only the apps that ask for it
+    /// Role of the machines that join: `full` or `worker`.
+    ///
+    /// A full member can control every other member. A worker cannot control other members, and runs only the apps that
+    /// ask for it.
     #[arg(long, value_name = "ROLE", default_value = "full")]
     pub role: Role,
 }

@@ -17,29 +17,30 @@ use crate::cli::{output, terminal};
 /// The pause between two measurements of the live view. Each measurement takes another second.
 const REFRESH_PAUSE: Duration = Duration::from_secs(1);
 
-/// The agent waits for other members for 8 seconds. If it takes much longer, the agent itself hangs.
+/// The timeout for one measurement. The agent waits 8 seconds for other members, so a longer delay means that it hangs.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(12);
 
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
 /// Show the CPU, memory, disk and network usage of members and tasks
 ///
-/// On a terminal, the tables refresh until you press Ctrl-C. In a pipe, or with -o json, one sample is printed.
-/// One busy core is 100% CPU, a limit follows the slash, and a dash means that the value is unknown. The exit
-/// status is 3 if some members are unreachable.
+/// On a terminal, the tables refresh until you press Ctrl-C. In a pipe, or with `-o json`, raptor prints one sample.
+///
+/// One busy core counts as 100% CPU. A value after a slash is the limit, and a dash means that the value is unknown.
+/// The exit status is 3 if some members are unreachable.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor top
-  raptor top web-1                    one member and its tasks
-  raptor top shop                     the tasks of one app
-  raptor top --since 24h              averages and peaks of members and services
-  raptor top --since 1h -o json       every recorded value")]
+  raptor top                       Watch all members and tasks
+  raptor top web-1                 Watch one member and its tasks
+  raptor top shop                  Watch the tasks of one app
+  raptor top --since 24h           Show the averages and peaks of the last day
+  raptor top --since 1h -o json    Print every value recorded in the last hour")]
 pub struct TopArguments {
     /// Show only this member or this app
     #[arg(value_name = "NODE|APP")]
     pub target: Option<String>,
 
-    /// Show the history of this period, at most 24h, instead of the current usage
+    /// Show the history of this period, at most `24h`, instead of the current usage
     #[arg(long, value_name = "TIME", value_parser = display::parse_duration)]
     pub since: Option<Duration>,
 }
@@ -63,7 +64,7 @@ pub async fn run(globals: &GlobalOptions, arguments: TopArguments) -> CommandRes
     Ok(CurrentUsage { usage, shows_members }.into())
 }
 
-/// Redraws the screen until the user interrupts the command. If the agent exits or hangs, another member takes its place.
+/// Redraws the screen until the user interrupts the command. Reconnects if the agent exits or hangs.
 async fn refresh<'a>(
     globals: &'a GlobalOptions,
     mut connection: Connection,

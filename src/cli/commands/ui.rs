@@ -1,4 +1,4 @@
-//! `raptor ui`: the web page, and the links that lead to it.
+//! `raptor ui`: serves the web UI, and prints its one-time login links.
 
 use std::io;
 use std::sync::Arc;
@@ -16,34 +16,35 @@ use tokio::sync::mpsc;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, print_line, unless_closed};
+use crate::cli::output::{Report, Text, ignore_closed_pipe, print_line};
 use crate::cli::web::login::LINK_LIFETIME;
 use crate::cli::web::{Server, browser, listener};
 
-/// How often a job in the background looks whether it may read the terminal again.
+/// How often the command checks whether it is in the foreground again, while it runs as a background job.
 const BACKGROUND_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Show the cluster in your browser
+/// Open the web UI in your browser
 ///
-/// The page is served by this command, on this computer only, until Ctrl-C; members open no port for it.
-/// It prints a link that logs one browser in. The link works once and for five minutes, and Enter prints
-/// another. Without a cluster, the page has the network simulator.
+/// This command serves the web UI on this host only, until you press Ctrl-C. The members open no port for it.
+///
+/// raptor prints a login link that works once and expires after five minutes. Press Enter to get another link. If
+/// there is no cluster, the web UI shows the network simulator.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor ui
-  raptor ui --connect root@10.0.0.7
-  raptor ui --read-only               for a screen that others can touch
-  raptor ui --no-browser --port 8800")]
+  raptor ui                             Open the web UI for the current cluster
+  raptor ui --connect root@10.0.0.7     Connect through a specific member
+  raptor ui --read-only                 Disable all actions, such as for a wall display
+  raptor ui --no-browser --port 8800    Only print the link, and use a fixed port")]
 pub struct UiArguments {
-    /// Port on 127.0.0.1; 0 for any free one [default: 4864 if it is free]
+    /// Port to listen on at 127.0.0.1, or 0 for any free port [default: 4864 if it is free]
     #[arg(long, value_name = "N")]
     pub port: Option<u16>,
 
-    /// Only print the link
+    /// Print the login link without opening a browser
     #[arg(long)]
     pub no_browser: bool,
 
-    /// Refuse all actions of the page, also notes and pings
+    /// Disable all actions in the web UI, including chat notes and pings
     #[arg(long)]
     pub read_only: bool,
 }
@@ -84,15 +85,18 @@ async fn serve(globals: &GlobalOptions, arguments: UiArguments) -> CommandResult
     let server = Arc::new(Server::new(globals, port, arguments.read_only)?);
     print_link(globals, &server)?;
     globals.remark("The link works once, for five minutes. Enter: another link. Ctrl-C: end.");
+
     let opening = async {
-        match browser::program().filter(|_| !arguments.no_browser) {
-            // It gets a link of its own, so that the printed one works if it cannot read the file.
-            Some(program) => Ok(browser::open(globals, program, &server.new_link()?).await),
-            None => Ok(None),
+        match browser::program() {
+            // The browser gets its own link, so that the printed link still works if the browser cannot read the file.
+            Some(program) if !arguments.no_browser => {
+                Ok(browser::open(globals, program, &server.new_link()?).await)
+            }
+            _ => Ok(None),
         }
     };
     let printing = async {
-        let mut presses = presses_of_enter();
+        let mut presses = watch_enter_key();
         while presses.recv().await.is_some() {
             print_link(globals, &server)?;
         }
@@ -105,19 +109,20 @@ async fn serve(globals: &GlobalOptions, arguments: UiArguments) -> CommandResult
 
 fn print_link(globals: &GlobalOptions, server: &Server) -> Result<(), CommandError> {
     let link = Link { expires_at: wall_clock().after(LINK_LIFETIME), url: server.new_link()? };
-    unless_closed(print_line(&link, globals.style()))
+    ignore_closed_pipe(print_line(&link, globals.style()))
 }
 
-/// Ends with the standard input.
-fn presses_of_enter() -> mpsc::Receiver<()> {
+/// Returns a channel that receives a message whenever the user presses Enter. It closes when standard input does.
+fn watch_enter_key() -> mpsc::Receiver<()> {
     let (sender, presses) = mpsc::channel(1);
     let _detached = spawn_blocking(move || {
-        let (stdin, mut buffer) = (io::stdin(), [0; 256]);
+        let stdin = io::stdin();
+        let mut buffer = [0; 256];
         while !sender.is_closed() {
             if poll(&mut [PollFd::new(&stdin, PollFlags::IN)], None) == Err(Errno::INTR) {
                 continue;
             }
-            // A job in the background that reads its terminal is stopped, and the page with it.
+            // A background job that reads from its terminal is suspended, which would freeze the web UI.
             let foreground = rustix::termios::tcgetpgrp(&stdin);
             if foreground.is_ok_and(|group| group != rustix::process::getpgrp()) {
                 std::thread::sleep(BACKGROUND_INTERVAL);

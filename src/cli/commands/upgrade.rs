@@ -1,4 +1,4 @@
-//! `raptor upgrade`
+//! `raptor upgrade`: replaces the raptor binary on all members in a rolling upgrade.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -18,47 +18,55 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
 
-/// Replace raptor on all members, while their tasks keep running
+/// Upgrade raptor on all members, without stopping their tasks
 ///
-/// Without --to they get this program, or go on with an upgrade that was interrupted. One member of each
-/// architecture goes first, and the others follow in batches. A member whose new agent is not healthy goes
-/// back by itself, and the upgrade stops. One that is away catches up later.
+/// Without `--to`, raptor installs the binary that you are running, or resumes an interrupted upgrade.
 ///
-/// The exit status is 1 if the upgrade has stopped, and 3 if members were skipped.
+/// One member of each CPU architecture is upgraded first, and the others follow in batches. If a new agent does not
+/// become healthy, its member rolls back automatically and the upgrade stops. Unreachable members catch up when they
+/// return.
+///
+/// The exit status is 1 if the upgrade stopped, and 3 if members were skipped.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  raptor upgrade --dry-run
-  raptor upgrade --to 0.2.0
-  raptor upgrade --to ./raptor-x86_64 --to ./raptor-aarch64-linux.tar.gz
-  raptor upgrade --cancel")]
+  raptor upgrade --dry-run     Show which members would be upgraded
+  raptor upgrade --to 0.2.0    Upgrade to a signed release
+  raptor upgrade --cancel      Cancel an unfinished upgrade
+
+  # Upgrade to your own builds, with one file for each architecture
+  raptor upgrade --to ./raptor-x86_64 --to ./raptor-aarch64-linux.tar.gz")]
 pub struct UpgradeArguments {
-    /// A signed release, or a program or archive; repeat it with a file for each architecture
+    /// Version of a signed release, or a binary or release archive (repeat with one file for each architecture)
     #[arg(long, value_name = "VERSION|FILE")]
     pub to: Vec<String>,
-    /// Members that upgrade at the same time [default: a quarter of them, at most 10]
+    /// Number of members to upgrade at the same time [default: a quarter of the members, at most 10]
     #[arg(long, value_name = "N")]
     pub batch: Option<NonZeroUsize>,
-    /// Time for a new agent to become healthy, before its member goes back; 10s to 1h
+    /// Time that a new agent has to become healthy before its member rolls back, from `10s` to `1h`
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_timeout)]
     pub timeout: Duration,
-    /// End the upgrade; each member keeps the program that it has
+    /// Cancel the upgrade, and leave each member on the version that it has now
     #[arg(long, conflicts_with_all = ["to", "batch", "timeout"])]
     pub cancel: bool,
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let (timeout, range) =
-        (parse_duration(text)?, MIN_HEALTHY_TIME * 2..=Duration::from_secs(3600));
-    let [least, most] = [*range.start(), *range.end()].map(format_duration);
-    range
-        .contains(&timeout)
-        .then_some(timeout)
-        .ok_or(format!("it must be between {least} and {most}"))
+    let timeout = parse_duration(text)?;
+    let range = MIN_HEALTHY_TIME * 2..=Duration::from_secs(3600);
+    if range.contains(&timeout) {
+        return Ok(timeout);
+    }
+
+    let least = format_duration(*range.start());
+    let most = format_duration(*range.end());
+    Err(format!("it must be between {least} and {most}"))
 }
 
 impl Report for UpgradePlan {
     fn text(&self, text: &mut Text) {
-        self.lines().into_iter().for_each(|line| text.line(line));
+        for line in self.lines() {
+            text.line(line);
+        }
     }
 }
 
@@ -66,8 +74,10 @@ impl Report for UpgradeResult {
     fn text(&self, text: &mut Text) {
         let mut table = Table::new(["Node", "Build", "Result"]);
         for MemberResult { name, build, result, reason } in &self.members {
-            let reason = reason.as_ref().filter(|_| *result != "failed");
-            let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+            let reason = match reason {
+                Some(reason) if *result != "failed" => format!(": {reason}"),
+                _ => String::new(),
+            };
             let build = if build.is_empty() { "-" } else { build };
             table.push([name.to_string(), build.to_owned(), format!("{result}{reason}")]);
         }

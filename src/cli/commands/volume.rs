@@ -1,4 +1,4 @@
-//! `raptor volume`: the data of services.
+//! `raptor volume`: manages the persistent data of services, and its snapshots.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -24,188 +24,208 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
 
-/// Manage volumes: data that outlives services and machines
+/// Manage volumes and their snapshots
 ///
-/// Every five minutes, the member that has an app's volumes sends a snapshot of them to another member.
+/// A volume lives on one member. Every five minutes, that member replicates a snapshot of the app's volumes to another
+/// member. If a member dies, `raptor volume recover` starts its services from the latest snapshot.
+///
+/// Automatic failover, which you turn on with `failover` in the Compose file, is experimental.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
-  raptor volume ls
-  raptor volume history shop_db
-  raptor volume restore shop_db --at 2h     back to the data of two hours ago
-  raptor volume recover shop_db             its member is dead: start from the copy
-  raptor volume rm shop_db")]
+  raptor volume ls                         List the volumes and the age of their copies
+  raptor volume history shop_db            List the snapshots of a volume
+  raptor volume restore shop_db --at 2h    Restore the data from two hours ago
+  raptor volume recover shop_db            Recover a volume after its member has died
+  raptor volume rm shop_db                 Delete a volume")]
 pub enum VolumeCommand {
-    /// List the volumes on all members, the apps that use them, and how old their copies are
+    /// List the volumes, the apps that use them, and the age of their copies
     #[command(after_long_help = "Examples:
   raptor volume ls
   raptor volume ls -o json")]
     Ls,
     /// List the snapshots and forks of a volume
     ///
-    /// The last 6 stay, one for each of 24 hours and 7 days, and 5 from before deploys. Those with another
-    /// name stay until `raptor volume forget`.
+    /// raptor keeps the last six scheduled snapshots, one per hour for 24 hours, and one per day for seven days. It also
+    /// keeps the last five snapshots from before deploys. Snapshots with other names are kept until you run
+    /// `raptor volume forget`.
+    ///
+    /// A fork is a snapshot of the writes that a member still had when it returned after a recovery.
     #[command(after_long_help = "Examples:
-  raptor volume history shop_db
-  raptor volume history shop_db --from nas")]
+  raptor volume history shop_db               List the snapshots on the members
+  raptor volume history shop_db --from nas    List the snapshots in the backup target `nas`")]
     History {
-        /// Volume
+        /// Name of the volume
         name: String,
 
-        /// Backup target to look in, by its name in backup.targets [default: the members]
+        /// List the snapshots in this backup target from `backup.targets`, instead of those on the members
         #[arg(long, value_name = "TARGET")]
         from: Option<String>,
     },
-    /// Take a snapshot now, and keep it until it is forgotten
+    /// Take a snapshot of a volume now
     ///
-    /// It has all volumes of the same app on the same member, at one moment.
+    /// The snapshot captures all volumes that the app has on the same member, at the same moment. raptor keeps it until
+    /// you run `raptor volume forget`.
     #[command(after_long_help = "Examples:
-  raptor volume snapshot shop_db
-  raptor volume snapshot shop_db before-import")]
+  raptor volume snapshot shop_db                  Take a snapshot with a generated name
+  raptor volume snapshot shop_db before-import    Take a snapshot named `before-import`")]
     Snapshot {
-        /// Volume
+        /// Name of the volume
         name: String,
 
-        /// Name of the snapshot [default: manual-TIME]
+        /// Name of the snapshot [default: `manual-TIME`]
         snapshot: Option<String>,
     },
-    /// Start the services of a dead member from the latest copy of their volumes
+    /// Recover a volume from its latest snapshot after its member has died
     ///
-    /// It needs one member that has a copy, and says how old that is before it asks. The app's other volumes
-    /// on the dead member come along. If that member returns, its newer writes are kept as a fork. This also
-    /// brings back a volume that somebody has deleted, and starts the services of an owner that has stopped
-    /// them because it gets no lease for `failover`.
+    /// raptor shows the age of the snapshot and asks for confirmation. It then starts the services on another member,
+    /// together with the app's other volumes from the dead member. One reachable member with a copy is enough.
+    ///
+    /// Anything written after the snapshot will be missing. If the old member returns, raptor saves those writes as a
+    /// separate snapshot, called a fork.
+    ///
+    /// This command also recovers a volume that was deleted outside raptor. With automatic failover, it restarts
+    /// services that stopped because their member could not renew its lease.
     #[command(after_long_help = "Examples:
-  raptor volume recover shop_db
-  raptor volume recover shop_db --node web-2
-  raptor volume recover --from nas     all that is lost, with project folders and local images")]
+  raptor volume recover shop_db                 Recover on the member that has the copy
+  raptor volume recover shop_db --node web-2    Recover on web-2
+  raptor volume recover --from nas              Recover everything lost from a backup target")]
     Recover {
-        /// Volume [default with --from: each whose member has left the cluster]
+        /// Name of the volume.
+        ///
+        /// With `--from`, omit the name to recover every volume whose member has left the cluster, together with
+        /// project directories and locally built images.
         #[arg(required_unless_present = "from")]
         name: Option<String>,
 
-        /// Backup target to look in, by its name in backup.targets [default: the members]
+        /// Recover from this backup target in `backup.targets`, instead of from a copy on the members
         #[arg(long, value_name = "TARGET")]
         from: Option<String>,
 
-        /// The member that gets it [default: the one that has the copy]
+        /// Member to recover the volume on [default: the member that has the copy]
         #[arg(long)]
         node: Option<Name>,
     },
     /// Delete a snapshot or a fork
     ///
-    /// The exit status is 3 if an unreachable member may still have it. If different snapshots have the same
-    /// name, use an id.
+    /// If several snapshots have the same name, use the ID. The exit status is 3 if an unreachable member may still have
+    /// the snapshot.
     #[command(after_long_help = "Examples:
   raptor volume forget shop_db fork-web-1-20261229-143102")]
     Forget {
-        /// Volume
+        /// Name of the volume
         name: String,
 
-        /// Name or id of the snapshot
+        /// Name or ID of the snapshot, from `raptor volume history`
         snapshot: String,
     },
-    /// Read all snapshots of a volume, and remove what is damaged
+    /// Verify the snapshots of a volume, and remove damaged data
     ///
-    /// The members also do this once a week.
+    /// The members also run this check automatically once a week.
     #[command(after_long_help = "Examples:
-  raptor volume check shop_db
-  raptor volume check shop_db --restic")]
+  raptor volume check shop_db             Verify all snapshots now
+  raptor volume check shop_db --restic    Show how to read the snapshots with restic")]
     Check {
-        /// Volume
+        /// Name of the volume
         name: String,
 
-        /// Only print how the program restic opens the snapshots
+        /// Skip the check, and print the `restic` command that opens the snapshots
         #[arg(long)]
         restic: bool,
     },
-    /// Create an empty volume, for files that say `external: true` or in place of a lost one
+    /// Create an empty volume
     ///
-    /// A service whose volume is missing does not start; this lets it begin empty. If the volume's member is
-    /// gone, name another: the services that use it move there. If that member still has old files of the volume,
-    /// the services use those.
+    /// Use this command for a volume that a Compose file declares with `external: true`, or to replace a lost volume. A
+    /// service does not start while its volume is missing.
+    ///
+    /// If the volume's member is gone, choose another member with `--node`, and the services that use the volume move
+    /// there. If that member still has old files of the volume, the services use those files.
     #[command(after_long_help = "Examples:
-  raptor volume create media
-  raptor volume create media --driver folder     for services that run as processes
-  raptor volume create shop_db --node web-2      its member is gone, and there is no copy")]
+  raptor volume create media                    Create a Docker volume
+  raptor volume create media --driver folder    Create a volume for services run as processes
+  raptor volume create shop_db --node web-2     Replace a lost volume that has no copy")]
     Create(CreateArguments),
     /// Delete a volume and its data
     ///
-    /// Its snapshots stay for 7 days.
+    /// The volume's snapshots are kept for 7 days.
     ///
-    /// An absolute path that a removed app has left is only forgotten: its files stay, and rules may remove
-    /// its machine again.
+    /// If you name an absolute path that a removed app has left behind, raptor only stops tracking the path. The files
+    /// are not deleted, but rules are then allowed to remove their machine.
     #[command(after_long_help = "Examples:
-  raptor volume rm shop_db
-  raptor volume rm /srv/photos --node web-2")]
+  raptor volume rm shop_db                     Delete a volume
+  raptor volume rm /srv/photos --node web-2    Stop tracking a host directory on web-2")]
     Rm {
-        /// Volume, or absolute path
+        /// Name of the volume, or an absolute path
         name: String,
 
-        /// The member that has it, if several have one of this name
+        /// Member to delete the volume from, if several members have a volume with this name
         #[arg(long)]
         node: Option<Name>,
     },
-    /// Take a snapshot now, and send it to the backup targets that take volumes
+    /// Take a snapshot now, and upload it to the backup targets
     ///
-    /// These are the entries of backup.targets with "volumes": true. They get the snapshots of all apps with
-    /// each backup, and the project folders and local images, too. The members write to them.
+    /// The snapshot goes to the targets in the setting `backup.targets` that have `"volumes": true`. The members write
+    /// to these targets directly. Every cluster backup also sends them the snapshots of all apps, the project
+    /// directories and locally built images.
     #[command(after_long_help = "Examples:
+  # Configure a backup target that accepts volumes, and back up a volume to it
   raptor config set backup.targets.nas '{\"url\": \"sftp://me@nas/backups\", \"volumes\": true}'
   raptor volume backup shop_db")]
     Backup {
-        /// Volume
+        /// Name of the volume
         name: String,
 
-        /// Name of one of these targets [default: all]
+        /// Name of the backup target [default: all targets that accept volumes]
         target: Option<String>,
     },
-    /// Go back to a snapshot
+    /// Restore a volume from a snapshot
     ///
-    /// The snapshot is unpacked beside the volume. Then the services that use the volume stop, its data is
-    /// saved as the snapshot before-restore-TIME, and they start again with the old data.
+    /// raptor unpacks the snapshot next to the volume, and then stops the services that use the volume. It saves the
+    /// current data as the snapshot `before-restore-TIME`, and starts the services again with the restored data.
     #[command(after_long_help = "Examples:
-  raptor volume restore shop_db --at 14:04
-  raptor volume restore shop_db --at before-restore     undo that
-  raptor volume restore shop_db --at 2h --all           with the app's other volumes
-  raptor volume restore shop_db --at fork --as old_db   look at the writes of a member that was given up
-  raptor volume restore shop_db --at latest --from nas  from a backup target")]
+  raptor volume restore shop_db --at 14:04               Restore the data as of 14:04 UTC
+  raptor volume restore shop_db --at before-restore      Undo the last restore
+  raptor volume restore shop_db --at 2h --all            Include the app's other volumes
+  raptor volume restore shop_db --at fork --as old_db    Unpack a fork into a new volume
+  raptor volume restore shop_db --at latest --from nas   Restore from a backup target")]
     Restore(RestoreArguments),
 }
 
 impl VolumeCommand {
-    /// True if the members go on after Ctrl-C, which the command then says.
-    pub fn waits(&self) -> bool {
+    /// Returns whether the command waits for an operation that continues in the cluster after Ctrl-C.
+    pub fn waits_for_cluster(&self) -> bool {
         matches!(self, Self::Recover { .. } | Self::Restore(_))
     }
 }
 
 #[derive(Debug, Args)]
 pub struct RestoreArguments {
-    /// Volume
+    /// Name of the volume
     pub name: String,
 
-    /// A snapshot's name or id, `latest`, or the last one until the end of a minute in UTC (14:04, 2026-12-29
-    /// 14:04), of a second (14:04:05), or so long ago (2h)
+    /// Snapshot to restore: a name, an ID, `latest`, or a point in time.
+    ///
+    /// For a point in time, give a time in UTC (`14:04`, `14:04:05` or `2026-12-29 14:04`) or an age (`2h`). raptor uses
+    /// the last snapshot up to that time, including the whole minute or second that you name.
     #[arg(long, value_name = "TIME_OR_NAME")]
     pub at: String,
 
-    /// Unpack the snapshot into a new volume of this name
+    /// Unpack the snapshot into a new volume with this name, and leave the original unchanged
     #[arg(long = "as", value_name = "NEW")]
     pub new_name: Option<String>,
 
-    /// Driver of the new volume, to take data from a process to a container or back [default: as before]
+    /// Driver of the new volume, for moving data between a process and a container [default: the original's driver]
     #[arg(long, value_enum, requires = "new_name", conflicts_with = "all")]
     pub driver: Option<DriverArgument>,
 
-    /// Restore all volumes of the snapshot at once, so that they fit together
+    /// Restore all volumes in the snapshot together, so that they are consistent with each other
     #[arg(long, conflicts_with = "new_name")]
     pub all: bool,
 
-    /// The member that has the volume, or gets it
+    /// Member that has the volume, or that should receive it
     #[arg(long)]
     pub node: Option<Name>,
 
-    /// Backup target to look in, by its name in backup.targets [default: the members]
+    /// Restore from this backup target in `backup.targets`, instead of from a snapshot on the members
     #[arg(long, value_name = "TARGET")]
     pub from: Option<String>,
 }
@@ -215,22 +235,21 @@ pub struct CreateArguments {
     /// Name of the volume
     pub name: String,
 
-    /// Who keeps it: the Docker engine for containers, or a folder for processes [default: what its app
-    /// needs, else docker]
+    /// How the volume is stored [default: the driver that its app needs, otherwise `docker`]
     #[arg(long, value_enum)]
     pub driver: Option<DriverArgument>,
 
-    /// The member that gets it [default: the one that misses it, else the one that the command talks to]
+    /// Member to create the volume on [default: the member where it is missing, otherwise the connected member]
     #[arg(long)]
     pub node: Option<Name>,
 }
 
-/// Who keeps a volume.
+/// How a volume is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum DriverArgument {
-    /// The Docker engine, for containers
+    /// A Docker volume, for services that run as containers
     Docker,
-    /// A folder, for processes
+    /// A plain directory, for services that run as processes
     Folder,
 }
 
@@ -303,7 +322,7 @@ pub async fn run(
                 .map(Outcome::from)
         }
         VolumeCommand::Rm { name, node } if name.starts_with('/') => {
-            // The record has neither a trailing slash nor a doubled one.
+            // Normalise the path, because the recorded path has no trailing or doubled slashes.
             let path: PathBuf = Path::new(&name).components().collect();
             forget(globals, connection, path.display().to_string(), node).await.map(Outcome::from)
         }
@@ -329,9 +348,23 @@ pub async fn run(
     }
 }
 
-/// Who has the copy, the time whose writes a recovery would lose, the last pause, the traffic, when it fails
-/// over, and the age of the copy at each backup target.
-fn copy_cells(copy: &CopyStatus) -> [String; 6] {
+/// The cells of `raptor volume ls` that describe a volume's replication. All are empty if it is not replicated.
+#[derive(Default)]
+struct CopyCells {
+    /// The members that have a copy.
+    standbys: String,
+    /// The period whose writes a recovery would lose.
+    at_risk: String,
+    /// How long the services were paused for the last snapshot.
+    pause: String,
+    sent_per_day: String,
+    /// The failover delay and the witness, or "manual".
+    failover: String,
+    /// The age of the copy at each backup target.
+    backups: String,
+}
+
+fn copy_cells(copy: &CopyStatus) -> CopyCells {
     let standbys: Vec<&str> = copy.protected_by.iter().map(Name::as_str).collect();
     let age = copy.protected_at.map(|at| format_duration(wall_clock().since(at)));
     let backups = copy.backups.iter().map(|(target, at)| {
@@ -353,14 +386,15 @@ fn copy_cells(copy: &CopyStatus) -> [String; 6] {
     } else {
         "same computer".to_owned()
     };
-    [
-        place,
-        age.unwrap_or_else(|| "all".to_owned()),
-        copy.copied_at.map(|_| format!("{pause:.2}s")).unwrap_or_default(),
-        copy.sent_bytes_per_day.map(bytes).unwrap_or_default(),
-        failover.unwrap_or_else(|| "manual".to_owned()),
-        backups.collect::<Vec<_>>().join(", "),
-    ]
+
+    CopyCells {
+        standbys: place,
+        at_risk: age.unwrap_or_else(|| "all".to_owned()),
+        pause: if copy.copied_at.is_some() { format!("{pause:.2}s") } else { String::new() },
+        sent_per_day: copy.sent_bytes_per_day.map(bytes).unwrap_or_default(),
+        failover: failover.unwrap_or_else(|| "manual".to_owned()),
+        backups: backups.collect::<Vec<_>>().join(", "),
+    }
 }
 
 fn table(volumes: &[VolumeRow]) -> String {
@@ -396,20 +430,19 @@ fn table(volumes: &[VolumeRow]) -> String {
                 None if apps.is_empty() => "(no app)",
                 None => apps.as_str(),
             };
-            let [standbys, age, pause, sent, failover, backups] =
-                &copy.as_ref().map(copy_cells).unwrap_or_default();
+            let cells = copy.as_ref().map(copy_cells).unwrap_or_default();
             table.push([
                 &volume.name,
                 &node,
                 driver,
                 &size,
                 apps,
-                standbys,
-                age,
-                pause,
-                sent,
-                failover,
-                backups,
+                &cells.standbys,
+                &cells.at_risk,
+                &cells.pause,
+                &cells.sent_per_day,
+                &cells.failover,
+                &cells.backups,
                 path,
             ]);
         }

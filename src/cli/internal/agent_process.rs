@@ -1,4 +1,4 @@
-//! Runs the agent as a process: configuration, log, API and shutdown.
+//! Runs the agent and its supervisor as processes: loads the configuration, serves the API, and shuts down.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,37 +33,42 @@ use tokio::sync::oneshot;
 
 use crate::cli::global_options::GlobalOptions;
 
-/// Time limit for open requests when the agent stops.
+/// How long requests in flight may continue after the agent stops.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
-/// Time limit for another process to release the home while no agent answers there.
-const HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for another process to release the home directory's lock, while no agent responds there.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-const HOLDER_INTERVAL: Duration = Duration::from_millis(20);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The home counts as gone when it is missing at two checks in a row.
-const HOME_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between checks that the home directory still exists. It must be missing twice in a row.
+const HOME_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// An error of the disk is no answer, and the loss of one file is not that of the home.
-fn is_gone(home: &Home) -> bool {
-    [home.identity_file(), home.socket_file()].iter().all(|it| matches!(it.try_exists(), Ok(false)))
+/// Returns whether `home` has been deleted. An I/O error, or a single missing file, does not count as a deletion.
+fn is_home_deleted(home: &Home) -> bool {
+    [home.identity_file(), home.socket_file()]
+        .iter()
+        .all(|path| matches!(path.try_exists(), Ok(false)))
 }
 
-/// Stops this process in the usual way when its home was deleted: no command could find it any more.
-async fn stop_without(home: Home) {
-    let (mut was_there, mut was_gone) = (false, false);
+/// Sends `SIGTERM` to this process once `home` has been deleted, because no command could find the process any more.
+async fn stop_when_home_is_deleted(home: Home) {
+    let mut was_there = false;
+    let mut was_gone = false;
     loop {
-        let is_gone = is_gone(&home);
+        let is_gone = is_home_deleted(&home);
         if was_there && was_gone && is_gone {
             tracing::warn!(home = %home.root().display(), "the home is gone");
             let _ = kill_process(getpid(), Signal::TERM);
             return;
         }
-        (was_there, was_gone) = (was_there || !is_gone, is_gone);
-        tokio::time::sleep(HOME_INTERVAL).await;
+        was_there |= !is_gone;
+        was_gone = is_gone;
+        tokio::time::sleep(HOME_CHECK_INTERVAL).await;
     }
 }
 
+/// Runs the agent and serves its API until the agent stops. The exit status tells the supervisor what to do next.
 pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
     let home = Home::new(&globals.home);
     panics::exit_on_panic(&home);
@@ -71,58 +76,63 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
     if let Some(ending) = launcher::try_new_program(&home).await {
         return end(&home, ending);
     }
+
     let (config, pin) = configuration(globals, &home)?;
     let settings = settings(&config, pin);
     let start = async || daemon::start(Arc::new(System), home.clone(), settings.clone()).await;
-    let holder = |failure: &AgentFailure| match failure {
-        AgentFailure::Lock(error) => holder(error),
+    let owner_of = |failure: &AgentFailure| match failure {
+        AgentFailure::Lock(error) => lock_owner(error),
         _ => None,
     };
-    let started = match Box::pin(in_turn(&home, start, holder)).await {
+    let started = match Box::pin(retry_while_locked(&home, start, owner_of)).await {
         Ok(started) => started,
-        Err(failure) => return refuse(&failure),
+        Err(failure) => return failure_to_error(&failure),
     };
+
     let path = home.socket_file();
     let listener =
         routes::listen(&home).map_err(|error| CommandError::file("listen on", &path, &error))?;
     let (stop, stopped) = oneshot::channel::<()>();
     let context = started.context.clone();
     let serving = spawn(routes::serve(listener, context, async {
-        // If the sender is dropped, that also means: stop.
+        // Dropping the sender is also a request to stop.
         let _ = stopped.await;
     }));
     tracing::info!(home = %home.root().display(), "the agent is running");
-    spawn(stop_without(home.clone()));
+
+    spawn(stop_when_home_is_deleted(home.clone()));
     let mut terminate = signal(SignalKind::terminate())?;
     let (lock, ended) = Box::pin(started.run(true)).await;
-    let has_lost_home = is_gone(&home);
+    let has_lost_home = is_home_deleted(&home);
+
     drop(stop);
     let _ = tokio::time::timeout(STOP_GRACE, serving).await;
-    // A leftover socket is replaced at the next start, which waits for the lock. So this never removes
-    // the socket of the next agent.
+    // Remove the socket before releasing the lock. The next agent waits for the lock before it creates its socket, so
+    // this never removes that agent's socket. If the removal fails, the next agent replaces the leftover socket.
     let _ = std::fs::remove_file(&path);
     drop(lock);
+
     match ended {
         _ if has_lost_home => Ok(ExitStatus::NO_RESTART),
         Ok(ending) => {
-            // A signal may have come after the event loop had ended for a restart.
+            // A SIGTERM may have arrived after the event loop exited for a restart. The signal takes precedence.
             let ending = terminate.recv().now_or_never().map_or(ending, |_| Ending::Stop);
             tracing::info!(?ending, "the agent is stopping");
             end(&home, ending)
         }
-        Err(failure) => refuse(&failure),
+        Err(failure) => failure_to_error(&failure),
     }
 }
 
 fn end(home: &Home, ending: Ending) -> Result<ExitStatus, CommandError> {
-    launcher::end(home, ending).map(ExitStatus::of_program).map_err(|error| not_restarted(&error))
+    launcher::end(home, ending).map(ExitStatus::of_program).map_err(|error| restart_error(&error))
 }
 
-fn not_restarted(error: &std::io::Error) -> CommandError {
+fn restart_error(error: &std::io::Error) -> CommandError {
     CommandError::user(format!("cannot start the agent again: {error}"))
 }
 
-/// Blocks traffic to the members' addresses on this machine until its agent runs.
+/// Blocks this machine's traffic to the members' mesh addresses until its agent is running.
 pub fn protect(globals: &GlobalOptions) -> Result<(), CommandError> {
     let home = Home::new(&globals.home);
     let (config, pin) = configuration(globals, &home)?;
@@ -130,8 +140,9 @@ pub fn protect(globals: &GlobalOptions) -> Result<(), CommandError> {
     held.map(drop).map_err(|error| CommandError::caused(ErrorKind::User, &error))
 }
 
-/// The configuration, with the document's layer from the last run of the agent. Invalid values in that
-/// layer are ignored: a running agent can receive better ones.
+/// Loads the configuration and this machine's link policy, using the document layer that the agent last exported.
+///
+/// Invalid values in that layer are ignored, because only a running agent can receive corrected values.
 fn configuration(
     globals: &GlobalOptions,
     home: &Home,
@@ -139,14 +150,15 @@ fn configuration(
     let export = std::fs::read(home.export_file()).ok();
     let document = export.and_then(|text| serde_json::from_slice(&text).ok());
     let loaded = configuration::as_written(globals, document.as_ref())?;
-    let pin = pin(&loaded.layers.value(LayerName::File));
+    let pin = link_policy(&loaded.layers.value(LayerName::File));
     let accept = loaded.config.accept.and(load::accept(&sibling_home(home)));
     Ok((Config { accept, ..loaded.config }, pin))
 }
 
-/// Which links this machine has. Only the machine's own file, which was validated, can set this. In the
-/// document it would apply to all members, and none could be dialled.
-fn pin(file: &Value) -> LinkPolicy {
+/// Reads the link policy from the machine's own configuration `file`, which has already been validated.
+///
+/// The document cannot set this policy. It would then apply to all members, and no member could be dialled.
+fn link_policy(file: &Value) -> LinkPolicy {
     let value = |path| file.pointer(path).cloned().unwrap_or_default();
     LinkPolicy {
         link_mode: serde_json::from_value(value("/mesh/link_mode")).unwrap_or_default(),
@@ -154,9 +166,10 @@ fn pin(file: &Value) -> LinkPolicy {
     }
 }
 
-/// Prints the error. The exit status tells the supervisor whether to try again: a full, read-only or
-/// broken disk may be repaired, and then a new start helps.
-fn refuse(failure: &AgentFailure) -> Result<ExitStatus, CommandError> {
+/// Converts an agent failure into an error whose exit status tells the supervisor whether to restart the agent.
+///
+/// Most failures allow a restart, because a full, read-only or broken disk may be repaired in the meantime.
+fn failure_to_error(failure: &AgentFailure) -> Result<ExitStatus, CommandError> {
     let error = CommandError::caused(ErrorKind::User, failure);
     match failure {
         AgentFailure::Copied(_) => {
@@ -169,7 +182,7 @@ fn refuse(failure: &AgentFailure) -> Result<ExitStatus, CommandError> {
     }
 }
 
-/// Runs the agent of this home, and restarts it whenever it ends.
+/// Runs the agent as a child process, and restarts it whenever it exits.
 pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
     let home = Home::new(&globals.home);
     if !home.agent_folder().exists() {
@@ -178,14 +191,15 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandErr
             .with_local_hint("`raptor agent start` starts this machine's members")
             .with_exit_status(ExitStatus::NO_RESTART));
     }
+
     launcher::use_upgraded_program(&home);
     supervisor::detach();
     let lock_path = home.agent_folder().join("supervisor.lock");
-    // A second supervisor must not write its own process into the record.
+    // The lock keeps a second supervisor from overwriting the record with its own process.
     let take = async || FileLock::acquire(&lock_path);
     let locked = supervisor::insist(|| async {
-        match in_turn(&home, take, holder).await {
-            // If the folder is gone, the machine was destroyed.
+        match retry_while_locked(&home, take, lock_owner).await {
+            // Retry I/O errors, unless the directory is gone, which means that the machine was destroyed.
             Err(error @ LockError::Io { .. }) if home.agent_folder().is_dir() => Err(error),
             done => Ok(done),
         }
@@ -193,70 +207,75 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CommandErr
     let _lock = locked.await.map_err(|error| {
         CommandError::caused(ErrorKind::User, &error).with_exit_status(ExitStatus::NO_RESTART)
     })?;
+
     let record = SupervisorRecord::of_this_process().ok_or_else(|| {
         CommandError::user("the system does not report the start times of processes (/proc)")
     })?;
-    spawn(stop_without(home.clone()));
-    let folder = home.agent_folder();
+    spawn(stop_when_home_is_deleted(home.clone()));
+    let directory = home.agent_folder();
     let write =
-        || async { record.write(home.root()).map_err(FileError::new("write into", &folder)) };
+        || async { record.write(home.root()).map_err(FileError::new("write into", &directory)) };
     supervisor::insist(write).await;
+
     let arguments = ["--home".to_owned(), home.root().display().to_string()];
     let arguments = [&arguments[..], &["agent".to_owned(), "run".to_owned()]].concat();
     let status = supervisor::supervise(&arguments, &home.log_file())
         .await
         .map_err(|error| CommandError::user(format!("cannot supervise the agent: {error}")))?;
     if status == supervisor::EXIT_RESTART {
-        return Err(not_restarted(&launcher::restart(&home)));
+        return Err(restart_error(&launcher::restart(&home)));
     }
-    // The containers of a local machine are a part of it. Those of a host serve on.
-    if is_gone(&home) && sibling_home(&home) != home {
+
+    // The containers of a `local` machine are removed with the machine. Containers on a real host keep running.
+    if is_home_deleted(&home) && sibling_home(&home) != home {
         let removed = remove_service_containers(home.root()).await;
         removed.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     }
     Ok(ExitStatus::of_program(status))
 }
 
-/// The process that uses the home, if that is why a start failed.
-fn holder(error: &LockError) -> Option<String> {
+/// Describes the process that has the lock, or returns `None` if locking failed for another reason.
+fn lock_owner(error: &LockError) -> Option<String> {
     match error {
         LockError::Held { holder, .. } => Some(holder.clone()),
         LockError::Io { .. } => None,
     }
 }
 
-/// Repeats `start` while another process uses the home and no agent answers there. Waits until an agent
-/// that is starting is ready, or until the other process ends.
-async fn in_turn<T, E>(
+/// Retries `start` while another process has locked `home`, and returns the result of the last attempt.
+///
+/// `owner_of` describes the process that has the lock, or returns `None` for other errors. Stops retrying when an
+/// agent responds in `home`, or after [`LOCK_TIMEOUT`].
+async fn retry_while_locked<T, E>(
     home: &Home,
     start: impl AsyncFn() -> Result<T, E>,
-    holder: impl Fn(&E) -> Option<String>,
+    owner_of: impl Fn(&E) -> Option<String>,
 ) -> Result<T, E> {
-    let deadline = Instant::now() + HOLDER_TIMEOUT;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     let mut reported = None;
     loop {
         let started = start().await;
-        let Some(holder) = started.as_ref().err().and_then(&holder) else { return started };
-        if Instant::now() > deadline || is_answered(home).await {
+        let Some(holder) = started.as_ref().err().and_then(&owner_of) else { return started };
+        if Instant::now() > deadline || is_agent_listening(home).await {
             return started;
         }
         if reported.as_ref() != Some(&holder) {
             tracing::info!(holder, "another process uses the home; waiting for it");
             reported = Some(holder);
         }
-        tokio::time::sleep(HOLDER_INTERVAL).await;
+        tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
     }
 }
 
-/// True if an agent listens on the home's socket, even if it answers slowly.
-async fn is_answered(home: &Home) -> bool {
+/// Returns whether an agent listens on the socket in `home`, even if it responds slowly.
+async fn is_agent_listening(home: &Home) -> bool {
     match ApiClient::new(&home.socket_file()) {
         Ok(client) => !matches!(client.status().await, Err(ClientError::Unreachable { .. })),
         Err(_) => false,
     }
 }
 
-/// The cipher suites that are fast on this processor; `benches/overlay` compares them.
+/// Returns the cipher suites that are fast on this CPU. `benches/overlay` compares them.
 fn suites() -> Suites {
     match std::env::var_os("RAPTOR_BENCH_PORTABLE_CIPHER") {
         Some(_) => Suites::PORTABLE,

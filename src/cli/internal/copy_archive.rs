@@ -1,7 +1,9 @@
-//! The two ends of `raptor cp`: one writes a file or folder as a tar archive, the other unpacks it.
+//! The sender and the receiver of `raptor cp`. The sender packs a file or directory as a tar archive, and the
+//! receiver unpacks it.
 //!
-//! The receiver trusts nothing in the archive. The operator has chosen the name at the top, and whatever is
-//! below must be in a directory that came before it. Neither end follows a link that a task may have planted.
+//! The receiver trusts nothing in the archive. The operator chooses the name of the top entry, and every other entry
+//! must be inside a directory that came earlier in the archive. Neither side follows a symbolic link that a task may
+//! have planted.
 
 mod destination;
 
@@ -27,35 +29,39 @@ use walkdir::WalkDir;
 
 use crate::cli::internal::copy_archive::destination::{Destination, TEMPORARY_PREFIX};
 
-/// Without setuid, setgid and the sticky bit.
+/// The mask of the mode bits that are copied. It excludes setuid, setgid and the sticky bit.
 const PERMISSIONS: u32 = 0o777;
 
-/// Smaller files are read before their size is announced: those of the kernel have none, or a wrong one.
+/// Files below this size, in bytes, are read before their tar header is written, because the kernel's virtual files
+/// report a size that is zero or wrong.
 const SMALL_SIZE: u64 = 1 << 20;
 
+/// The result of unpacking an archive.
 struct Unpacked {
     copied: CopyTotals,
-    /// The name of the first device or pipe in the archive.
+    /// The name of the first device or pipe in the archive. Such entries are not copied.
     skipped: Option<PathBuf>,
 }
 
 impl Unpacked {
-    /// Call this last: its error says that everything else is at the target.
+    /// Returns the totals, or an error if an entry was skipped. Call this last, because the error tells the user that
+    /// everything else has been copied.
     fn complete(self) -> io::Result<CopyTotals> {
         let Some(path) = self.skipped else { return Ok(self.copied) };
-        refuse(format!("all was copied except devices and pipes, such as {}", path.display()))
+        fail(format!("all was copied except devices and pipes, such as {}", path.display()))
     }
 }
 
-/// Which links are followed in the path that the operator has named.
+/// The policy for following symbolic links in the path that the operator has named.
 #[derive(Debug, Clone, Default, Args)]
 pub struct LinkPolicy {
-    /// Follow no link that a task of the member in this home may have planted [default: follow all, as in a task]
+    /// Do not follow links that a task of the member with this home directory may have planted [default: follow all]
     #[arg(long, value_name = "DIR")]
     pub member_home: Option<PathBuf>,
 }
 
 impl LinkPolicy {
+    /// Splits `path` where it enters a directory that tasks can write to. Returns `None` if the whole path is trusted.
     fn split(&self, path: &Path) -> io::Result<Option<UntrustedPath>> {
         match &self.member_home {
             Some(home) => Ok(TaskDirectories::load(home)?.resolve(path)?.untrusted),
@@ -66,36 +72,38 @@ impl LinkPolicy {
 
 #[derive(Debug, Args)]
 pub struct ReceiveArguments {
-    /// Accept a folder
+    /// Accept a directory
     #[arg(long)]
     pub recursive: bool,
-    /// Keep modes and times
+    /// Preserve file modes and modification times
     #[arg(long)]
     pub preserve: bool,
-    /// The container in which the target is
+    /// Container that the target path is in
     #[arg(long)]
     pub container: Option<String>,
     #[command(flatten)]
     pub links: LinkPolicy,
-    /// The name that the copy gets if the target is a folder
+    /// Name of the copy if the target is an existing directory
     pub name: PathBuf,
-    /// A folder, or the copy's path
+    /// Existing directory, or the path of the copy
     pub target: PathBuf,
 }
 
-/// Where the first entry of an archive goes. All other entries go below it.
+/// The destination of an archive's first entry. All other entries go below it.
 struct CopyRoot {
-    /// The name of that entry in the archive.
+    /// The name of the first entry in the archive.
     sent: PathBuf,
     directory: File,
     /// The path of `directory`, for messages.
     shown: PathBuf,
-    /// The name of the copy in `directory`; `.` is the directory itself.
+    /// The name of the copy inside `directory`, or `.` for the directory itself.
     name: PathBuf,
 }
 
 impl CopyRoot {
-    /// The path of the archive's entry `name` below [`Self::directory`]. Its parent must be one of `directories`.
+    /// Maps the archive entry `name` to a path relative to [`Self::directory`].
+    ///
+    /// Fails unless the path's parent is in `directories`, the directories that the archive has contained so far.
     fn path_of(&self, name: &Path, directories: &BTreeSet<PathBuf>) -> io::Result<PathBuf> {
         let is_plain = |rest: &&Path| {
             rest.file_name().is_some()
@@ -105,7 +113,7 @@ impl CopyRoot {
             Some(path) if path.parent().is_some_and(|parent| directories.contains(parent)) => {
                 Ok(path)
             }
-            _ => refuse(format!("the source sent {}, which was not asked for", name.display())),
+            _ => fail(format!("the source sent {}, which was not asked for", name.display())),
         }
     }
 
@@ -117,18 +125,22 @@ impl CopyRoot {
         work: impl FnOnce(&Destination) -> io::Result<T>,
     ) -> io::Result<T> {
         let destination = Destination::below(&self.directory, path);
-        destination.and_then(|destination| work(&destination)).map_err(at(&self.shown.join(path)))
+        destination
+            .and_then(|destination| work(&destination))
+            .map_err(with_path(&self.shown.join(path)))
     }
 }
 
-fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+/// Returns a function that prefixes an error's message with `path`.
+fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::other(format!("{}: {error}", path.display()))
 }
 
-fn refuse<T>(why: impl Into<String>) -> io::Result<T> {
-    Err(io::Error::other(why.into()))
+fn fail<T>(reason: impl Into<String>) -> io::Result<T> {
+    Err(io::Error::other(reason.into()))
 }
 
+/// Replaces a leading `~/` with the user's home directory.
 pub fn expand_home(path: &Path) -> PathBuf {
     match (path.to_str().and_then(|path| path.strip_prefix("~/")), std::env::home_dir()) {
         (Some(rest), Some(home)) => home.join(rest.trim_start_matches('/')),
@@ -136,14 +148,14 @@ pub fn expand_home(path: &Path) -> PathBuf {
     }
 }
 
-fn unreadable(error: walkdir::Error) -> io::Error {
+fn walk_error(error: walkdir::Error) -> io::Error {
     match (error.path(), error.io_error()) {
-        (Some(path), Some(why)) => io::Error::other(format!("{}: {why}", path.display())),
+        (Some(path), Some(reason)) => io::Error::other(format!("{}: {reason}", path.display())),
         _ => io::Error::other(error),
     }
 }
 
-/// Opens the file or directory that the operator has named.
+/// Opens the file or directory that the operator has named. Returns `None` for other file types, such as a pipe.
 fn open_source(source: &Path, links: &LinkPolicy) -> io::Result<Option<File>> {
     if let Some(UntrustedPath { directory, rest }) = links.split(source)? {
         return open_located(&locate_below(File::open(directory)?, &rest)?);
@@ -154,9 +166,9 @@ fn open_source(source: &Path, links: &LinkPolicy) -> io::Result<Option<File>> {
 }
 
 fn require_file(opened: io::Result<Option<File>>, path: &Path) -> io::Result<File> {
-    match opened.map_err(at(path))? {
+    match opened.map_err(with_path(path))? {
         Some(file) => Ok(file),
-        None => refuse(format!("{} is neither a file nor a folder", path.display())),
+        None => fail(format!("{} is neither a file nor a folder", path.display())),
     }
 }
 
@@ -166,76 +178,98 @@ fn read_link_below(top: &File, path: &Path) -> io::Result<PathBuf> {
     Ok(OsString::from_vec(destination.into_bytes()).into())
 }
 
-/// Goes on after what cannot be read, and fails at the end, as scp does. But links in a folder stay links: a
-/// container or member may have planted one, to get this computer's files when the folder is copied back.
+/// Writes `source` to `output` as a tar archive.
+///
+/// Like scp, skips entries that cannot be read, and fails at the end. Unlike scp, sends the symbolic links inside a
+/// directory as links. A container or member may have planted a link, to obtain this host's files when the directory
+/// is copied back.
 pub fn pack(source: &Path, links: &LinkPolicy, output: &mut impl Write) -> io::Result<()> {
     // Everything is read through this handle, because a task may replace a path after it was listed.
     let top = require_file(open_source(source, links), source)?;
 
-    // A builder that is dropped appends zeros, which could pass for the rest of a file.
+    // Dropping a builder appends zeros. After an error, the receiver could mistake those for the rest of a file.
     let mut archive = ManuallyDrop::new(Builder::new(output));
     let mut skipped = Vec::new();
     for found in WalkDir::new(source) {
-        let Ok(found) = found.map_err(|error| skipped.push(unreadable(error))) else { continue };
-        let (path, mut header) = (found.path(), Header::new_gnu());
+        let found = match found {
+            Ok(found) => found,
+            Err(error) => {
+                skipped.push(walk_error(error));
+                continue;
+            }
+        };
+        let path = found.path();
+        let mut header = Header::new_gnu();
         let inner = path.strip_prefix(source).map_err(io::Error::other)?;
         let name: PathBuf = Path::new("top").join(inner).components().collect();
         if found.depth() > 0 && found.path_is_symlink() {
-            header.set_metadata(&fs::symlink_metadata(path).map_err(at(path))?);
+            header.set_metadata(&fs::symlink_metadata(path).map_err(with_path(path))?);
             archive.append_link(
                 &mut header,
                 name,
-                read_link_below(&top, inner).map_err(at(path))?,
+                read_link_below(&top, inner).map_err(with_path(path))?,
             )?;
             continue;
         }
 
         let opened =
             if found.depth() == 0 { top.try_clone().map(Some) } else { open_below(&top, inner) };
-        let Ok(file) = require_file(opened, path).map_err(|error| skipped.push(error)) else {
-            continue;
+        let file = match require_file(opened, path) {
+            Ok(file) => file,
+            Err(error) => {
+                skipped.push(error);
+                continue;
+            }
         };
-        let metadata = file.metadata().map_err(at(path))?;
+        let metadata = file.metadata().map_err(with_path(path))?;
         let mut start = Vec::new();
         header.set_metadata(&metadata);
         if metadata.is_file() {
-            let length = (&file).take(SMALL_SIZE).read_to_end(&mut start).map_err(at(path))?;
+            let length =
+                (&file).take(SMALL_SIZE).read_to_end(&mut start).map_err(with_path(path))?;
             let length = length as u64;
             header.set_size(if length < SMALL_SIZE { length } else { metadata.len() });
         }
         archive.append_data(&mut header, name, io::empty())?;
-        let (size, output) = (header.size()?, archive.get_mut());
+
+        let size = header.size()?;
+        let output = archive.get_mut();
         let mut content = start.as_slice().chain(file).take(size);
-        if io::copy(&mut content, output).map_err(at(path))? < size {
-            return refuse(format!("{} became shorter while it was read", path.display()));
+        if io::copy(&mut content, output).map_err(with_path(path))? < size {
+            return fail(format!("{} became shorter while it was read", path.display()));
         }
         io::copy(&mut io::repeat(0).take(size.next_multiple_of(512) - size), output)?;
     }
+
     archive.finish()?;
     archive.get_mut().flush()?;
     match skipped.as_slice() {
         [] => Ok(()),
-        [only] => refuse(only.to_string()),
-        [first, rest @ ..] => refuse(format!("{first}; {} more cannot be read", rest.len())),
+        [only] => fail(only.to_string()),
+        [first, rest @ ..] => fail(format!("{first}; {} more cannot be read", rest.len())),
     }
 }
 
 impl ReceiveArguments {
-    /// In a container this changes the root folder of the process.
+    /// Unpacks the archive from `input` at the target. For a target in a container, this may `chroot` the process.
     pub fn receive(&self, input: impl Read) -> io::Result<CopyTotals> {
         let Some(container) = &self.container else {
             return self.unpack(input, &expand_home(&self.target))?.complete();
         };
-        if enter(container).is_ok() {
+        if enter_container(container).is_ok() {
             return self.unpack(input, &self.target)?.complete();
         }
-        // The attempt may have ended in the container, where a relative PATH would find its `docker`.
+
+        // The failed attempt may have left the working directory inside the container, where a relative `PATH` entry
+        // would find the container's own `docker`.
         std::env::set_current_dir("/")?;
         let target = format!("{container}:{}", self.target.display());
         self.stage(input, |source| docker(&["cp", &source.to_string_lossy(), &target]).map(drop))
     }
 
-    /// The engine overwrites files in place, so `upload` gets only what has arrived completely.
+    /// Unpacks the archive into a temporary directory, and then calls `upload` with the path of the copy.
+    ///
+    /// Docker overwrites files in place, so it must only get files that have arrived completely.
     fn stage(
         &self,
         input: impl Read,
@@ -250,25 +284,27 @@ impl ReceiveArguments {
         unpacked.complete()
     }
 
-    /// Decides where the first entry goes, which is called `sent` in the archive.
+    /// Decides where the archive's first entry goes. `sent` is the entry's name in the archive.
     fn copy_root(&self, target: &Path, sent: &Path, kind: EntryType) -> io::Result<CopyRoot> {
         if kind.is_dir() && !self.recursive {
-            return refuse("the source is a folder; -r copies folders");
+            return fail("the source is a folder; -r copies folders");
         }
         if !kind.is_dir() && !kind.is_file() {
-            return refuse("the source is neither a file nor a folder");
+            return fail("the source is neither a file nor a folder");
         }
 
-        // After this, `rest` leads from `start` to the target without any link that may be followed.
-        let (start, rest) = match self.links.split(target).map_err(at(target))? {
+        // `start` is trusted. `rest` leads from there to the target, and no link in `rest` may be followed.
+        let (start, rest) = match self.links.split(target).map_err(with_path(target))? {
             Some(UntrustedPath { directory, rest }) => (directory, rest),
             None if target.is_dir() => (target.to_owned(), PathBuf::new()),
-            None if target.is_symlink() => split_name(&target.canonicalize().map_err(at(target))?),
+            None if target.is_symlink() => {
+                split_name(&target.canonicalize().map_err(with_path(target))?)
+            }
             None => split_name(target),
         };
         let flags = O_PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let opened = rustix::fs::open(&start, flags, Mode::empty()).map_err(io::Error::from);
-        let handle = File::from(opened.map_err(at(&start))?);
+        let handle = File::from(opened.map_err(with_path(&start))?);
 
         let sent = sent.to_owned();
         match locate_below(&handle, &rest).map_err(io::Error::from) {
@@ -280,24 +316,26 @@ impl ReceiveArguments {
                     name: self.name.clone(),
                 });
             }
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(at(target)(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(with_path(target)(error));
+            }
             _ => {}
         }
 
         let text = target.to_string_lossy();
         if text.ends_with("/.") || (text.ends_with('/') && kind.is_file()) {
-            return refuse(format!("there is no folder {}", text.trim_end_matches('.')));
+            return fail(format!("there is no folder {}", text.trim_end_matches('.')));
         }
         let (parent, name) = split_name(&rest);
         let directory =
-            locate_below(&handle, &parent).map_err(io::Error::from).map_err(at(target))?;
+            locate_below(&handle, &parent).map_err(io::Error::from).map_err(with_path(target))?;
         Ok(CopyRoot { sent, directory, shown: start.join(parent).components().collect(), name })
     }
 
     fn unpack(&self, input: impl Read, target: &Path) -> io::Result<Unpacked> {
         let mut archive = Archive::new(input);
         let mut entries = archive.entries()?;
-        let Some(first) = entries.next().transpose()? else { return refuse("nothing has arrived") };
+        let Some(first) = entries.next().transpose()? else { return fail("nothing has arrived") };
         let top = self.copy_root(target, &first.path()?, first.header().entry_type())?;
 
         let mut unpacked = Unpacked { copied: CopyTotals::default(), skipped: None };
@@ -353,7 +391,7 @@ impl ReceiveArguments {
         Ok(unpacked)
     }
 
-    /// A file that is replaced keeps its owner and mode, as with scp.
+    /// Writes a regular file to `destination`. As with scp, a replaced file keeps its owner and mode.
     fn write(&self, entry: &mut Entry<'_, impl Read>, destination: &Destination) -> io::Result<()> {
         let old = replaced_file(destination)?;
         let mode = match &old {
@@ -364,12 +402,12 @@ impl ReceiveArguments {
         destination.replace_with_file(mode, |file| {
             if let Some(old) = &old {
                 destination.check_writable()?;
-                // Only root may give a file away.
+                // This fails unless the process is root, because only root may change a file's owner.
                 let _ = fchown(&file, Some(old.st_uid), Some(old.st_gid));
                 fchmod(&file, mode)?;
             }
             if io::copy(entry, file)? < entry.size() {
-                return refuse("only a part has arrived");
+                return fail("only a part has arrived");
             }
             if self.preserve {
                 preserve(file, entry.header())?;
@@ -380,7 +418,7 @@ impl ReceiveArguments {
     }
 }
 
-/// Splits a path into its directory and its last name.
+/// Splits a path into its parent directory and its last component.
 fn split_name(path: &Path) -> (PathBuf, PathBuf) {
     let mut components = path.components();
     let name = components.next_back().unwrap_or(Component::CurDir);
@@ -391,7 +429,7 @@ fn mode_of(bits: u32) -> Mode {
     Mode::from_raw_mode(u16::try_from(bits & PERMISSIONS).unwrap_or(0).into())
 }
 
-/// Returns false if the directory exists already.
+/// Creates the directory for an archive entry. Returns `false` if the directory already exists.
 fn create_directory(destination: &Destination, header: &Header) -> io::Result<bool> {
     if destination.existing().is_some_and(|old| FileType::from_raw_mode(old.st_mode).is_dir()) {
         return Ok(false);
@@ -400,13 +438,14 @@ fn create_directory(destination: &Destination, header: &Header) -> io::Result<bo
     Ok(true)
 }
 
-/// Describes the regular file that a new entry replaces. Fails if anything but a file or a link is there.
+/// Returns the metadata of the regular file at `destination`, or `None` if there is nothing or a symbolic link.
+/// Fails for any other file type.
 fn replaced_file(destination: &Destination) -> io::Result<Option<Stat>> {
     let Some(old) = destination.existing() else { return Ok(None) };
     match FileType::from_raw_mode(old.st_mode) {
         FileType::RegularFile => Ok(Some(old)),
         FileType::Symlink => Ok(None),
-        _ => refuse("it exists, and is not a file"),
+        _ => fail("it exists, and is not a file"),
     }
 }
 
@@ -416,12 +455,13 @@ fn preserve(file: &File, header: &Header) -> io::Result<()> {
     file.set_permissions(Permissions::from_mode(header.mode()? & PERMISSIONS))
 }
 
-/// Makes the container's files the root folder. It takes root, and an engine on this machine whose
-/// containers have the machine's user ids.
-fn enter(container: &str) -> io::Result<()> {
+/// Changes this process's root directory to the file system of `container`.
+///
+/// This needs root, and a Docker engine on this machine whose containers use the machine's user IDs.
+fn enter_container(container: &str) -> io::Result<()> {
     let found = docker(&["inspect", "--format={{.State.Pid}} {{.Id}}", container])?;
     let (pid, id) = found.split_once(' ').ok_or(io::ErrorKind::InvalidData)?;
-    // The open folder stays that of this process, also if its number is used again.
+    // The working directory keeps referring to the same process, even if its PID is reused.
     std::env::set_current_dir(format!("/proc/{pid}"))?;
     if !fs::read_to_string("cgroup")?.contains(id)
         || fs::read("uid_map")? != fs::read("../self/uid_map")?
@@ -429,7 +469,7 @@ fn enter(container: &str) -> io::Result<()> {
         return Err(io::ErrorKind::Unsupported.into());
     }
     std::env::set_current_dir("root")?;
-    // With all of root's rights, a link into a mounted /proc would lead out of the container.
+    // With all of root's capabilities, a link into a mounted `/proc` would lead out of the container.
     raptor_sys::os::keep_only_file_capabilities()?;
     chroot(".")
 }
@@ -437,7 +477,7 @@ fn enter(container: &str) -> io::Result<()> {
 fn docker(arguments: &[&str]) -> io::Result<String> {
     let output = Command::new("docker").args(arguments).output()?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { refuse(text(&output.stderr)) }
+    if output.status.success() { Ok(text(&output.stdout)) } else { fail(text(&output.stderr)) }
 }
 
 #[cfg(test)]

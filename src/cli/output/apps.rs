@@ -1,4 +1,4 @@
-//! Prints results that several commands about apps share.
+//! Renders results that several commands for apps have in common.
 
 use raptor_client::apps::moves::DataMoves;
 use raptor_client::apps::unreachable::{Unconfirmed, list};
@@ -8,16 +8,16 @@ use crate::cli::output::{Report, Text};
 
 impl Report for DataMoves {
     fn text(&self, text: &mut Text) {
-        for it in &self.moves {
-            match it.summary() {
+        for data_move in &self.moves {
+            match data_move.summary() {
                 Some(summary) => text.note(summary),
-                None => text.line(it.describe()),
+                None => text.line(data_move.describe()),
             }
         }
     }
 }
 
-/// Adds what the user must know about `subject`, which is an app or a service.
+/// Warns that unreachable members have not confirmed a change to `subject`, which names an app or a service.
 pub fn describe_unconfirmed(unconfirmed: &Unconfirmed, subject: &str, text: &mut Text) {
     if let Some(warning) = unconfirmed.warning() {
         text.note(format!("warning: {warning}"));

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-/// What a command would have given to its parent process.
+/// The captured output and exit status of an embedded command.
 #[derive(Debug, Clone, Default)]
 pub struct Output {
     pub is_success: bool,
@@ -10,20 +10,23 @@ pub struct Output {
     pub stderr: String,
 }
 
+/// The task-local input and output of an embedded command.
 pub(crate) struct Embedding {
     pub(crate) input: String,
     pub(crate) output: RefCell<Output>,
 }
 
+/// Returns the input of the current embedded command, or `None` if the command is not embedded.
 pub(crate) fn input() -> Option<String> {
     EMBEDDING.try_with(|embedding| embedding.input.clone()).ok()
 }
 
+/// Returns whether the current task runs an embedded command.
 pub(crate) fn is_active() -> bool {
     EMBEDDING.try_with(|_| ()).is_ok()
 }
 
-/// Adds to the output of an embedded command. Returns `false` in any other command.
+/// Calls `write` with the captured output of the current command. Returns `false` if the command is not embedded.
 pub(crate) fn write(write: impl FnOnce(&mut Output)) -> bool {
     EMBEDDING.try_with(|embedding| write(&mut embedding.output.borrow_mut())).is_ok()
 }

@@ -1,4 +1,4 @@
-//! Which words have which colour. A colour only repeats what the word says.
+//! Colours states and labels in the output. Colour never carries information that the text does not.
 
 use std::io;
 
@@ -10,7 +10,7 @@ const UNSURE: Style = AnsiColor::Yellow.on_default();
 const BAD: Style = AnsiColor::Red.on_default().bold();
 const HINT: Style = AnsiColor::Cyan.on_default();
 
-/// Whether one of the two streams gets colour. Unit tests get none, wherever they run.
+/// Whether an output stream is coloured. Unit tests never get colour, even on a terminal.
 #[derive(Debug, Clone, Copy)]
 pub struct Colour(pub(super) bool);
 
@@ -23,7 +23,7 @@ impl Colour {
         Self(!cfg!(test) && AutoStream::choice(&io::stderr()) != ColorChoice::Never)
     }
 
-    /// The escape sequences that [`Self::paint`] makes.
+    /// Returns all escape sequences that raptor's colours use, or nothing if colour is off.
     pub(super) fn sequences(self) -> Vec<String> {
         let styles = [GOOD, UNSURE, BAD, HINT].map(|style| self.paint(style, "")).concat();
         styles.split_inclusive('m').map(str::to_owned).collect()
@@ -33,7 +33,7 @@ impl Colour {
         if self.0 { format!("{style}{text}{style:#}") } else { text.to_owned() }
     }
 
-    /// The state of a member, task, job or revision, or a count of ready tasks such as `1/2`.
+    /// Colours the state of a member, task, job or revision, or a count of ready tasks such as `1/2`.
     pub fn state(self, state: &str) -> String {
         let style = match (state, state.split_once('/')) {
             (_, Some((ready, wanted))) if ready == wanted => GOOD,
@@ -50,7 +50,7 @@ impl Colour {
         self.paint(style, state)
     }
 
-    /// Colours the label or mark that a line of `text` begins with.
+    /// Colours a label such as `error:`, or a mark such as `+`, at the start of each line of `text`.
     pub fn labels(self, text: &str) -> String {
         let paint = |line: &str| {
             let word = line.split_whitespace().next().unwrap_or_default();

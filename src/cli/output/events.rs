@@ -1,4 +1,4 @@
-//! Events and notes, one in a line.
+//! Renders the journal's events and notes, one per line.
 
 use raptor_client::display::printable;
 use raptor_client::journal::notes::seconds;
@@ -6,14 +6,15 @@ use raptor_model::{Event, EventKind, NewEvent};
 
 use crate::cli::output::{Report, Text};
 
-fn event_line(Event { time, member, content }: &Event, is_wide: bool) -> String {
+fn event_line(event: &Event, is_wide: bool) -> String {
+    let Event { time, member, content } = event;
     let NewEvent { id, kind, operator, subject, text, error, .. } = content;
     let who = operator.as_deref().unwrap_or(member.as_str());
     let what = match kind {
         EventKind::Note => format!("{who}: {text}"),
         EventKind::User if text.is_empty() => format!("{who} sent {subject}"),
         EventKind::User => format!("{who} sent {subject}: {text}"),
-        // The member has only observed the problem.
+        // Name no author, because the member only observed the problem.
         EventKind::Problem => text.clone(),
         _ => format!("{who} {text}"),
     };

@@ -1,5 +1,5 @@
-//! Prints the output of `exec`: whole lines after the member's name, as `consul exec` does, or one JSON
-//! object per member.
+//! Formats the output of `raptor exec`, either as lines prefixed with the member's name, like `consul exec`, or as one
+//! JSON object per member.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,11 @@ use crate::cli::output::clean;
 /// Maximum length of a line, in bytes. Longer lines are printed in pieces.
 const LINE_LENGTH_MAX: usize = 64 * 1024;
 
-/// Output kept for the JSON object, per stream and member, in bytes. The rest is dropped, and the object
-/// says so.
+/// How many bytes of each member's stream are kept for the JSON object. The rest is dropped, and the object is marked
+/// as truncated.
 const KEPT_LENGTH_MAX: usize = 16 * 1024 * 1024;
 
+/// Bytes that are ready to be written to standard output and standard error.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct OutputText {
     pub stdout: Vec<u8>,
@@ -35,16 +36,17 @@ impl OutputText {
     }
 }
 
+/// The buffered output and the progress of the command on one member.
 #[derive(Debug, Default)]
 struct MemberOutput {
-    /// The unfinished line; for JSON, all output.
+    /// The incomplete last line, or in JSON mode all output so far.
     stdout: Vec<u8>,
     stderr: Vec<u8>,
     truncated: bool,
     acknowledged: bool,
-    /// True if the program has ended.
+    /// Whether the member has reported an exit status.
     completed: bool,
-    /// True if it succeeded; none until it has ended.
+    /// Whether the command succeeded, or `None` while there is no result yet.
     success: Option<bool>,
 }
 
@@ -57,7 +59,7 @@ impl MemberOutput {
     }
 }
 
-/// Turns the events of one run into text. Does no I/O.
+/// Turns the events of one `raptor exec` into text, without doing any I/O.
 #[derive(Debug)]
 pub struct ExecPrinter {
     as_json: bool,
@@ -69,12 +71,12 @@ impl ExecPrinter {
         Self { as_json, targets: BTreeMap::new() }
     }
 
-    /// True if no member was selected.
+    /// Returns whether the selector matched no member.
     pub fn is_empty(&self) -> bool {
         self.targets.is_empty()
     }
 
-    /// 0 if all runs succeeded, otherwise 3.
+    /// Returns exit status 0 if the command succeeded on every member, and 3 otherwise.
     pub fn exit_status(&self) -> ExitStatus {
         if self.targets.values().all(|target| target.success == Some(true)) {
             ExitStatus::DONE
@@ -83,13 +85,16 @@ impl ExecPrinter {
         }
     }
 
-    /// On how many members it has not succeeded; none if it has on all.
+    /// Describes where the command has not succeeded, such as "on 1 of 3 members". Returns `None` if it always has.
     pub fn failures(&self) -> Option<String> {
         let failed = self.targets.values().filter(|target| target.success != Some(true)).count();
-        (failed > 0).then(|| format!("on {failed} of {} members", self.targets.len()))
+        if failed == 0 {
+            return None;
+        }
+        Some(format!("on {failed} of {} members", self.targets.len()))
     }
 
-    /// The exit status when nobody reads the output any more: 3 if a run has failed so far.
+    /// Returns the exit status to use if standard output is closed early: 3 if the command has failed anywhere so far.
     pub fn exit_status_so_far(&self) -> ExitStatus {
         if self.targets.values().any(|target| target.success == Some(false)) {
             ExitStatus::PARTIAL
@@ -98,6 +103,7 @@ impl ExecPrinter {
         }
     }
 
+    /// Records `event`, and returns the text that can be printed as a result.
     pub fn handle(&mut self, event: ExecEvent) -> OutputText {
         let mut printed = OutputText::default();
         match event {
@@ -110,7 +116,7 @@ impl ExecPrinter {
                 self.targets.entry(node).or_default().acknowledged = true;
             }
             ExecEvent::Output { node, stream, data } => {
-                // The connection is encrypted, so this is no transmission error. Only a broken version
+                // The connection is authenticated, so invalid base64 is not a transmission error. Only a buggy agent
                 // sends it.
                 let data = BASE64.decode(data.as_bytes()).unwrap_or_default();
                 self.output(&node, stream, &data, &mut printed);
@@ -122,7 +128,7 @@ impl ExecPrinter {
         printed
     }
 
-    /// The text after the last event: members without a result, and the count.
+    /// Returns the text that follows the last event: an error for each member without a result, and a summary.
     pub fn end(&mut self) -> OutputText {
         let mut printed = OutputText::default();
         let unfinished: Vec<Name> = self
@@ -134,6 +140,7 @@ impl ExecPrinter {
         for node in unfinished {
             self.finish(&node, None, Some("it did not report a result".to_owned()), &mut printed);
         }
+
         if !self.as_json {
             let completed = self.targets.values().filter(|target| target.completed).count();
             let acknowledged = self.targets.values().filter(|target| target.acknowledged).count();
@@ -155,11 +162,12 @@ impl ExecPrinter {
         target.acknowledged = true;
         if self.as_json {
             let kept = target.stream(stream);
-            let room = KEPT_LENGTH_MAX.saturating_sub(kept.len()).min(data.len());
-            kept.extend_from_slice(&data[..room]);
-            target.truncated |= room < data.len();
+            let length = KEPT_LENGTH_MAX.saturating_sub(kept.len()).min(data.len());
+            kept.extend_from_slice(&data[..length]);
+            target.truncated |= length < data.len();
             return;
         }
+
         let partial = target.stream(stream);
         partial.extend_from_slice(data);
         let whole = partial.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
@@ -183,8 +191,9 @@ impl ExecPrinter {
         let target = self.targets.entry(node.clone()).or_default();
         target.completed = exit_status.is_some();
         target.success = Some(exit_status == Some(0) && error.is_none());
-        let (stdout, stderr) =
-            (std::mem::take(&mut target.stdout), std::mem::take(&mut target.stderr));
+        let stdout = std::mem::take(&mut target.stdout);
+        let stderr = std::mem::take(&mut target.stderr);
+
         if self.as_json {
             let mut object = json!({
                 "node": node,
@@ -199,19 +208,20 @@ impl ExecPrinter {
             printed.stdout.extend_from_slice(clean(&format!("{object}\n")).as_bytes());
             return;
         }
+
         if !stdout.is_empty() {
             push_line(&mut printed.stdout, node, &stdout);
         }
         if !stderr.is_empty() {
             push_line(&mut printed.stderr, node, &stderr);
         }
-        let why = match (exit_status, error) {
+        let reason = match (exit_status, error) {
             (_, Some(error)) => format!("error: {error}"),
             (Some(0), None) => return,
             (Some(status), None) => format!("exit status {status}"),
             (None, None) => "error: no exit status".to_owned(),
         };
-        push_line(&mut printed.stderr, node, why.as_bytes());
+        push_line(&mut printed.stderr, node, reason.as_bytes());
     }
 }
 
@@ -219,7 +229,7 @@ fn push_line(output: &mut Vec<u8>, node: &Name, line: &[u8]) {
     output.extend_from_slice(format!("    {node}: ").as_bytes());
     let text = String::from_utf8_lossy(line);
     if text.chars().any(|character| character != '\0' && is_unsafe(character)) {
-        // Colours would become clutter, and a carriage return could overwrite the name.
+        // Strip colour codes, which would be clutter once escaped, and carriage returns, which could overwrite the name.
         output.extend_from_slice(clean(&strip_str(&text).to_string().replace('\r', "")).as_bytes());
     } else {
         output.extend_from_slice(line);
@@ -245,7 +255,8 @@ mod tests {
 
     fn run(as_json: bool, events: Vec<ExecEvent>) -> (String, String, ExitStatus) {
         let mut printer = ExecPrinter::new(as_json);
-        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let mut stdout = Vec::new();
+        let mut stderr = Vec::new();
         let mut keep = |printed: OutputText| {
             stdout.extend(printed.stdout);
             stderr.extend(printed.stderr);

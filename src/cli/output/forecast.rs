@@ -15,7 +15,7 @@ impl Report for Forecast {
         text.line(format!("Without {}:", list(&self.without)));
 
         let created = self.machines.created.iter().map(machine_line);
-        let blocked = self.machines.blocked.iter().map(|why| format!("not replaced: {why}"));
+        let blocked = self.machines.blocked.iter().map(|reason| format!("not replaced: {reason}"));
         section(text, "Machines", created.chain(blocked), "no rule needs a new machine");
         section(
             text,
@@ -71,7 +71,7 @@ fn service_line(forecast: &ServiceForecast) -> String {
         format!("moves from {} to {}", list(before), list(after))
     };
     match waits {
-        Some(why) => format!("{app}/{service} {outcome}: {why}"),
+        Some(reason) => format!("{app}/{service} {outcome}: {reason}"),
         None => format!("{app}/{service} {outcome}"),
     }
 }

@@ -63,8 +63,10 @@ impl Report for RunReport {
     }
 }
 
+/// Adds the notes for one machine to `text`, or its error with details and a hint.
 fn describe(outcome: &MachineResult, text: &mut Text) {
-    let (machine, step) = (printable(&outcome.machine), printable(&outcome.step));
+    let machine = printable(&outcome.machine);
+    let step = printable(&outcome.step);
     let Some(error) = &outcome.error else {
         for note in &outcome.details {
             text.message(format!("{machine}: {}", printable(note)));

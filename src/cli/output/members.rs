@@ -9,19 +9,19 @@ use serde::Serialize;
 
 use crate::cli::output::{Report, Table, Text};
 
-/// The members, sorted by name.
+/// The report that lists the cluster's members, sorted by name.
 #[derive(Debug, Serialize)]
 #[serde(transparent)]
 pub struct Members {
     members: Vec<Member>,
-    /// Their SSH destinations, as they were given to `slave` or by a compute type.
+    /// Each member's SSH destination, as given to `raptor slave` or chosen by a compute type.
     #[serde(skip)]
     logins: BTreeMap<NodeId, String>,
 }
 
 impl Members {
     pub fn new(mut members: Vec<Member>) -> Self {
-        members.sort_by(|one, other| (&one.name, one.id).cmp(&(&other.name, other.id)));
+        members.sort_by(|left, right| (&left.name, left.id).cmp(&(&right.name, right.id)));
         Self { members, logins: BTreeMap::new() }
     }
 
@@ -57,17 +57,27 @@ fn table(
     let has_logins = wide || !logins.is_empty();
 
     let mut headings = vec!["Node", "Address", "Status", "Type", "Build", "Protocol", "DC"];
-    headings.extend(has_workers.then_some("Role"));
-    headings.extend(has_guests.then_some("Inside"));
-    headings.extend(has_drained.then_some("Drained"));
+    if has_workers {
+        headings.push("Role");
+    }
+    if has_guests {
+        headings.push("Inside");
+    }
+    if has_drained {
+        headings.push("Drained");
+    }
     if wide {
         headings.extend(["Compute", "Via", "RTT", "Age"]);
     }
-    headings.extend(has_logins.then_some("SSH"));
-    headings.extend(has_missing.then_some("Last seen"));
+    if has_logins {
+        headings.push("SSH");
+    }
+    if has_missing {
+        headings.push("Last seen");
+    }
 
     let shortened: &[&str] = if wide { &[] } else { &["Address"] };
-    let mut table = Table::new(headings).shortening(shortened);
+    let mut table = Table::new(headings).with_shortenable_columns(shortened);
     for member in members {
         let mut cells = narrow_cells(member);
         if has_workers {
@@ -170,7 +180,8 @@ mod tests {
     #[test]
     fn members_table_has_the_documented_columns() {
         let mut booting = member("web-10", Status::Booting);
-        (booting.protocol, booting.build) = (0, String::new());
+        booting.protocol = 0;
+        booting.build = String::new();
         let members = [member("web-2", Status::Alive), booting];
         let now = Timestamp::from_millis(62_000);
         assert_eq!(

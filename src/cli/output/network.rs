@@ -1,16 +1,17 @@
-//! Round-trip times and routes, for the commands and the page.
+//! Formats round-trip times and routes, for both the commands and the web UI.
 
 use raptor_client::network::probe::TraceHop;
 
 use crate::cli::output::table::Table;
 
-/// Formats a time in milliseconds. An unknown time is empty.
+/// Formats a time in milliseconds, or returns an empty string if the time is unknown.
 pub fn millis(millis: Option<f64>) -> String {
     millis.map(|millis| format!("{millis:.2} ms")).unwrap_or_default()
 }
 
 pub fn hop_table(hops: &[TraceHop]) -> String {
-    let mut table = Table::new(["Hop", "Node", "Address", "RTT"]).shortening(&["Address"]);
+    let mut table =
+        Table::new(["Hop", "Node", "Address", "RTT"]).with_shortenable_columns(&["Address"]);
     for hop in hops {
         let shown = |rtt: &Option<f64>| rtt.map_or("*".to_owned(), |rtt| format!("{rtt:.2} ms"));
         let rtts: Vec<String> = hop.rtts_ms.iter().map(shown).collect();

@@ -1,4 +1,4 @@
-//! Prints the progress of long work on standard error, one line per machine, and what a command waits for.
+//! Shows the progress of long operations on standard error, with one line per machine, and announces long waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, Write};
@@ -16,26 +16,31 @@ use raptor_sys::wait;
 use crate::cli::output::colour::Colour;
 use crate::cli::output::{Style, capture, print_message};
 
+/// The `indicatif` template for a machine's current stage.
 const STAGE: &str = "{spinner} {prefix}  {wide_msg} {elapsed}";
 
-/// The line below a stage that moves bytes, if their total is known, and if not.
+/// The template for the line below a stage that transfers a known number of bytes.
 const BAR: &str = "  {wide_bar} {bytes:>11} / {total_bytes}  {bytes_per_sec:>13}  {eta:>3} left";
+
+/// The template that replaces [`BAR`] if the total is unknown.
 const COUNT: &str = "  {bytes}  {bytes_per_sec}";
 
-/// Time between two plain lines about one transfer.
+/// The interval between two lines about the same transfer, when there is no terminal.
 const PLAIN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// After this time a wait is announced: on a terminal, and in a log.
+/// How long a wait must last before it is announced on a terminal.
 const WAIT_DELAY: Duration = Duration::from_secs(2);
+
+/// How long a wait must last before it is announced when there is no terminal.
 const PLAIN_WAIT_DELAY: Duration = Duration::from_secs(5);
 
-/// True while a stage or a question shows what the command waits for.
+/// Whether a progress display or a prompt already shows what the command is waiting for.
 static IS_EXPLAINED: AtomicBool = AtomicBool::new(false);
 
 /// The progress bars that are on the terminal now. A prompt must hide them.
 static SCREEN: Mutex<Option<MultiProgress>> = Mutex::new(None);
 
-/// Runs `ask` while nothing else draws on the terminal.
+/// Hides the progress bars while `ask` prompts the user.
 pub fn suspend<T>(ask: impl FnOnce() -> T) -> T {
     silence_waits();
     let screen = lock(&SCREEN).clone();
@@ -45,11 +50,11 @@ pub fn suspend<T>(ask: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Lets long waits say what they wait for, each once.
+/// Makes every long wait print what it is waiting for. Each message is printed only once.
 pub fn announce_waits(style: Style) {
     static ANNOUNCED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let is_terminal = std::io::stderr().is_terminal();
-    // A program that asks for JSON reads an error from standard error.
+    // A script that asks for JSON parses errors from standard error, so nothing else may be written there.
     if style.quiet || (style.format.is_json() && !is_terminal) {
         return;
     }
@@ -60,12 +65,12 @@ pub fn announce_waits(style: Style) {
     });
 }
 
-/// No wait is announced until a display of progress has ended.
+/// Suppresses the announcements of waits until the next progress display is dropped.
 pub fn silence_waits() {
     IS_EXPLAINED.store(true, Ordering::Relaxed);
 }
 
-/// Part of a display: waits are announced again when it is dropped.
+/// A guard inside a progress display, which turns the announcements of waits back on when it is dropped.
 #[derive(Debug, Default)]
 struct ResumeWaits;
 
@@ -76,7 +81,7 @@ impl Drop for ResumeWaits {
     }
 }
 
-/// Selects the display: updated lines on a terminal that can, plain lines elsewhere, nothing with `-q`.
+/// Returns the progress display to use: live bars on a capable terminal, plain lines elsewhere, and none with `-q`.
 pub fn progress(style: Style) -> Arc<dyn Progress> {
     if style.quiet || capture::is_active() {
         Arc::new(NoProgress)
@@ -87,12 +92,12 @@ pub fn progress(style: Style) -> Arc<dyn Progress> {
     }
 }
 
-/// Updates one line per machine.
+/// The progress display for a terminal, which keeps one line per machine up to date.
 #[derive(Debug, Default)]
 struct LiveProgress {
     screen: MultiProgress,
     lines: Mutex<BTreeMap<String, ProgressBar>>,
-    /// The machines whose line has a bar.
+    /// The machines whose line currently shows a transfer bar.
     transfers: Mutex<BTreeSet<String>>,
     warnings: Mutex<BTreeSet<String>>,
     _waits: ResumeWaits,
@@ -120,7 +125,7 @@ impl LiveProgress {
     }
 }
 
-/// The first line of an error. The whole error is printed after all work has ended.
+/// Returns the first line of an error summary. The whole error is printed after all work has finished.
 fn first_line(summary: &str) -> &str {
     summary.lines().next().unwrap_or_default()
 }
@@ -143,7 +148,7 @@ impl Progress for LiveProgress {
         line.set_position(bytes);
         if lock(&self.transfers).insert(machine.to_owned()) {
             line.set_length(total.unwrap_or(u64::MAX));
-            // What was moved before does not count for the rate.
+            // Bytes that were transferred earlier must not count towards the rate.
             line.reset_eta();
             line.set_style(style(&[STAGE, if total.is_some() { BAR } else { COUNT }].join("\n")));
         }
@@ -171,12 +176,19 @@ impl Progress for LiveProgress {
     }
 }
 
-/// Prints one line per stage, for logs.
+/// The progress of a transfer at one moment.
+#[derive(Debug)]
+struct TransferSample {
+    at: Instant,
+    bytes: u64,
+}
+
+/// The progress display for logs and pipes, which prints a new line for each stage.
 #[derive(Debug)]
 struct PlainProgress<W> {
     output: Mutex<W>,
-    /// When each transfer began or had its last line, and its bytes then.
-    transfers: Mutex<BTreeMap<String, (Instant, u64)>>,
+    /// For each machine, the state of its transfer when it began or was last printed.
+    transfers: Mutex<BTreeMap<String, TransferSample>>,
     warnings: Mutex<BTreeSet<String>>,
     _waits: ResumeWaits,
 }
@@ -194,24 +206,26 @@ impl<W: Write> PlainProgress<W> {
     fn write(&self, machine: &str, text: &str) {
         silence_waits();
         let line = format!("{}: {}", printable(machine), printable(text));
-        // The work goes on, even if nobody can read the progress.
+        // The work continues even if the progress cannot be written.
         let _ = writeln!(lock(&self.output), "{}", Colour::of_stderr().labels(&line));
     }
 
     fn transferred_at(&self, now: Instant, machine: &str, bytes: u64, total: Option<u64>) {
         let mut transfers = lock(&self.transfers);
-        let last = transfers.entry(machine.to_owned()).or_insert((now, bytes));
-        let passed = now.saturating_duration_since(last.0);
+        let last = transfers.entry(machine.to_owned()).or_insert(TransferSample { at: now, bytes });
+        let passed = now.saturating_duration_since(last.at);
         if passed < PLAIN_INTERVAL {
             return;
         }
-        let rate = bytes.saturating_sub(last.1) / passed.as_secs();
-        *last = (now, bytes);
+        let rate = bytes.saturating_sub(last.bytes) / passed.as_secs();
+        *last = TransferSample { at: now, bytes };
+
         let of = total.map(|total| format!(" of {}", display::bytes(total))).unwrap_or_default();
         let left = total.and_then(|total| total.saturating_sub(bytes).checked_div(rate));
         let left =
             left.map(|left| format!(", {} left", format_duration(Duration::from_secs(left))));
-        let (moved, rate) = (display::bytes(bytes), display::bytes(rate));
+        let moved = display::bytes(bytes);
+        let rate = display::bytes(rate);
         self.write(machine, &format!("{moved}{of}, {rate}/s{}", left.unwrap_or_default()));
     }
 }
@@ -256,10 +270,11 @@ mod tests {
 
     #[test]
     fn plain_transfer_has_a_line_every_ten_seconds() {
-        let (lines, begun) = (PlainProgress::new(Vec::new()), Instant::now());
+        let lines = PlainProgress::new(Vec::new());
+        let begun = Instant::now();
         for second in 0..25 {
-            let (now, total) =
-                (begun + Duration::from_secs(second), (second < 15).then_some(100 << 20));
+            let now = begun + Duration::from_secs(second);
+            let total = if second < 15 { Some(100 << 20) } else { None };
             lines.transferred_at(now, "web-1", second << 20, total);
         }
         assert_eq!(
@@ -268,7 +283,7 @@ mod tests {
         );
     }
 
-    /// A terminal of 80 columns that keeps what is written.
+    /// A fake terminal with 80 columns that records everything written to it.
     #[derive(Debug, Clone, Default)]
     struct Screen(Arc<Mutex<Vec<String>>>);
 
@@ -305,7 +320,8 @@ mod tests {
 
     #[test]
     fn bar_has_bytes_rate_and_time_left_in_80_columns() {
-        let (screen, live) = (Screen::default(), LiveProgress::default());
+        let screen = Screen::default();
+        let live = LiveProgress::default();
         live.screen.set_draw_target(ProgressDrawTarget::term_like(Box::new(screen.clone())));
         let name = "registry.example/shop/web:1.27@sha256:0123456789ab";
         live.stage(name, "sending 1000.0 MiB");

@@ -1,5 +1,7 @@
-//! Tables that fit the terminal. What may be shortened gives way first; then the last columns move below
-//! their row, so that no name and no reason is ever cut. In a pipe, a row is always one whole line.
+//! Renders tables that fit the width of the terminal.
+//!
+//! If a table is too wide, the columns that may be shortened shrink first. The last columns then move below their row,
+//! so that names and reasons are never cut off. In a pipe, each row is always one complete line.
 
 use std::io::{self, IsTerminal as _};
 use std::net::Ipv6Addr;
@@ -12,19 +14,21 @@ use crate::cli::terminal;
 
 const GAP: &str = "  ";
 
-/// An empty cell, so that programs can count the columns.
+/// The placeholder for an empty cell, so that scripts can split a row at whitespace.
 const EMPTY: &str = "-";
 
-/// The narrowest column that has been shortened: `fc16:…:fd12`.
+/// The minimum width of a shortened column, which fits an abbreviated address such as `fc16:…:fd12`.
 const WIDTH_MIN: usize = 11;
 
-/// The columns whose cells have a colour.
+/// The headings of the columns whose cells are coloured by state.
 const STATE_HEADINGS: [&str; 4] = ["Status", "State", "Ready", "RESULT"];
 
-/// Rows below a heading. Widths are cells of a terminal, not characters.
+/// A table of text with a row of headings. Widths are measured in terminal columns, not in characters.
 #[derive(Debug, Clone, Default)]
 pub struct Table {
+    /// All rows, starting with the headings.
     rows: Vec<Vec<String>>,
+    /// The headings of the columns that may be shortened.
     shortened: &'static [&'static str],
 }
 
@@ -33,8 +37,8 @@ impl Table {
         Self { rows: vec![headings.into_iter().map(Into::into).collect()], shortened: &[] }
     }
 
-    /// Names the columns that may be shortened: those that nobody has to type.
-    pub fn shortening(self, shortened: &'static [&'static str]) -> Self {
+    /// Allows the columns with these headings to be shortened. Use this only for values that users do not need to type.
+    pub fn with_shortenable_columns(self, shortened: &'static [&'static str]) -> Self {
         Self { shortened, ..self }
     }
 
@@ -43,13 +47,14 @@ impl Table {
         self.rows.push(cells.into_iter().map(|cell| dash(printable(&cell.into()))).collect());
     }
 
-    /// The table for standard output, without trailing spaces.
+    /// Renders the table for standard output, without trailing spaces.
     pub fn render(&self) -> String {
         let is_terminal = !cfg!(test) && io::stdout().is_terminal();
         let limit = if is_terminal { usize::from(terminal::size().1) } else { usize::MAX };
         self.lay_out(limit, Colour::of_stdout())
     }
 
+    /// Renders the table so that it fits into `limit` terminal columns.
     fn lay_out(&self, limit: usize, colour: Colour) -> String {
         let Some(headings) = self.rows.first() else { return String::new() };
         let allowed = self.fit(headings, limit);
@@ -57,7 +62,9 @@ impl Table {
             row.iter().zip(&allowed).map(|(cell, width)| shorten(cell, *width)).collect()
         };
         let shown: Vec<Vec<String>> = self.rows.iter().map(cut).collect();
-        let (widths, mut text) = (widths_of(&shown), String::new());
+        let widths = widths_of(&shown);
+
+        let mut text = String::new();
         for (number, (cells, whole)) in shown.iter().zip(&self.rows).enumerate() {
             let mut line = String::new();
             for ((cell, width), heading) in cells.iter().zip(&widths).zip(headings) {
@@ -70,6 +77,8 @@ impl Table {
                 line.extend([painted.as_str(), &" ".repeat(width - cell.width()), GAP]);
             }
             text.extend([line.trim_end(), "\n"]);
+
+            // The cells that do not fit follow on indented lines below their row.
             let moved = headings.iter().zip(whole).skip(cells.len());
             let moved = moved.filter(|(_, cell)| number > 0 && cell.as_str() != EMPTY);
             let labelled = |(heading, cell): (&String, &String)| match heading.as_str() {
@@ -82,25 +91,26 @@ impl Table {
         text
     }
 
-    /// The widths of the columns that stay in the row.
+    /// Returns the widths of the leading columns that fit into `limit`. The remaining columns move below the row.
     fn fit(&self, headings: &[String], limit: usize) -> Vec<usize> {
         let is_too_wide = |widths: &[usize]| {
             widths.iter().map(|width| width + GAP.len()).sum::<usize>().saturating_sub(GAP.len())
                 > limit
         };
         let mut widths = widths_of(&self.rows);
-        let mut floors = widths.clone();
-        for (floor, heading) in floors.iter_mut().zip(headings) {
+        let mut minimums = widths.clone();
+        for (minimum, heading) in minimums.iter_mut().zip(headings) {
             if self.shortened.contains(&heading.as_str()) {
-                *floor = WIDTH_MIN.min(*floor);
+                *minimum = WIDTH_MIN.min(*minimum);
             }
         }
-        while floors.len() > 1 && is_too_wide(&floors) {
-            floors.pop();
+
+        while minimums.len() > 1 && is_too_wide(&minimums) {
+            minimums.pop();
         }
-        widths.truncate(floors.len());
+        widths.truncate(minimums.len());
         while is_too_wide(&widths) {
-            let spare = (0..widths.len()).filter(|column| widths[*column] > floors[*column]);
+            let spare = (0..widths.len()).filter(|column| widths[*column] > minimums[*column]);
             let Some(widest) = spare.max_by_key(|column| widths[*column]) else { break };
             widths[widest] -= 1;
         }
@@ -132,7 +142,7 @@ fn shorten(cell: &str, width: usize) -> String {
     kept + "…"
 }
 
-/// Breaks `text` between words into indented lines.
+/// Wraps `text` at word boundaries into indented lines of at most `limit` columns.
 fn indented(text: &str, limit: usize) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
@@ -150,7 +160,8 @@ mod tests {
 
     #[test]
     fn address_is_shortened_only_if_it_must_be_and_a_name_never() {
-        let mut table = Table::new(["Node", "Address", "Status"]).shortening(&["Address"]);
+        let mut table =
+            Table::new(["Node", "Address", "Status"]).with_shortenable_columns(&["Address"]);
         table.push(["web-1", "fc16:1111:2222:3333:4444:5555:6666:fd12", "alive"]);
         assert_eq!(table.lay_out(54, Colour(false)), table.render());
         assert_eq!(
@@ -165,7 +176,7 @@ mod tests {
 
     #[test]
     fn reason_that_does_not_fit_moves_below_its_row() {
-        let mut table = Table::new(["App", "On", "Note"]).shortening(&["On"]);
+        let mut table = Table::new(["App", "On", "Note"]).with_shortenable_columns(&["On"]);
         table.push(["shop", "日本語,web-2,web-3,web-4", "web: exited 1, 3 times"]);
         table.push(["blog", "web-1", ""]);
         assert_eq!(

@@ -15,7 +15,7 @@ const CURRENT_HEADINGS: [&str; 6] = ["CPU", "Memory", "Read/s", "Write/s", "Recv
 const PAST_HEADINGS: [&str; 8] =
     ["CPU", "Peak CPU", "Memory", "Peak memory", "Read/s", "Write/s", "Recv/s", "Sent/s"];
 
-/// One sample of the usage.
+/// The report of `raptor top` for one sample of the cluster's resource usage.
 #[derive(Debug, Serialize)]
 pub struct CurrentUsage {
     #[serde(flatten)]
@@ -65,11 +65,11 @@ impl CurrentUsage {
         table.render()
     }
 
-    /// Lists the busiest tasks first, because a terminal may not have room for all tasks.
+    /// Renders the table of tasks, busiest first, because a terminal may be too short for all tasks.
     fn task_table(&self) -> String {
         let cpu = |task: &TaskUsage| task.usage.cpu_percent.unwrap_or(f64::NEG_INFINITY);
         let mut tasks: Vec<&TaskUsage> = self.usage.tasks.iter().collect();
-        tasks.sort_by(|one, other| cpu(other).total_cmp(&cpu(one)));
+        tasks.sort_by(|left, right| cpu(right).total_cmp(&cpu(left)));
 
         let mut table = Table::new([&["Task", "Node"], &CURRENT_HEADINGS[..]].concat());
         for task in tasks {
@@ -97,7 +97,7 @@ impl Report for CurrentUsage {
     }
 }
 
-/// The history of a period. Its text has averages and peaks, and its JSON has every value.
+/// The report of `raptor top --since`. Its text shows averages and peaks, and its JSON has every value.
 #[derive(Debug, Serialize)]
 pub struct PastUsage {
     #[serde(flatten)]

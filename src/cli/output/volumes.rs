@@ -152,20 +152,23 @@ impl Report for Vec<VolumeBackup> {
             for error in &result.errors {
                 text.message(format!("error: {target}: {}", printable(error)));
             }
-            if let Some(why) = &result.left {
-                text.message(format!("{target}: old files are left: {}", printable(why)));
+            if let Some(reason) = &result.left {
+                text.message(format!("{target}: old files are left: {}", printable(reason)));
             }
         }
     }
 
     fn exit_status(&self) -> ExitStatus {
-        ExitStatus::of_failures(self.iter().filter(|it| it.has_failed()).count(), self.len())
+        ExitStatus::of_failures(
+            self.iter().filter(|backup| backup.has_failed()).count(),
+            self.len(),
+        )
     }
 }
 
 impl Report for Recoveries {
     fn text(&self, text: &mut Text) {
-        for line in self.recovered.iter().flat_map(|it| describe(&it.plan, None)) {
+        for line in self.recovered.iter().flat_map(|recovery| describe(&recovery.plan, None)) {
             text.note(line);
         }
     }

@@ -1,25 +1,27 @@
-//! The input line of `raptor chat`. Bytes go in, lines and what to draw come out; it does no I/O.
+//! The editor for the input line of `raptor chat`. It turns key presses into lines and screen output, without I/O.
 
 use unicode_width::UnicodeWidthChar as _;
 
 const PROMPT: &str = "> ";
 
-/// Moves to the start of the row, and erases it.
+/// The escape sequence that moves the cursor to the start of the row and erases the row.
 pub const CLEAR_ROW: &str = "\r\x1b[K";
 
-/// More characters are dropped. It is more than a note may have, so such a line is refused.
+/// The maximum number of characters in a line. Further input is dropped. The limit is higher than that of a note, so
+/// a truncated line is rejected instead of being sent.
 const LENGTH_MAX: usize = 8_192;
 
-/// Longest escape sequence, in bytes.
+/// The maximum length of an escape sequence, in bytes.
 const SEQUENCE_SIZE_MAX: usize = 16;
 
+/// A key press that the caller of [`LineEditor::push`] must act on.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Input {
-    /// Enter. The line stays until [`LineEditor::clear`], so that one that is refused can be changed.
+    /// The user pressed Enter. The editor keeps the line until [`LineEditor::clear`], so a rejected line can be edited.
     Line(String),
-    /// Ctrl-D on an empty line.
+    /// The user pressed Ctrl-D on an empty line.
     End,
-    /// Ctrl-C.
+    /// The user pressed Ctrl-C.
     Interrupt,
 }
 
@@ -27,7 +29,7 @@ pub enum Input {
 pub struct LineEditor {
     line: Vec<char>,
     cursor: usize,
-    /// The start of a character or of an escape sequence.
+    /// The bytes of an incomplete UTF-8 character or escape sequence.
     pending: Vec<u8>,
 }
 
@@ -37,9 +39,9 @@ impl LineEditor {
         self.cursor = 0;
     }
 
-    /// Takes one byte from the terminal. The keys are those of readline.
+    /// Processes one byte from the terminal, with readline's key bindings. Returns `None` if it only edits the line.
     pub fn push(&mut self, byte: u8) -> Option<Input> {
-        // A control key ends what is incomplete, so that Ctrl-C always works.
+        // A control key discards an incomplete sequence, so that Ctrl-C always works.
         if byte.is_ascii_control() {
             self.pending.clear();
         }
@@ -47,7 +49,9 @@ impl LineEditor {
         if !is_complete(&self.pending) {
             return None;
         }
-        let (cursor, length) = (self.cursor, self.line.len());
+
+        let cursor = self.cursor;
+        let length = self.line.len();
         match std::mem::take(&mut self.pending).as_slice() {
             b"\r" | b"\n" => return Some(Input::Line(self.line.iter().collect())),
             b"\x03" => return Some(Input::Interrupt),
@@ -57,8 +61,11 @@ impl LineEditor {
             b"\x15" => self.delete(0, cursor),
             b"\x0b" => self.delete(cursor, length),
             b"\x17" => {
-                let word_end = self.line[..cursor].iter().rposition(|it| *it != ' ').unwrap_or(0);
-                let gap = self.line[..word_end].iter().rposition(|it| *it == ' ');
+                let word_end = self.line[..cursor]
+                    .iter()
+                    .rposition(|character| *character != ' ')
+                    .unwrap_or(0);
+                let gap = self.line[..word_end].iter().rposition(|character| *character == ' ');
                 self.delete(gap.map_or(0, |gap| gap + 1), cursor);
             }
             b"\x01" | b"\x1b[H" | b"\x1bOH" | b"\x1b[1~" => self.cursor = 0,
@@ -67,8 +74,11 @@ impl LineEditor {
             b"\x06" | b"\x1b[C" | b"\x1bOC" => self.cursor = length.min(cursor + 1),
             b"\t" => self.insert(' '),
             other => {
-                let first = String::from_utf8_lossy(other).chars().next();
-                first.into_iter().filter(|it| !it.is_control()).for_each(|it| self.insert(it));
+                if let Some(character) = String::from_utf8_lossy(other).chars().next()
+                    && !character.is_control()
+                {
+                    self.insert(character);
+                }
             }
         }
         None
@@ -86,24 +96,26 @@ impl LineEditor {
         self.cursor = start;
     }
 
-    /// Draws the row. A long line scrolls sideways, because only one row can be erased safely.
+    /// Returns the output that redraws the input row. A long line scrolls sideways, because only one row can be erased
+    /// safely.
     pub fn draw(&self, columns: usize) -> String {
-        let mut room = columns.saturating_sub(PROMPT.len() + 1);
+        let mut free_columns = columns.saturating_sub(PROMPT.len() + 1);
         let mut fits = |character: &&char| {
-            let left = room.checked_sub(character.width().unwrap_or(0));
-            room = left.unwrap_or(0);
+            let left = free_columns.checked_sub(character.width().unwrap_or(0));
+            free_columns = left.unwrap_or(0);
             left.is_some()
         };
         let (before, after) = self.line.split_at(self.cursor);
         let start = before.len() - before.iter().rev().take_while(&mut fits).count();
         let before: String = before[start..].iter().collect();
         let after: String = after.iter().take_while(fits).collect();
-        // Writing the start again leaves the cursor in its place.
+        // Writing the start of the line again moves the cursor back to its position.
         let back = if after.is_empty() { String::new() } else { format!("\r{PROMPT}{before}") };
         format!("{CLEAR_ROW}{PROMPT}{before}{after}{back}")
     }
 }
 
+/// Returns whether `key` needs no further bytes to form a character or an escape sequence.
 fn is_complete(key: &[u8]) -> bool {
     match key {
         _ if key.len() >= SEQUENCE_SIZE_MAX => true,
@@ -157,7 +169,7 @@ mod tests {
                     editor.push(byte);
                 }
                 for row in editor.draw(columns)[CLEAR_ROW.len()..].split('\r') {
-                    let width: usize = row.chars().map(|it| it.width().unwrap_or(0)).sum();
+                    let width: usize = row.chars().map(|character| character.width().unwrap_or(0)).sum();
                     prop_assert!(width < columns && !row.contains(char::is_control), "{row:?}");
                 }
             }

@@ -13,12 +13,12 @@ use crate::cli::terminal;
 
 static WAS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// Whether the operator has pressed Ctrl-C at a prompt. The login may fail before the signal is handled.
+/// Returns whether the user pressed Ctrl-C at a sudo prompt. The login may fail before the signal is handled.
 pub fn was_interrupted() -> bool {
     WAS_INTERRUPTED.load(Ordering::Relaxed)
 }
 
-/// Reads the one password of `--ask-sudo-pass`.
+/// Reads the password for `--ask-sudo-pass`, which is used on all machines.
 pub fn ask_for_all() -> Result<SudoAuth, CommandError> {
     let password =
         SudoPassword::new(terminal::ask("sudo password: ")?).map_err(CommandError::usage)?;
@@ -43,7 +43,7 @@ fn prompt(question: &SudoQuestion<'_>) -> Option<SudoPassword> {
         Ok(typed) if typed.is_empty() => question.previous.cloned(),
         Ok(typed) => SudoPassword::new(typed).ok(),
         Err(error) => {
-            // The hidden input delivers Ctrl-C as a key, but the command waits for the signal.
+            // Hidden input delivers Ctrl-C as a key, but the command listens for the signal, so raise that signal.
             if error.exit_status() == ExitStatus::INTERRUPTED {
                 WAS_INTERRUPTED.store(true, Ordering::Relaxed);
                 let _ = kill_process(getpid(), Signal::INT);

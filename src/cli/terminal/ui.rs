@@ -1,4 +1,4 @@
-//! The terminal as the client library's [`Ui`].
+//! Implements the client library's [`Ui`] for a terminal.
 
 use std::io::{self, BufRead, IsTerminal as _, Read, Write};
 use std::process::Stdio;
@@ -13,7 +13,7 @@ use raptor_sys::task::spawn_blocking;
 use crate::cli::output::progress::progress;
 use crate::cli::output::{CleanStderr, Style, print_message};
 
-/// Writes to standard error, and reads responses from standard input.
+/// A [`Ui`] that writes messages to standard error, and reads responses from standard input.
 #[derive(Debug, Clone, Copy)]
 pub struct TerminalUi {
     pub style: Style,

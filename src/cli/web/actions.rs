@@ -1,4 +1,4 @@
-//! The buttons of the page. Each does the work of its command.
+//! The actions behind the buttons of the web UI. Each action does the same as the corresponding command.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::network::hop_table;
 use crate::cli::web::dialog_ui::{DialogContent, DialogUi};
 
-/// As `raptor net ping` and `raptor net trace` have by default, but without a second between two pings.
+// These match the defaults of `raptor net ping` and `raptor net trace`, but the web UI does not pause between pings.
 const PINGS: u64 = 4;
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 const TRACE_HOPS_MAX: u8 = 32;
@@ -36,7 +36,7 @@ const TRACE_PROBES: u8 = 3;
 pub struct ActionRequest {
     #[serde(flatten)]
     action: Action,
-    /// Asks only for the plan, like `--dry-run`.
+    /// Whether to return only the plan, like `--dry-run`.
     #[serde(default)]
     dry_run: bool,
     /// The response to the dry run, to which the user has agreed.
@@ -58,7 +58,7 @@ enum Action {
     },
     Pause,
     Resume,
-    /// `confirm` is the name that the user has typed.
+    /// Evicts a member. `confirm` is the name that the user has typed as confirmation.
     Evict {
         member: String,
         confirm: Option<String>,
@@ -75,7 +75,7 @@ enum Action {
         service: String,
         replicas: u32,
     },
-    /// Without a `revision`, the app returns to the revision before the current one.
+    /// Rolls an app back to `revision`, or to the previous revision if that is `None`.
     Rollback {
         app: String,
         revision: Option<String>,
@@ -85,7 +85,7 @@ enum Action {
 /// The plan or the result of an action.
 #[derive(Debug, Default, Serialize)]
 pub struct ActionResponse {
-    /// Empty for a plan.
+    /// The summary of the result. It is empty for a plan.
     message: String,
     #[serde(flatten)]
     content: DialogContent,
@@ -142,7 +142,7 @@ pub async fn perform(
     connection: &Connection,
     request: ActionRequest,
 ) -> ActionResult {
-    // The status of the connection is as old as the connection.
+    // Fetch a fresh status, because the connection's status dates from when it was opened.
     let client = connection.client.clone();
     let status = client.status().await?;
     let connection =
@@ -238,9 +238,9 @@ async fn roll_back(context: &ActionContext, app: String, revision: Option<String
     }
 
     rollback.write(session, &connection.client).await?;
-    let response = under_way(&rollback.request);
+    let response = in_progress_response(&rollback.request);
 
-    // The page follows the app by itself, but the journal needs the outcome.
+    // The web UI shows the progress by itself, but the outcome must still be recorded in the journal.
     let client = connection.client.clone();
     let session = session.clone();
     spawn(async move { rollback.finish(&session, &client, &NoProgress, &interrupt().1).await });
@@ -249,11 +249,14 @@ async fn roll_back(context: &ActionContext, app: String, revision: Option<String
 
 async fn ping(connection: &Connection, member: &str) -> ActionResult {
     let member = connection.member(member).await?;
-    let (mut lines, mut rtts_ms) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut rtts_ms = Vec::new();
     for sequence in 1..=PINGS {
-        let answer = probe::ping(&connection.client, &member, sequence, PING_TIMEOUT).await?;
-        rtts_ms.extend(answer.rtt_ms);
-        lines.push(answer.to_string());
+        let response = probe::ping(&connection.client, &member, sequence, PING_TIMEOUT).await?;
+        if let Some(rtt_ms) = response.rtt_ms {
+            rtts_ms.push(rtt_ms);
+        }
+        lines.push(response.to_string());
     }
     Ok(ActionResponse::result(PingSummary::new(member.name, PINGS, &rtts_ms).to_string(), lines))
 }
@@ -296,9 +299,9 @@ async fn change(
     }
 
     write.write(session, &connection.client).await?;
-    Ok(under_way(&write.request))
+    Ok(in_progress_response(&write.request))
 }
 
-fn under_way(request: &WriteRequest) -> ActionResponse {
+fn in_progress_response(request: &WriteRequest) -> ActionResponse {
     ActionResponse::result(format!("The members now {}.", request.note), Vec::new())
 }

@@ -1,5 +1,6 @@
-//! The latest line of each topic, from which every tab takes what it has not had. So a slow tab needs no
-//! queue. Pure.
+//! Keeps the latest state of each topic for the browser tabs, without doing any I/O.
+//!
+//! Each tab fetches whatever has changed since its last fetch, so a slow tab needs no queue.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,7 +10,7 @@ use serde_json::json;
 
 pub const EVENTS_KEPT: usize = 500;
 
-/// A tab gets them in this order.
+/// A kind of update that is streamed to the browser. A tab receives the topics in the order of the variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Topic {
@@ -24,18 +25,21 @@ pub enum Topic {
     Lap,
 }
 
+/// The latest value of each topic, and the recent events, each tagged with the version at which it changed.
 #[derive(Debug, Default)]
 pub struct Board {
-    /// Grows with each change. Every entry has the version of its change.
+    /// A counter that increases with every change.
     version: u64,
+    /// For each topic, the version of its last change and its line of JSON.
     lines: BTreeMap<Topic, (u64, String)>,
+    /// The recent events, oldest first, each with the version at which it was added.
     events: VecDeque<(u64, Event)>,
-    /// Zero until the history has arrived, which may be empty.
+    /// The version at which events were last added. It is zero until the history, even an empty one, has arrived.
     events_version: u64,
 }
 
 impl Board {
-    /// Returns whether the value is new.
+    /// Stores `data` as the latest value of `topic`. Returns `false` if the value is unchanged.
     pub fn set(&mut self, topic: Topic, data: &impl Serialize) -> bool {
         let line = line(topic, data);
         let is_new = self.lines.get(&topic).is_none_or(|(_, known)| *known != line);
@@ -53,14 +57,14 @@ impl Board {
         self.events.drain(..self.events.len().saturating_sub(EVENTS_KEPT));
     }
 
-    /// Forgets a cluster that was destroyed.
+    /// Removes all data about the cluster, after the cluster has been destroyed.
     pub fn clear(&mut self) {
         self.lines.retain(|topic, _| *topic <= Topic::Connection);
         self.events.clear();
         self.events_version = 0;
     }
 
-    /// The lines for a tab that has all up to the version `seen`, which then is the latest.
+    /// Returns the JSON lines that have changed since the version `seen`, and advances `seen` to the current version.
     pub fn take(&self, seen: &mut u64) -> String {
         let seen = std::mem::replace(seen, self.version);
         let lines = self.lines.values().filter(|(version, _)| *version > seen);
@@ -73,6 +77,7 @@ impl Board {
     }
 }
 
+/// Encodes an update as one line of JSON with the keys `type` and `data`.
 pub fn line(topic: Topic, data: &impl Serialize) -> String {
     let data = serde_json::to_string(data).unwrap_or_else(|_| "null".to_owned());
     format!("{{\"type\":{},\"data\":{data}}}\n", json!(topic))
@@ -91,12 +96,13 @@ mod tests {
 
     #[test]
     fn slow_tab_gets_the_latest_value_and_every_event_once() {
-        let (mut board, mut seen) = (Board::default(), 0);
+        let mut board = Board::default();
+        let mut seen = 0;
         board.set(Topic::Members, &1);
         board.set(Topic::Session, &0);
         board.add_events(Vec::new());
         let types: Vec<Value> =
-            taken(&board, &mut seen).iter().map(|it| it["type"].clone()).collect();
+            taken(&board, &mut seen).iter().map(|update| update["type"].clone()).collect();
         assert_eq!(types, ["session", "members", "events"]);
         assert!(!board.set(Topic::Members, &1) && board.take(&mut seen).is_empty());
         board.add_events(notes("a"));

@@ -1,5 +1,6 @@
-//! Opens a link in the user's browser. Every user can read the arguments of a program, so the browser gets a
-//! private file that leads to the link.
+//! Opens the login link in the user's browser.
+//!
+//! Every user on the host can read a process's arguments, so the browser gets a private file that redirects to the link.
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -16,7 +17,9 @@ fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
 
-/// The program that opens a file; none without a desktop, where it would start a browser in the terminal.
+/// Returns the command that opens a file in the browser.
+///
+/// Returns `None` if there is no desktop, because the command would then start a text browser in the terminal.
 pub fn program() -> Option<OsString> {
     program_on(Platform::OWN, variable)
 }
@@ -26,31 +29,34 @@ fn program_on(platform: Platform, variable: impl Fn(&str) -> Option<OsString>) -
         Platform::Linux => {
             variable("DISPLAY").or(variable("WAYLAND_DISPLAY")).map(|_| "xdg-open".into())
         }
-        Platform::MacOs => variable("SSH_CONNECTION").is_none().then(|| "open".into()),
+        Platform::MacOs if variable("SSH_CONNECTION").is_some() => None,
+        Platform::MacOs => Some("open".into()),
     })
 }
 
-/// Returns the file, which is removed when it is dropped. The browser may read it after `program` has ended.
+/// Opens `link` with `program`, and returns the redirect file, or `None` if that failed.
+///
+/// Dropping the file deletes it. The caller must keep it, because the browser may read it after `program` has exited.
 pub async fn open(globals: &GlobalOptions, program: OsString, link: &str) -> Option<NamedTempFile> {
     let name = program.display().to_string();
-    let why = match start(program, link) {
+    let reason = match start(program, link) {
         Ok((file, mut child)) => match child.wait().await {
             Ok(status) if !status.success() => status.to_string(),
             _ => return Some(file),
         },
         Err(error) => error.to_string(),
     };
-    globals.note(&format!("cannot open a browser with {name} ({why}): open the link yourself"));
+    globals.note(&format!("cannot open a browser with {name} ({reason}): open the link yourself"));
     None
 }
 
 fn start(program: OsString, link: &str) -> io::Result<(NamedTempFile, Child)> {
-    let folder = variable("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|path| path.is_dir());
-    // It has mode 0600.
+    let directory = variable("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|path| path.is_dir());
+    // `tempfile` creates the file with mode 0600.
     let mut file = tempfile::Builder::new()
         .prefix("raptor-ui-")
         .suffix(".html")
-        .tempfile_in(folder.unwrap_or_else(std::env::temp_dir))?;
+        .tempfile_in(directory.unwrap_or_else(std::env::temp_dir))?;
     writeln!(
         file,
         "<!doctype html><meta http-equiv=\"refresh\" content=\"0; url={link}\"><title>raptor</title>\
@@ -58,7 +64,7 @@ fn start(program: OsString, link: &str) -> io::Result<(NamedTempFile, Child)> {
     )?;
     let mut command = Command::new(program);
     command.arg(file.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    // Ctrl-C must not end the browser.
+    // Use a separate process group, so that Ctrl-C does not terminate the browser.
     let child = command.process_group(0).spawn()?;
     Ok((file, child))
 }

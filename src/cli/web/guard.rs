@@ -1,4 +1,5 @@
-//! Decides which route a request may use. Pure. `docs/security.md` explains the rules.
+//! Routes and authorises the requests to the web UI, without doing any I/O.
+//! `docs/internals/security.md` explains the rules.
 
 use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::request::Parts;
@@ -8,7 +9,7 @@ use raptor_sys::http::is_loopback_host;
 use crate::cli::web::error_response::ErrorResponse;
 use crate::cli::web::login::is_same_secret;
 
-/// The headers of every answer.
+/// The security headers that every response carries.
 pub const HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
@@ -23,7 +24,7 @@ pub const HEADERS: [(&str, &str); 6] = [
     ("cache-control", "no-store"),
 ];
 
-/// All that the server answers. No request is passed on to an agent as it is.
+/// An endpoint of the web UI's server. No request is ever forwarded to an agent unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Route {
     Page,
@@ -62,13 +63,16 @@ impl Route {
     }
 }
 
+/// The access rules of the web UI's server.
 pub struct Guard {
     pub port: u16,
+    /// The bearer token that a browser receives when it logs in.
     pub token: String,
     pub is_read_only: bool,
 }
 
 impl Guard {
+    /// Returns the request's route if its host, origin and token are acceptable, and otherwise the error to send.
     pub fn check(&self, request: &Parts) -> Result<Route, ErrorResponse> {
         let header = |name: &str| request.headers.get(name).map(text);
         let mut hosts = request.headers.get_all(HOST).iter().map(text);
@@ -78,18 +82,20 @@ impl Guard {
             return Err(ErrorResponse::forbidden(format!("this page answers only at {address}"))
                 .with_hint("from another computer, forward the port with `ssh -L`"));
         };
+
         let route = Route::find(request.method.as_str(), request.uri.path());
-        let is_own = match header("sec-fetch-site") {
+        let is_same_origin = match header("sec-fetch-site") {
             Some("same-origin") => true,
-            // A person arrives from the address bar, or from the file that opens the browser.
+            // The user may navigate here from the address bar, or from the redirect file that opens the browser.
             Some(_) => route == Some(Route::Page) && header("sec-fetch-dest") == Some("document"),
-            // A program, or an old browser.
+            // The client is not a browser, or is an old browser.
             None => header(ORIGIN.as_str())
                 .is_none_or(|origin| origin.strip_prefix("http://") == Some(host)),
         };
-        if !is_own {
+        if !is_same_origin {
             return Err(ErrorResponse::forbidden("the request comes from another page"));
         }
+
         let Some(route) = route else {
             return Err(ErrorResponse::not_found());
         };
@@ -114,7 +120,7 @@ pub fn unauthorized(message: &str) -> ErrorResponse {
         .with_hint("press Enter where `raptor ui` runs, and open the link that it prints")
 }
 
-/// A value that is not text matches nothing, but is still present.
+/// Returns a header value as text. A non-ASCII value becomes an empty string, which is present but matches nothing.
 fn text(value: &HeaderValue) -> &str {
     value.to_str().unwrap_or_default()
 }
@@ -125,7 +131,7 @@ mod tests {
 
     use super::*;
 
-    /// `request` is a method, a path, and headers after `|`. Returns the status.
+    /// Returns the HTTP status for `request`, which is written as `METHOD PATH | header | header`.
     fn verdict(request: &str, is_read_only: bool) -> u16 {
         let mut parts = request.split('|').map(str::trim);
         let (method, path) = parts.next().unwrap().split_once(' ').unwrap();

@@ -1,5 +1,7 @@
-//! The port on loopback and its connections. Every user of this computer can open them, so they are limited,
-//! and those that have not shown the token make room for new ones.
+//! Accepts the web UI's connections on a loopback port.
+//!
+//! Every user of this host can connect, so the number of connections is limited. At the limit, a connection that has
+//! not presented the token is closed in favour of the new one.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -25,10 +27,10 @@ use crate::cli::web::{Server, routes};
 
 pub const DEFAULT_PORT: u16 = 4864;
 
-/// Far below the usual limit of 1,024 open files.
+/// The maximum number of open connections, which is far below the usual limit of 1,024 open files.
 const CONNECTIONS_MAX: usize = 256;
 
-/// Limit of a request's head, and of what waits for a slow tab.
+/// The maximum size of a request's headers, and of the output that is buffered for a slow tab, in bytes.
 const BUFFER_SIZE_MAX: usize = 64 * 1024;
 
 /// A connection without a request is closed after this time.
@@ -36,7 +38,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Opens `port`; without one the default port, or any free one if that is taken.
+/// Binds to `port` on loopback, and returns the listener and its actual port.
+///
+/// If `port` is `None`, uses [`DEFAULT_PORT`], or any free port if that is taken.
 pub async fn bind(port: Option<u16>) -> Result<(TcpListener, u16), CommandError> {
     let open = async |port: u16| -> io::Result<_> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
@@ -54,44 +58,67 @@ pub async fn bind(port: Option<u16>) -> Result<(TcpListener, u16), CommandError>
     })
 }
 
-/// Dropping the future closes all connections.
+/// A connection that is being served.
+struct OpenConnection {
+    task: AbortHandle,
+    /// Whether the client has presented the token on this connection.
+    is_authenticated: Arc<AtomicBool>,
+}
+
+/// Accepts and serves connections forever. Dropping the future closes all connections.
 pub async fn serve(listener: TcpListener, server: Arc<Server>) -> Infallible {
     let mut tasks = JoinSet::new();
-    // Oldest first, each with whether it has shown the token.
-    let mut open: VecDeque<(AbortHandle, Arc<AtomicBool>)> = VecDeque::new();
+    // The oldest connection is at the front.
+    let mut open: VecDeque<OpenConnection> = VecDeque::new();
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
+
         while tasks.try_join_next().is_some() {}
-        open.retain(|(task, _)| !task.is_finished());
+        open.retain(|connection| !connection.task.is_finished());
         if open.len() >= CONNECTIONS_MAX {
-            let stranger = open.iter().position(|(_, is_known)| !is_known.load(Ordering::Relaxed));
-            let Some((task, _)) = stranger.and_then(|index| open.remove(index)) else { continue };
-            task.abort();
+            let oldest_anonymous = open
+                .iter()
+                .position(|connection| !connection.is_authenticated.load(Ordering::Relaxed));
+            let Some(evicted) = oldest_anonymous.and_then(|index| open.remove(index)) else {
+                continue;
+            };
+            evicted.task.abort();
         }
-        let is_known = Arc::new(AtomicBool::new(false));
-        let task = tasks.spawn(converse(stream, Arc::clone(&server), Arc::clone(&is_known)));
-        open.push_back((task, is_known));
+
+        let is_authenticated = Arc::new(AtomicBool::new(false));
+        let task = tasks.spawn(serve_connection(
+            stream,
+            Arc::clone(&server),
+            Arc::clone(&is_authenticated),
+        ));
+        open.push_back(OpenConnection { task, is_authenticated });
     }
 }
 
-async fn converse(stream: TcpStream, server: Arc<Server>, is_known: Arc<AtomicBool>) {
-    // Lines are short, and each is wanted at once.
+/// Serves the HTTP requests on one connection, and sets `is_authenticated` once a request has a valid token.
+async fn serve_connection(
+    stream: TcpStream,
+    server: Arc<Server>,
+    is_authenticated: Arc<AtomicBool>,
+) {
+    // The streamed lines are short, and each should arrive immediately.
     let _ = stream.set_nodelay(true);
     let service = service_fn(move |request: Request<Incoming>| {
-        let (server, (head, body)) = (Arc::clone(&server), request.into_parts());
+        let server = Arc::clone(&server);
+        let (head, body) = request.into_parts();
         let route = server.guard.check(&head);
         if route.as_ref().is_ok_and(|route| route.needs_token()) {
-            is_known.store(true, Ordering::Relaxed);
+            is_authenticated.store(true, Ordering::Relaxed);
         }
         async move {
-            let answer = match route {
-                Ok(route) => routes::answer(server, route, head.uri, Body::new(body)).await,
-                Err(refusal) => Err(refusal),
+            let result = match route {
+                Ok(route) => routes::respond(server, route, head.uri, Body::new(body)).await,
+                Err(rejection) => Err(rejection),
             };
-            let mut response = answer.into_response();
+            let mut response = result.into_response();
             for (name, value) in HEADERS {
                 response.headers_mut().insert(name, HeaderValue::from_static(value));
             }
@@ -100,6 +127,6 @@ async fn converse(stream: TcpStream, server: Arc<Server>, is_known: Arc<AtomicBo
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(BUFFER_SIZE_MAX);
-    // A tab may close at any time, so an error has no meaning.
+    // A tab may close at any time, so errors are ignored.
     let _ = http.serve_connection(TokioIo::new(stream), service).await;
 }

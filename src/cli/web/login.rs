@@ -1,4 +1,4 @@
-//! The secrets of the links with which a browser logs in. Each works once, and not for long. Pure.
+//! Tracks the secrets of the web UI's login links. Each link works once, and expires after a few minutes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,10 +8,12 @@ use subtle::ConstantTimeEq as _;
 
 pub const LINK_LIFETIME: Duration = Duration::from_secs(5 * 60);
 
-/// Limit of unused links. A further one replaces the oldest.
+/// The maximum number of unused links. Another link replaces the oldest.
 const LINKS_MAX: usize = 16;
 
-/// Times are those of the wall clock, which goes on while a laptop sleeps.
+/// The secrets of the unused login links, oldest first, each with its creation time.
+///
+/// The times come from the wall clock, which keeps running while a laptop sleeps.
 #[derive(Default)]
 pub struct Links(VecDeque<(String, Timestamp)>);
 
@@ -23,7 +25,9 @@ impl Links {
         self.0.push_back((secret, now));
     }
 
-    /// A wrong secret changes nothing, so that a stranger cannot lock the user out.
+    /// Consumes the link with this secret. Returns `false` if there is no such link, or if it has expired.
+    ///
+    /// A wrong secret changes nothing, so that an attacker cannot lock the user out.
     pub fn redeem(&mut self, secret: &str, now: Timestamp) -> bool {
         let index = self.0.iter().position(|(known, _)| is_same_secret(known, secret));
         let link = index.and_then(|index| self.0.remove(index));
@@ -32,9 +36,9 @@ impl Links {
     }
 }
 
-/// Takes the same time wherever the two differ.
-pub fn is_same_secret(one: &str, other: &str) -> bool {
-    one.as_bytes().ct_eq(other.as_bytes()).into()
+/// Compares two secrets in constant time.
+pub fn is_same_secret(left: &str, right: &str) -> bool {
+    left.as_bytes().ct_eq(right.as_bytes()).into()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The first page: one sentence, and the problems and warnings of `raptor status`. Pure.
+//! Computes the web UI's overview: a one-sentence summary, and the problems and warnings of `raptor status`.
 
 use raptor_api::problems::cluster_problems;
 use raptor_api::{AgentStatus, AppState, AppStatus, ModuleHealth, ServiceReport};
@@ -11,9 +11,9 @@ use serde::Serialize;
 pub struct Overview {
     /// The message of the worst problem, or else one sentence about the members and the apps.
     summary: String,
-    apps: Share,
-    /// `None` while the state of an app is unknown.
-    tasks: Option<Share>,
+    apps: Readiness,
+    /// How many tasks are ready, or `None` while the state of an app is unknown.
+    tasks: Option<Readiness>,
     problems: Vec<Problem>,
     warnings: Vec<Problem>,
     plan: Vec<String>,
@@ -21,8 +21,9 @@ pub struct Overview {
     modules: Vec<ModuleHealth>,
 }
 
+/// How many apps or tasks are ready, out of the number that should be.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
-struct Share {
+struct Readiness {
     ready: usize,
     wanted: usize,
 }
@@ -36,11 +37,11 @@ impl Overview {
                 Some(worst) => worst.message.clone(),
                 None => healthy_summary(status, apps),
             },
-            apps: Share {
+            apps: Readiness {
                 ready: apps.iter().filter(|app| is_ready(app)).count(),
                 wanted: apps.len(),
             },
-            tasks: task_share(apps),
+            tasks: task_readiness(apps),
             problems,
             warnings,
             plan: plan_lines(fleet),
@@ -70,16 +71,16 @@ fn is_ready(app: &AppStatus) -> bool {
     }
 }
 
-/// Counts the tasks that the services want, because a dead member reports none. Jobs do not count.
-fn task_share(apps: &[AppStatus]) -> Option<Share> {
-    let mut share = Share::default();
+/// Counts the ready tasks against the desired replicas, because a dead member reports no tasks. Ignores jobs.
+fn task_readiness(apps: &[AppStatus]) -> Option<Readiness> {
+    let mut readiness = Readiness::default();
     for service in apps.iter().flat_map(|app| &app.services).filter(|service| service.job.is_none())
     {
         let wanted = service.replicas()? as usize;
-        share.wanted += wanted;
-        share.ready += service.serving_count().min(wanted);
+        readiness.wanted += wanted;
+        readiness.ready += service.serving_count().min(wanted);
     }
-    Some(share)
+    Some(readiness)
 }
 
 #[cfg(test)]
@@ -105,7 +106,7 @@ mod tests {
         let fleet = serde_json::from_value(fleet).unwrap();
         let overview = Overview::new(&status(), &fleet, &[serde_json::from_value(app).unwrap()]);
         assert_eq!(overview.summary, "shop/web is down: its tasks are on their way");
-        assert_eq!(overview.tasks, Some(Share { ready: 0, wanted: 2 }));
+        assert_eq!(overview.tasks, Some(Readiness { ready: 0, wanted: 2 }));
         assert_eq!(overview.problems[0].command.as_deref(), Some("service inspect shop/web"));
         assert_eq!(overview.warnings[0].command.as_deref(), Some("config set fleet.paused false"));
         assert!(overview.paused);

@@ -1,4 +1,4 @@
-//! Follows the cluster once for all tabs: through SSH each stream costs a session.
+//! Watches the cluster once on behalf of all browser tabs, because over SSH every stream needs its own session.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -29,32 +29,35 @@ use crate::cli::web::overview::Overview;
 const HEARTBEAT: &str = "{\"type\":\"heartbeat\"}\n";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often to look whether a cluster has been created or destroyed. That reads only files.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to check whether a cluster has been created or destroyed. The check only reads local files.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longest pause between first attempts to connect. An SSH server may ban those who fail to log in too often.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The longest backoff between attempts to connect. An SSH server may ban a client that fails to log in too often.
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
+/// The state of the connection to the cluster, as the web UI shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum State {
+enum ConnectionState {
     Connecting,
     Connected,
     Reconnecting,
     NoCluster,
 }
 
+/// The link between the cluster and the browser tabs. It holds the connection and the latest cluster state.
 #[derive(Default)]
 pub struct Relay {
     board: watch::Sender<Board>,
-    /// None while no member answers.
+    /// The connection to a member, or `None` while no member is reachable.
     connection: watch::Sender<Option<Arc<Connection>>>,
-    /// The line of the latest lap. Each tab that wants laps has a receiver.
+    /// The JSON line for the ring token's latest lap. Each tab that wants laps holds a receiver.
     lap: watch::Sender<String>,
     laps_wanted: Notify,
 }
 
-/// What the present member has sent. The page is current only when nothing of the one before is left.
+/// The updates that the current member has sent so far. The web UI counts as connected only once all have arrived, so
+/// that it shows nothing from the previous member.
 #[derive(Default)]
 struct Received {
     status: Option<Box<AgentStatus>>,
@@ -70,7 +73,7 @@ impl Relay {
             "read_only": is_read_only, "operator": operator(), "build": BUILD, "command": globals.command(),
         });
         relay.set(Topic::Session, &session);
-        relay.set_state(State::Connecting, None, None);
+        relay.set_state(ConnectionState::Connecting, None, None, None);
         relay
     }
 
@@ -80,7 +83,7 @@ impl Relay {
         })
     }
 
-    /// Ends when `connection` is lost.
+    /// Returns a future that completes when `connection` is lost or replaced.
     pub fn lost(&self, connection: Arc<Connection>) -> impl Future<Output = ()> + use<> {
         let mut current = self.connection.subscribe();
         async move {
@@ -89,7 +92,7 @@ impl Relay {
         }
     }
 
-    /// The lines for one tab.
+    /// Returns the stream of JSON lines for one tab: the current state, followed by changes and heartbeats.
     pub fn lines(&self, with_laps: bool) -> BoxStream<'static, String> {
         let mut board = self.board.subscribe();
         board.mark_changed();
@@ -108,21 +111,21 @@ impl Relay {
         lines.boxed()
     }
 
-    /// Keeps the token going round while a tab wants its laps.
+    /// Keeps the ring's token circulating for as long as any tab wants to see its laps.
     pub async fn follow_laps(&self) -> Infallible {
         loop {
             self.laps_wanted.notified().await;
             while !self.lap.is_closed() {
                 if let Ok(connection) = self.connection() {
                     tokio::select! {
-                        biased;
-                        () = self.lap.closed() => break,
-                        () = self.lost(Arc::clone(&connection)) => {}
-                        // The watch tells the tabs if the member is gone.
-                        _ = self.relay_laps(&connection) => {}
-                    }
+                                            biased;
+                                            () = self.lap.closed() => break,
+                                            () = self.lost(Arc::clone(&connection)) => {}
+                    // The error can be ignored, because the cluster watch tells the tabs if the member is gone.
+                                            _ = self.relay_laps(&connection) => {}
+                                        }
                 }
-                sleep(LOOK_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -135,7 +138,7 @@ impl Relay {
         Ok(())
     }
 
-    /// Finds a cluster, or waits for one, and follows it.
+    /// Connects to the cluster, or waits until a cluster exists, and publishes its state to the tabs.
     pub async fn follow(&self, globals: &GlobalOptions) -> Infallible {
         let mut failures = 0;
         loop {
@@ -146,19 +149,19 @@ impl Relay {
                     self.board.send_modify(Board::clear);
                 }
                 Err(error) if error.kind() == ErrorKind::Remote => {
-                    self.report(globals, State::Connecting, None, &error);
+                    self.report(globals, ConnectionState::Connecting, None, &error);
                     failures += 1;
                 }
                 Err(error) => {
-                    self.report(globals, State::NoCluster, None, &error);
+                    self.report(globals, ConnectionState::NoCluster, None, &error);
                     failures = 0;
                 }
             }
-            sleep(backoff(LOOK_INTERVAL, PAUSE_MAX, failures)).await;
+            sleep(backoff(POLL_INTERVAL, BACKOFF_MAX, failures)).await;
         }
     }
 
-    /// Ends when the cluster has been destroyed.
+    /// Publishes the cluster's updates, reconnecting as needed. Returns when the cluster has been destroyed.
     async fn follow_cluster(&self, globals: &GlobalOptions, connection: Connection) {
         let mut connection = Arc::new(connection);
         let request = WatchRequest {
@@ -172,11 +175,12 @@ impl Relay {
             activity: Some("ui".to_owned()),
         };
         let mut watch = ClusterWatch::new(globals, Arc::clone(&connection), request);
-        let (mut received, mut is_lost) = (Received::default(), false);
+        let mut received = Received::default();
+        let mut is_lost = false;
         loop {
             let item = tokio::select! {
                 item = watch.next() => item,
-                () = destroyed(globals, &connection.status), if is_lost => return,
+                () = wait_until_destroyed(globals, &connection.status), if is_lost => return,
             };
             match item {
                 WatchItem::Update(update) => self.update(&connection, &mut received, update),
@@ -184,14 +188,16 @@ impl Relay {
                     if is_lost {
                         globals.note(&format!("using {}", found.status.name));
                     }
-                    (connection, received, is_lost) = (found, Received::default(), false);
+                    connection = found;
+                    received = Received::default();
+                    is_lost = false;
                     self.connection.send_replace(Some(Arc::clone(&connection)));
                 }
                 WatchItem::Lost(error) => {
                     is_lost = true;
                     self.connection.send_replace(None);
                     let cluster = Some(&connection.status.cluster);
-                    self.report(globals, State::Reconnecting, cluster, &error);
+                    self.report(globals, ConnectionState::Reconnecting, cluster, &error);
                 }
             }
         }
@@ -217,38 +223,45 @@ impl Relay {
             Update::Events(events) => self.board.send_modify(|board| board.add_events(events)),
             Update::Heartbeat => {}
         }
+
         if let Received { status: Some(status), plan: Some(plan), apps: Some(apps), .. } =
             &*received
         {
             self.set(Topic::Overview, &Overview::new(status, plan, apps));
             if received.has_members {
-                self.set_state(State::Connected, Some((&status.cluster, Some(&status.name))), None);
+                self.set_state(
+                    ConnectionState::Connected,
+                    Some(&status.cluster),
+                    Some(&status.name),
+                    None,
+                );
             }
         }
     }
 
-    /// Tells the tabs and the terminal why no member answers.
+    /// Tells the tabs why no member is reachable, and prints the reason on the terminal if it has changed.
     fn report(
         &self,
         globals: &GlobalOptions,
-        state: State,
+        state: ConnectionState,
         cluster: Option<&Name>,
-        why: &CommandError,
+        error: &CommandError,
     ) {
-        let hint = why.hint().map(|hint| format!("; {hint}")).unwrap_or_default();
-        let message = why.on_one_line() + &hint;
-        if self.set_state(state, cluster.map(|cluster| (cluster, None)), Some(&message)) {
+        let hint = error.hint().map(|hint| format!("; {hint}")).unwrap_or_default();
+        let message = error.on_one_line() + &hint;
+        if self.set_state(state, cluster, None, Some(&message)) {
             globals.note(&printable(&message));
         }
     }
 
+    /// Publishes the state of the connection. Returns `false` if nothing has changed.
     fn set_state(
         &self,
-        state: State,
-        names: Option<(&Name, Option<&Name>)>,
+        state: ConnectionState,
+        cluster: Option<&Name>,
+        member: Option<&Name>,
         message: Option<&str>,
     ) -> bool {
-        let (cluster, member) = names.unzip();
         let data =
             json!({"state": state, "cluster": cluster, "member": member, "message": message});
         self.set(Topic::Connection, &data)
@@ -259,7 +272,7 @@ impl Relay {
     }
 }
 
-/// What `read` makes of each change that the stream's reader has time for.
+/// Returns a stream that yields `read(value)` whenever the watched value changes. A slow consumer skips values.
 fn changes<T: Send + Sync>(
     receiver: watch::Receiver<T>,
     read: impl FnMut(&T) -> String + Send,
@@ -271,10 +284,10 @@ fn changes<T: Send + Sync>(
     })
 }
 
-/// Ends when this home has forgotten the cluster. One that `--connect` names is waited for.
-async fn destroyed(globals: &GlobalOptions, status: &AgentStatus) {
+/// Waits until the home directory no longer knows the cluster. With `--connect`, this never completes.
+async fn wait_until_destroyed(globals: &GlobalOptions, status: &AgentStatus) {
     loop {
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
         let Ok(contexts) = read_contexts(globals) else { continue };
         let is_known = match contexts.contexts.get(&status.cluster) {
             Some(context) => context.genesis.as_ref().is_none_or(|known| *known == status.genesis),

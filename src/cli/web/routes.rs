@@ -1,4 +1,4 @@
-//! Answers the requests that the guard has let through.
+//! Responds to the web UI's requests after the guard has authorised them.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -39,21 +39,25 @@ static PAGE: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/src/cli/web/page");
 const BODY_SIZE_MAX: usize = 64 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a request waits for its turn.
-const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a request may wait for a permit from its [`Limit`].
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Shorter than [`TURN_TIMEOUT`], so that a member that hangs fails no request about another.
+/// The timeout for fetching a member's routes. It is shorter than [`PERMIT_TIMEOUT`], so that a hanging member does not
+/// make requests about other members fail.
 const ROUTES_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// How many past lines of each task a log view starts with.
 const LOG_TAIL: usize = 200;
 
-/// What may run at once. An SSH tunnel has eight sessions: one for the watch, one for the laps, and six for
-/// these, so that no kind of request waits for another kind.
+/// The concurrency limits for each kind of request.
+///
+/// An SSH tunnel has eight sessions. The cluster watch and the laps use one each, and `routes`, `logs` and `actions`
+/// divide the other six, so that no kind of request waits for another kind.
 pub struct Limits {
     routes: Limit,
     logs: Limit,
     actions: Limit,
-    /// These need no session.
+    // Tabs and simulations need no SSH session.
     tabs: Limit,
     simulations: Limit,
 }
@@ -72,26 +76,29 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Waits for the turn of a single request that may wait for a member that hangs, such as a graph.
+    /// Acquires a permit for a one-off query, such as the data for a graph, which may block on a hanging member.
     ///
-    /// Such a request borrows the session of a log. Logs never end, so it may also borrow the session of the routes.
-    async fn report_turn(&self) -> Result<OwnedSemaphorePermit, ErrorResponse> {
+    /// Such a query borrows a permit from the logs. Log streams never finish, so it may also borrow from the routes.
+    async fn acquire_for_query(&self) -> Result<OwnedSemaphorePermit, ErrorResponse> {
         tokio::select! {
             biased;
-            permit = self.logs.turn() => permit,
-            permit = self.routes.turn() => permit,
+            permit = self.logs.acquire() => permit,
+            permit = self.routes.acquire() => permit,
         }
     }
 }
 
+/// A limit on how many requests of one kind can run at the same time.
 struct Limit {
     permits: Arc<Semaphore>,
+    /// The description of the requests for the error message, such as "open logs".
     what: &'static str,
 }
 
 impl Limit {
-    async fn turn(&self) -> Result<OwnedSemaphorePermit, ErrorResponse> {
-        let permit = timeout(TURN_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await;
+    /// Waits for a permit. Fails with status 429 after [`PERMIT_TIMEOUT`].
+    async fn acquire(&self) -> Result<OwnedSemaphorePermit, ErrorResponse> {
+        let permit = timeout(PERMIT_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
             let message = format!("there are too many {}", self.what);
             ErrorResponse::new(StatusCode::TOO_MANY_REQUESTS, "busy", message)
@@ -121,7 +128,7 @@ struct AppQuery {
     app: String,
 }
 
-/// Has either `node` or `app`.
+/// The query of `/api/usage`, which must have either `node` or `app`.
 #[derive(Deserialize)]
 struct UsageQuery {
     node: Option<Name>,
@@ -137,7 +144,8 @@ struct LogsQuery {
     access: bool,
 }
 
-pub async fn answer(
+/// Handles an authorised request for `route`.
+pub async fn respond(
     server: Arc<Server>,
     route: Route,
     uri: Uri,
@@ -155,28 +163,28 @@ pub async fn answer(
         }
         Route::Watch => {
             let WatchQuery { laps } = query(&uri)?;
-            let permit = server.limits.tabs.turn().await?;
-            // The token runs hooks.
+            let permit = server.limits.tabs.acquire().await?;
+            // A read-only web UI gets no laps, because the ring's token runs hooks.
             Ok(lines(server.relay.lines(laps && !server.guard.is_read_only), permit))
         }
         Route::Routes => routes(&server, query(&uri)?).await,
         Route::Logs => logs(&server, query(&uri)?).await,
         Route::Snapshots => {
             let AppQuery { app } = query(&uri)?;
-            let _permit = server.limits.report_turn().await?;
+            let _permit = server.limits.acquire_for_query().await?;
             let mut list = server.relay.connection()?.client.call(&ListSnapshots).await?;
             list.stores.retain(|store| store.id.app == app);
             Ok(Json(list).into_response())
         }
         Route::Revisions => {
             let AppQuery { app } = query(&uri)?;
-            let _permit = server.limits.report_turn().await?;
+            let _permit = server.limits.acquire_for_query().await?;
             Ok(Json(history(&server.relay.connection()?.client, &app).await?).into_response())
         }
         Route::Usage => usage_history(&server, query(&uri)?).await,
         Route::Simulate => {
             let scenario: Scenario = read(body).await?;
-            let permit = server.limits.simulations.turn().await?;
+            let permit = server.limits.simulations.acquire().await?;
             let running = spawn_blocking(move || (simulate(&scenario), permit));
             let (done, _) = running.await.map_err(|error| CommandError::bug(error.to_string()))?;
             Ok(Json(done.map_err(|error| ErrorResponse::invalid(error.to_string()))?)
@@ -184,9 +192,10 @@ pub async fn answer(
         }
         Route::Action => {
             let request = read(body).await?;
-            let permit = server.limits.actions.turn().await?;
+            let permit = server.limits.actions.acquire().await?;
             let connection = server.relay.connection()?;
-            // A tab that closes must not part a change from its event in the journal.
+            // Run the action on its own task, so that closing the tab cannot cancel it between making a change and
+            // recording the change in the journal.
             let running = spawn(async move {
                 (actions::perform(&server.globals, &connection, request).await, permit)
             });
@@ -208,11 +217,9 @@ fn file(path: &str) -> Result<Response, ErrorResponse> {
     Ok(([(CONTENT_TYPE, content_type)], file.contents()).into_response())
 }
 
-async fn routes(
-    server: &Server,
-    RoutesQuery { from }: RoutesQuery,
-) -> Result<Response, ErrorResponse> {
-    let _permit = server.limits.routes.turn().await?;
+async fn routes(server: &Server, query: RoutesQuery) -> Result<Response, ErrorResponse> {
+    let RoutesQuery { from } = query;
+    let _permit = server.limits.routes.acquire().await?;
     let connection = server.relay.connection()?;
     let name = from.clone().unwrap_or_else(|| connection.status.name.to_string());
     match timeout(ROUTES_TIMEOUT, connection.client.call(&GetMesh { node: from })).await {
@@ -228,19 +235,17 @@ async fn usage_history(server: &Server, query: UsageQuery) -> Result<Response, E
         _ => return Err(ErrorResponse::invalid("the request must name either a node or an app")),
     };
 
-    let _permit = server.limits.report_turn().await?;
+    let _permit = server.limits.acquire_for_query().await?;
     let connection = server.relay.connection()?;
     let history = usage::history(&connection, &scope, Duration::from_secs(query.since_s)).await?;
     Ok(Json(history).into_response())
 }
 
-async fn logs(
-    server: &Server,
-    LogsQuery { app, service, access }: LogsQuery,
-) -> Result<Response, ErrorResponse> {
-    let permit = server.limits.logs.turn().await?;
+async fn logs(server: &Server, query: LogsQuery) -> Result<Response, ErrorResponse> {
+    let LogsQuery { app, service, access } = query;
+    let permit = server.limits.logs.acquire().await?;
     let connection = server.relay.connection()?;
-    // A log has no heartbeats, so only the watch notices a member that hangs.
+    // A log stream has no heartbeats, so only the cluster watch notices a hanging member.
     let mut lost = Box::pin(server.relay.lost(Arc::clone(&connection)));
     let request = LogsRequest {
         app,
@@ -261,7 +266,7 @@ async fn logs(
     Ok(lines(records.take_until(lost), permit))
 }
 
-/// The permit is held until the tab closes the stream.
+/// Streams `lines` as newline-delimited JSON, and holds `permit` until the tab closes the stream.
 fn lines(
     lines: impl Stream<Item = String> + Send + 'static,
     permit: OwnedSemaphorePermit,
@@ -279,8 +284,9 @@ fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, ErrorResponse> {
 }
 
 async fn read<T: DeserializeOwned>(body: Body) -> Result<T, ErrorResponse> {
-    let invalid =
-        |why: &dyn std::fmt::Display| ErrorResponse::invalid(format!("the request's body: {why}"));
+    let invalid = |cause: &dyn std::fmt::Display| {
+        ErrorResponse::invalid(format!("the request's body: {cause}"))
+    };
     let bytes = timeout(BODY_TIMEOUT, to_bytes(body, BODY_SIZE_MAX)).await;
     let bytes = bytes.map_err(|error| invalid(&error))?.map_err(|error| invalid(&error))?;
     serde_json::from_slice(&bytes).map_err(|error| invalid(&error))

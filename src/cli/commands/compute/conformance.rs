@@ -1,4 +1,4 @@
-//! `raptor compute conformance`
+//! `raptor compute conformance`: tests a driver plug-in by creating and destroying real machines.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,14 +24,14 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
 
-/// Time limit until a test machine accepts a login.
+/// How long to wait for a test machine to accept an SSH login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
 const LOGIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The plug-in to test.
 #[derive(Debug, Args)]
 pub struct ConformanceArguments {
-    /// Plug-in: its path, or its name if it is installed
+    /// Path of the plug-in, or the name of an installed plug-in
     #[arg(value_name = "PATH|NAME")]
     pub plugin: String,
 
@@ -39,16 +39,16 @@ pub struct ConformanceArguments {
     #[arg(long, value_name = "FILE")]
     pub settings: Option<PathBuf>,
 
-    /// Secret for the plug-in: a file of mode 0600, or $VARIABLE
-    #[arg(long, value_name = "NAME=PLACE", value_parser = secret)]
+    /// Secret to pass to the plug-in, where `PLACE` is a file with mode 0600 or `$VARIABLE`
+    #[arg(long, value_name = "NAME=PLACE", value_parser = parse_secret)]
     pub secret: Vec<(String, String)>,
 
-    /// Environment variable to pass to the plug-in, besides the usual ones
+    /// Additional environment variable to pass to the plug-in
     #[arg(long, value_name = "VARIABLE")]
     pub environment: Vec<String>,
 }
 
-fn secret(text: &str) -> Result<(String, String), String> {
+fn parse_secret(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, place)) if !name.is_empty() && !place.is_empty() => {
             Ok((name.to_owned(), place.to_owned()))
@@ -126,7 +126,7 @@ fn verdict(passed: bool) -> &'static str {
 }
 
 pub fn run<'a>(globals: &'a GlobalOptions, arguments: &ConformanceArguments) -> CommandResult<'a> {
-    let plugin = open(globals, arguments)?;
+    let plugin = open_plugin(globals, arguments)?;
     let path = plugin.program().map_err(|error| to_error(&error.into()))?;
     let machines = conformance::machine_count(true);
     let plan = ConformancePlan { machines, plugin: path.clone() };
@@ -150,7 +150,7 @@ pub fn run<'a>(globals: &'a GlobalOptions, arguments: &ConformanceArguments) -> 
     }))
 }
 
-fn open(
+fn open_plugin(
     globals: &GlobalOptions,
     arguments: &ConformanceArguments,
 ) -> Result<PluginDriver, CommandError> {
@@ -186,15 +186,15 @@ fn open(
     }
     plugin_settings.plugin = Some(arguments.plugin.clone());
     plugin_settings.check().map_err(|error| to_error(&error))?;
-    let own = Home::new(&globals.home).drivers_folder();
-    Ok(PluginDriver::new("test", plugin_settings, &own, no_secrets()))
+    let drivers_directory = Home::new(&globals.home).drivers_folder();
+    Ok(PluginDriver::new("test", plugin_settings, &drivers_directory, no_secrets()))
 }
 
 fn to_error(error: &ComputeCause) -> CommandError {
     CommandError::user(with_causes(error)).with_hint(error.hint())
 }
 
-/// Logs in to a new machine as soon as it accepts logins, and runs a command there.
+/// Waits until a new machine accepts SSH logins, and checks that it can run a command.
 fn log_in(home: Home, machine: Machine) -> BoxFuture<'static, Result<(), LoginError>> {
     Box::pin(async move {
         let Some(MachineAccess::Ssh { destination, host_keys, .. }) = machine.access else {
@@ -227,9 +227,9 @@ mod tests {
 
     #[test]
     fn secret_option_needs_a_name_and_a_file() {
-        assert_eq!(secret("token=/a=b"), Ok(("token".to_owned(), "/a=b".to_owned())));
+        assert_eq!(parse_secret("token=/a=b"), Ok(("token".to_owned(), "/a=b".to_owned())));
         for text in ["token", "=x", "token="] {
-            assert!(secret(text).is_err(), "{text}");
+            assert!(parse_secret(text).is_err(), "{text}");
         }
     }
 }

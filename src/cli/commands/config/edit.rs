@@ -1,4 +1,4 @@
-//! `raptor config edit`
+//! `raptor config edit`: lets the user change the configuration in a text editor.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -15,25 +15,25 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::print_message;
 
-/// Opens the layer that changes are written to in an editor, again until the result is valid.
+/// Opens the writable configuration layer in an editor. If the result is invalid, offers to edit it again.
 pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult<'_> {
     let draft = EditableConfig::open(globals).await?;
     let parent = std::env::temp_dir();
-    let folder = input_file::private_folder(&parent)
+    let directory = input_file::private_folder(&parent)
         .map_err(|error| CommandError::file("create a folder in", &parent, &error))?;
-    let file = folder.path().join("mutable_config.json");
+    let file = directory.path().join("mutable_config.json");
     std::fs::write(&file, &draft.text)
         .map_err(|error| CommandError::file("write", &file, &error))?;
 
     let (source, edited) = loop {
         open_editor(&file)?;
-        // Read again: the editor may be open for hours while others write.
+        // Read the configuration again, because others may have changed it while the editor was open.
         let source = ConfigSource::open(globals).await?;
         match draft.read(globals, &source, &file) {
             Ok(edited) => break (source, edited),
             Err(error) if std::io::stdin().is_terminal() => {
                 print_message(error.render(false).trim_end());
-                // With `--yes`, this would repeat forever.
+                // Ignore `--yes`, which would make this loop forever.
                 confirm(&Session { yes: false, ..globals.session.clone() }, "edit again").await?;
             }
             Err(error) => return Err(error),
@@ -41,8 +41,8 @@ pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult
     };
 
     if let Some(error) = draft.conflict(globals, &source, &edited)? {
-        // Keep the folder, so that the user's text is not lost.
-        let _ = folder.keep();
+        // Keep the temporary directory, so that the user's text is not lost.
+        let _ = directory.keep();
         let hint = "`raptor config edit` starts from the current values; your text is kept in";
         return Err(error.with_hint(format!("{hint} {}", file.display())));
     }
@@ -50,9 +50,11 @@ pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult
 }
 
 fn open_editor(file: &Path) -> Result<(), CommandError> {
-    let set = |key| std::env::var(key).ok().filter(|value: &String| !value.trim().is_empty());
-    let editor = set("VISUAL").or_else(|| set("EDITOR")).unwrap_or_else(|| "vi".to_owned());
-    // A shell splits the variable, because it may have options; the file is a separate argument.
+    let variable = |key| std::env::var(key).ok().filter(|value: &String| !value.trim().is_empty());
+    let editor =
+        variable("VISUAL").or_else(|| variable("EDITOR")).unwrap_or_else(|| "vi".to_owned());
+
+    // The variable may contain options, so a shell splits it. The file is passed as a separate argument.
     let status = Command::new("sh")
         .args(["-c", &format!("{editor} \"$1\""), "sh"])
         .arg(file)

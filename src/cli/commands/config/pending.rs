@@ -1,4 +1,4 @@
-//! What commands say about pending edits before they run.
+//! Reminds the user of edits to `mutable_config.json` that have not been applied to the cluster.
 
 use raptor_client::error::CommandError;
 use raptor_client::settings::pending;
@@ -7,16 +7,16 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::Outcome;
 use crate::cli::output::{OutputFormat, Style};
 
-/// What a command does about pending edits.
+/// How a command reacts to edits of `mutable_config.json` that have not been applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reminder {
     Silent,
     Warn,
-    /// Offers to apply them on a terminal, and warns otherwise.
+    /// Offers to apply the edits if there is a terminal, and warns otherwise.
     Offer,
 }
 
-/// Runs before a command.
+/// Warns about pending edits before a command runs, or applies them if the user accepts the offer.
 pub async fn remind(globals: &GlobalOptions, reminder: Reminder) -> Result<(), CommandError> {
     if reminder == Reminder::Silent {
         return Ok(());
@@ -26,6 +26,6 @@ pub async fn remind(globals: &GlobalOptions, reminder: Reminder) -> Result<(), C
     };
 
     // Standard output is reserved for the result of the command itself.
-    let for_people = globals.with_style(Style { format: OutputFormat::Table, ..globals.style() });
-    Outcome::from(accepted.plan(&for_people, false, None)?).finish(&for_people).await.map(drop)
+    let text_output = globals.with_style(Style { format: OutputFormat::Table, ..globals.style() });
+    Outcome::from(accepted.plan(&text_output, false, None)?).finish(&text_output).await.map(drop)
 }

@@ -1,4 +1,4 @@
-//! `raptor service exec` and `service run`: a program in a task, with this command's input and output.
+//! `raptor service exec` and `raptor service run`, which run a command in a task and attach the terminal to it.
 
 use std::time::Duration;
 
@@ -27,36 +27,36 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
 use crate::cli::terminal;
 
-/// How long the member of a one-off task may be silent.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// How long to wait for the next progress update from the member that creates a one-off task.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub struct SessionArguments {
-    /// App and service, such as shop/web; in the app's folder, web
+    /// Service, such as `shop/web`, or just `web` in the project directory
     #[arg(value_name = "APP/SERVICE")]
     target: ServiceSelector,
 
-    /// Program and its arguments
+    /// Command to run, and its arguments
     #[arg(trailing_var_arg = true, value_name = "CMD")]
     argv: Vec<String>,
 
-    /// Run it as this user, or USER:GROUP
+    /// Run the command as this user, given as `USER` or `USER:GROUP`
     #[arg(short, long)]
     user: Option<String>,
 
-    /// Run it in this folder of the container
+    /// Working directory for the command inside the container
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
 
-    /// Set an environment variable; NAME alone passes on yours; may be repeated
+    /// Set an environment variable, or give only `NAME` to pass on its current value (can be repeated)
     #[arg(short, long = "env", value_name = "NAME=VALUE")]
     environment: Vec<String>,
 
-    /// Give it no terminal
+    /// Do not allocate a terminal, for example in a pipeline
     #[arg(short = 'T', long, alias = "no-TTY")]
     no_tty: bool,
 
-    // People type these from habit. They ask for what happens anyway.
+    // Docker users type these options out of habit. They are accepted and ignored, because they are the default.
     #[arg(short, long, hide = true)]
     interactive: bool,
     #[arg(short, long, hide = true, conflicts_with = "no_tty")]
@@ -81,11 +81,11 @@ pub struct OneOffArguments {
     #[command(flatten)]
     session: SessionArguments,
 
-    /// Replace the entrypoint; the service's command is then left out
+    /// Override the entrypoint, and ignore the service's default command
     #[arg(long, value_name = "CMD")]
     entrypoint: Option<String>,
 
-    // The task is always removed.
+    // Accepted for compatibility with Docker Compose. The task is always removed.
     #[arg(long, hide = true)]
     rm: bool,
 
@@ -106,8 +106,11 @@ impl Report for RunRequest {
     }
 }
 
-fn audited(CommandRequest { app, target, argv, .. }: &CommandRequest) -> AuditedCommand {
-    let program = argv.first().map_or_else(|| "a one-off task".to_owned(), |it| program_name(it));
+/// Describes the command for the audit event in the journal.
+fn audit_record(request: &CommandRequest) -> AuditedCommand {
+    let CommandRequest { app, target, argv, .. } = request;
+    let program =
+        argv.first().map_or_else(|| "a one-off task".to_owned(), |command| program_name(command));
     AuditedCommand { kind: EventKind::Exec, place: format!("{app}/{target}"), program }
 }
 
@@ -123,20 +126,23 @@ pub(super) fn exec<'a>(
         let command = client.call(&request).await?;
         let node = command.node.to_string();
         let session = terminal::run(&client, &node, command.argv, request.has_terminal);
-        audited(&request).run(globals, &client, session).await.map(Outcome::Ended)
+        audit_record(&request).run(globals, &client, session).await.map(Outcome::Ended)
     }))
 }
 
 pub(super) async fn run(
     globals: &GlobalOptions,
-    OneOffArguments { session, entrypoint, compose, .. }: OneOffArguments,
+    arguments: OneOffArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
+    let OneOffArguments { session, entrypoint, compose, .. } = arguments;
     let client = agent::open(globals).await?.client;
     let (mut request, _files) = compose.open(globals, &[])?;
+
+    // A service of the local project may not be deployed yet. Its dependencies are then deployed first.
     let app = find_app(&request, &Project);
-    let mut meant = app.and_then(|app| Some((session.target.service_of(&app)?, app)));
-    if let Some((service, app)) = meant.clone() {
+    let mut in_project = app.and_then(|app| Some((session.target.service_of(&app)?, app)));
+    if let Some((service, app)) = in_project.clone() {
         if is_deployed(
             records(&client.app_sections().await?).get(&app).map(AsRef::as_ref),
             &service,
@@ -146,15 +152,17 @@ pub(super) async fn run(
             request.services.push(service.clone());
             let reading = read(&request, &Project);
             if reading.refusals.is_empty() && !reading.app.services.contains_key(&service) {
-                meant = None;
-            } else if let Some(end) = Box::pin(deploy(globals, reading, service, interrupt)).await?
+                in_project = None;
+            } else if let Some(outcome) =
+                Box::pin(deploy_dependencies(globals, reading, service, interrupt)).await?
             {
-                return Ok(end);
+                return Ok(outcome);
             }
         }
     }
-    let (service, app) = if let Some(meant) = meant {
-        meant
+
+    let (service, app) = if let Some(found) = in_project {
+        found
     } else {
         let apps = client.apps().await?;
         let (app, service) = session.target.find_service(&apps)?;
@@ -164,26 +172,31 @@ pub(super) async fn run(
     let request = RunRequest { command: session.request(app, service), entrypoint };
     Ok(Outcome::change(request.clone(), async move {
         let session = Box::pin(attach(globals, &client, &request));
-        audited(&request.command).run(globals, &client, session).await.map(Outcome::Ended)
+        audit_record(&request.command).run(globals, &client, session).await.map(Outcome::Ended)
     }))
 }
 
-/// Deploys what a service needs, and the service without tasks. Returns something if the command ends here.
-/// A success prints no result: standard output is the program's.
-async fn deploy(
+/// Deploys the dependencies of the service `name`, and the service itself with zero replicas.
+///
+/// Returns `None` on success, without printing a result, because standard output belongs to the one-off command.
+/// Returns the outcome to report if the deploy failed or was a dry run.
+async fn deploy_dependencies(
     globals: &GlobalOptions,
     mut reading: Reading,
     name: String,
     interrupt: Interrupt,
 ) -> Result<Option<Outcome<'_>>, CommandError> {
     if let Some(service) = reading.app.services.get_mut(&name) {
-        (service.replicas, service.schedule, service.hash_key) = (Replicas::Count(0), None, None);
+        service.replicas = Replicas::Count(0);
+        service.schedule = None;
+        service.hash_key = None;
         service.ports.clear();
         service.pre_start.clear();
         globals.note(&format!(
             "deploying what {name} needs; only `raptor deploy` starts {name} itself"
         ));
     }
+
     let mut outcome = run_reading(globals, reading, &[name], false, interrupt).await?;
     loop {
         outcome = match outcome {
@@ -196,14 +209,16 @@ async fn deploy(
     }
 }
 
-/// Has the task created, and runs it. The member removes it when the request is dropped.
+/// Asks a member to create a one-off task, and runs the command in it with the terminal attached.
+///
+/// The member removes the task when the request's stream is closed.
 async fn attach(
     globals: &GlobalOptions,
     client: &ApiClient,
     request: &RunRequest,
 ) -> Result<ExitStatus, CommandError> {
     let mut updates = client.lines(request).await?;
-    let (node, argv) = created(globals, &mut updates, &request.command).await?;
+    let (node, argv) = wait_until_created(globals, &mut updates, &request.command).await?;
     let keep_open = async {
         while let Ok(Some(_)) = updates.next().await {}
         std::future::pending().await
@@ -214,18 +229,21 @@ async fn attach(
     }
 }
 
-/// The member of the task, and the command that runs it there.
-async fn created(
+/// Prints progress until the one-off task exists. Returns its member's ID and the command that attaches to it.
+async fn wait_until_created(
     globals: &GlobalOptions,
     updates: &mut JsonLines<RunUpdate>,
-    CommandRequest { app, target, .. }: &CommandRequest,
+    request: &CommandRequest,
 ) -> Result<(String, Vec<String>), CommandError> {
+    let CommandRequest { app, target, .. } = request;
     let mut shown = String::new();
-    while let Some(update) = timeout(SILENCE_MAX, updates.next()).await.unwrap_or(Ok(None))? {
+    while let Some(update) = timeout(PROGRESS_TIMEOUT, updates.next()).await.unwrap_or(Ok(None))? {
         let RunUpdate { node, name, progress: RunProgress { stage, argv, error } } = update;
-        if let Some(why) = error {
-            let why = printable(&why);
-            return Err(CommandError::user(format!("{app}/{target} cannot run on {name}: {why}")));
+        if let Some(reason) = error {
+            let reason = printable(&reason);
+            return Err(CommandError::user(format!(
+                "{app}/{target} cannot run on {name}: {reason}"
+            )));
         }
         if let Some(argv) = argv {
             return Ok((node.to_string(), argv));
@@ -235,6 +253,7 @@ async fn created(
         }
         shown = stage;
     }
-    let why = format!("{app}/{target} did not run: its member is silent, or the app was removed");
-    Err(CommandError::remote(why).with_hint("`raptor status` shows the problems"))
+    let reason =
+        format!("{app}/{target} did not run: its member is silent, or the app was removed");
+    Err(CommandError::remote(reason).with_hint("`raptor status` shows the problems"))
 }

@@ -17,7 +17,7 @@ pub(super) const TEMPORARY_PREFIX: &str = ".raptor-cp-";
 
 const NO_LINK: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
 
-/// A name in an open directory. No method follows a link of that name.
+/// A file name inside an open directory. No method follows a symbolic link with that name.
 pub(super) struct Destination {
     directory: File,
     name: OsString,
@@ -85,7 +85,7 @@ impl Destination {
         })
     }
 
-    /// Makes everything that was written here or below survive a power cut. One `syncfs` is much faster than a
+    /// Flushes the destination's file system, so that the copy survives a power cut. One `syncfs` is much faster than a
     /// sync of each file.
     pub(super) fn flush(&self) -> io::Result<()> {
         let parent = Self { directory: self.directory.try_clone()?, name: ".".into() };
@@ -114,8 +114,10 @@ impl Destination {
         Ok(renameat(&self.directory, temporary, &self.directory, &self.name)?)
     }
 
-    /// A rename would fail on a mounted file. From outside its container it would even detach the mount, and
-    /// the old content would be back at the next start.
+    /// Returns whether the destination is a mounted file, which must be overwritten in place.
+    ///
+    /// A rename would fail on a mounted file. From outside its container, a rename would even detach the mount, and the
+    /// old content would be back at the next start.
     fn is_mount_point(&self) -> bool {
         os::is_mount_point(&self.directory, &self.name)
     }

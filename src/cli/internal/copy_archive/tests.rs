@@ -1,3 +1,5 @@
+//! Tests for packing and unpacking, including archives and links from a hostile peer.
+
 use std::os::unix::fs::{MetadataExt as _, symlink};
 
 use raptor_agent::tasks::task_directories::{WriteAccess, remember_access};
@@ -6,7 +8,8 @@ use raptor_machines::config::Home;
 use super::*;
 
 fn receiver(name: &str, target: &Path) -> ReceiveArguments {
-    let (name, target) = (name.into(), target.to_owned());
+    let name = name.into();
+    let target = target.to_owned();
     let links = LinkPolicy::default();
     ReceiveArguments { recursive: true, preserve: true, container: None, links, name, target }
 }
@@ -17,7 +20,8 @@ fn packed(source: &Path) -> Vec<u8> {
     bytes
 }
 
-/// Name, kind and link of each entry, unchecked. Files contain `evil`, and all has the setuid bit.
+/// Builds an archive from unvalidated `(name, type, link target)` entries. Every file contains `evil`, and every
+/// entry has the setuid bit.
 fn forged(entries: &[(&str, EntryType, &str)]) -> Vec<u8> {
     let mut archive = Builder::new(Vec::new());
     for (name, kind, link) in entries {
@@ -34,19 +38,22 @@ fn forged(entries: &[(&str, EntryType, &str)]) -> Vec<u8> {
     archive.into_inner().unwrap()
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    let found = WalkDir::new(folder).min_depth(1).sort_by_file_name().into_iter();
-    found.map(|it| it.unwrap().path().strip_prefix(folder).unwrap().display().to_string()).collect()
+fn names(directory: &Path) -> Vec<String> {
+    let found = WalkDir::new(directory).min_depth(1).sort_by_file_name().into_iter();
+    found
+        .map(|entry| entry.unwrap().path().strip_prefix(directory).unwrap().display().to_string())
+        .collect()
 }
 
 #[test]
 fn target_is_an_existing_folder_or_a_new_name() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
     fs::write(from.path().join("a"), "text").unwrap();
     symlink("a", from.path().join("link")).unwrap();
-    let folder = packed(from.path());
+    let directory = packed(from.path());
     for (name, target) in [("site", ""), ("site", "new"), (".", "new")] {
-        let copied = receiver(name, &to.path().join(target)).receive(folder.as_slice());
+        let copied = receiver(name, &to.path().join(target)).receive(directory.as_slice());
         assert_eq!(copied.unwrap(), CopyTotals { files: 2, bytes: 4 });
     }
     let file = packed(&from.path().join("a"));
@@ -55,14 +62,16 @@ fn target_is_an_existing_folder_or_a_new_name() {
         receiver("a", &to.path().join(missing)).receive(file.as_slice()).unwrap_err();
     }
     let plain = ReceiveArguments { recursive: false, ..receiver("other", to.path()) };
-    assert!(plain.receive(folder.as_slice()).unwrap_err().to_string().contains("-r"));
+    assert!(plain.receive(directory.as_slice()).unwrap_err().to_string().contains("-r"));
     assert_eq!(names(to.path()), ["b", "new", "new/a", "new/link", "site", "site/a", "site/link"]);
 }
 
 #[test]
 fn file_is_replaced_only_by_a_whole_one_and_keeps_its_mode() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (source, target) = (from.path().join("a"), to.path().join("a"));
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
+    let source = from.path().join("a");
+    let target = to.path().join("a");
     fs::write(&source, vec![7; 1_500_000]).unwrap();
     fs::write(&target, "good").unwrap();
     fs::set_permissions(&target, Permissions::from_mode(0o600)).unwrap();
@@ -97,7 +106,8 @@ fn hostile_source_writes_nothing_outside_the_target() {
         &[top, ("d/pipe", Fifo, "")],
     ] {
         let root = tempfile::tempdir().unwrap();
-        let (target, outside) = (root.path().join("target"), root.path().join("outside"));
+        let target = root.path().join("target");
+        let outside = root.path().join("outside");
         fs::create_dir(&target).unwrap();
         fs::create_dir(&outside).unwrap();
         fs::write(outside.join("key"), "good").unwrap();
@@ -132,8 +142,10 @@ fn links_are_replaced_and_not_followed_and_setuid_is_dropped() {
 
 #[test]
 fn planted_link_is_sent_as_a_link_and_a_named_one_is_followed() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (key, saved) = (from.path().join("key"), from.path().join("saved"));
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
+    let key = from.path().join("key");
+    let saved = from.path().join("saved");
     fs::write(&key, "secret").unwrap();
     fs::create_dir(&saved).unwrap();
     symlink(&key, saved.join("planted")).unwrap();
@@ -165,7 +177,8 @@ fn pipe_in_the_archive_of_an_engine_fails_the_copy_after_the_rest() {
 
 #[test]
 fn what_cannot_be_read_fails_the_copy_after_the_rest() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
     fs::write(from.path().join("a"), "text").unwrap();
     assert!(Command::new("mkfifo").arg(from.path().join("broken")).status().unwrap().success());
     let mut bytes = Vec::new();
