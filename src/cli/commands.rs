@@ -377,7 +377,7 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, Comma
     let reports_interrupt = entry.handles_interrupt && is_about_cluster;
     let result = runtime.block_on(async {
         tokio::select! {
-// The signal handler must be installed before the command starts.
+            // The signal handler must be installed before the command starts.
             biased;
             error = watch_interrupt(sender, entry.handles_interrupt) => Err(error),
             result = perform(handler, &globals, reminder, interrupt, reports_interrupt) => result,

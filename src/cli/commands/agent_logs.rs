@@ -43,7 +43,12 @@ pub struct AgentLogsArguments {
 
     /// Show only the last `N` lines
     #[arg(
-short = 'n', long, alias = "lines", value_name = "N", default_value = "all", value_parser = parse_line_count
+        short = 'n',
+        long,
+        alias = "lines",
+        value_name = "N",
+        default_value = "all",
+        value_parser = parse_line_count
     )]
     pub tail: String,
 }

@@ -118,12 +118,12 @@ impl Relay {
             while !self.lap.is_closed() {
                 if let Ok(connection) = self.connection() {
                     tokio::select! {
-                                            biased;
-                                            () = self.lap.closed() => break,
-                                            () = self.lost(Arc::clone(&connection)) => {}
-                    // The error can be ignored, because the cluster watch tells the tabs if the member is gone.
-                                            _ = self.relay_laps(&connection) => {}
-                                        }
+                        biased;
+                        () = self.lap.closed() => break,
+                        () = self.lost(Arc::clone(&connection)) => {}
+                        // The error can be ignored, because the cluster watch tells the tabs if the member is gone.
+                        _ = self.relay_laps(&connection) => {}
+                    }
                 }
                 sleep(POLL_INTERVAL).await;
             }
