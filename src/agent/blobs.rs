@@ -1,4 +1,4 @@
-//! Large files that members download from each other: artefacts, project files and images.
+//! Transfers large files between members: artefacts, project files and container images.
 
 pub(crate) mod artefact_fetcher;
 pub(crate) mod fetch;

@@ -1,8 +1,8 @@
 //! Runs the hooks of this agent. [`crate::process::hooks`] runs a single hook.
 //!
-//! Most events wait in the one [`HookQueue`], so their hooks run one after the other. Two kinds of events have their
-//! own source, and call the [`HookRunner`] beside that queue. User events wait in the journal, so that neither a
-//! burst nor a restart drops one. Ticks wait in the token ring, so that they do not crowd out rare events.
+//! Most events wait in a single [`HookQueue`], so their hooks run one after the other. Two kinds of events bypass that
+//! queue and call the [`HookRunner`] directly. User events wait in the journal, so that neither a burst nor a restart
+//! drops any. Ticks wait in the token ring, so that they do not crowd out rare events.
 
 use std::sync::Arc;
 
@@ -17,9 +17,10 @@ use tokio::sync::mpsc;
 use crate::cluster::Cluster;
 use crate::process::hooks::run_all;
 
-/// How many events of the fleet and of apps may wait together.
-const WAITING_MAX: usize = 128;
+/// The capacity of the queue, which fleet events and app events share.
+const QUEUE_CAPACITY: usize = 128;
 
+/// Loads the configured hooks, and runs them for events.
 #[derive(Clone)]
 pub(crate) struct HookRunner {
     home: Home,
@@ -78,23 +79,23 @@ pub(crate) struct QueuedEvent {
     details: Value,
 }
 
-/// Passes events to [`HookRunner::serve`] without waiting. An event of the fleet is dropped if the queue is full, and
-/// an event of an app if the queue is half full.
+/// The queue of events whose hooks [`HookRunner::serve`] runs. Sending never waits: a fleet event is dropped if the
+/// queue is full, and an app event is dropped if the queue is half full.
 #[derive(Clone)]
 pub(crate) struct HookQueue(mpsc::Sender<QueuedEvent>);
 
 impl HookQueue {
     pub(crate) fn new() -> (Self, mpsc::Receiver<QueuedEvent>) {
-        let (sender, receiver) = mpsc::channel(WAITING_MAX);
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         (Self(sender), receiver)
     }
 
     /// Queues an event. [`HookRunner::run`] describes `details`.
     pub(crate) fn notify(&self, event: HookEvent, details: Value) {
-        // Hundreds of tasks may fail at once. They must leave room for the events of the fleet.
-        let has_room = event.is_of_fleet() || self.0.capacity() > WAITING_MAX / 2;
+        // Hundreds of tasks may fail at once. They must leave space for fleet events.
+        let has_space = event.is_of_fleet() || self.0.capacity() > QUEUE_CAPACITY / 2;
 
-        if !has_room || self.0.try_send(QueuedEvent { event, details }).is_err() {
+        if !has_space || self.0.try_send(QueuedEvent { event, details }).is_err() {
             tracing::warn!(event = event.name(), "event dropped: earlier hooks take too long");
         }
     }
@@ -107,7 +108,7 @@ mod tests {
     #[test]
     fn failing_tasks_leave_room_for_events_of_the_fleet() {
         let (queue, mut events) = HookQueue::new();
-        for _ in 0..WAITING_MAX {
+        for _ in 0..QUEUE_CAPACITY {
             queue.notify(HookEvent::TaskFailing, json!({}));
         }
         queue.notify(HookEvent::AfterSlave, json!({}));

@@ -1,7 +1,7 @@
-//! The machine on which an agent runs: its socket, its signals, and the other programs that work for the agent.
+//! Abstracts the machine on which an agent runs: its socket, its signals, and the processes that work for the agent.
 //!
-//! `daemon::system::System` is the real machine. The simulation in `tests/sim` has the other implementation. Clocks, randomness
-//! and disks are replaced one level lower, by [`raptor_sys::simulation`].
+//! `daemon::system::System` implements [`Host`] for a real machine, and `tests/sim` for a simulated machine. Clocks,
+//! randomness and disks are replaced one level lower, by [`raptor_sys::simulation`].
 
 pub mod copier;
 pub(crate) mod disk_space;
@@ -37,6 +37,7 @@ use crate::host::gateway::Gateway;
 use crate::host::webhook::WebhookRequest;
 use crate::process::program::ProcessEvent;
 
+/// The operating system services that an agent uses, and that the simulation replaces.
 #[async_trait]
 pub trait Host: Send + Sync {
     /// Binds the mesh's socket to `listen`, or to any free port of all addresses.
@@ -53,15 +54,15 @@ pub trait Host: Send + Sync {
     /// Fails if the operating system rejects a signal handler or a timer.
     fn subscribe(&self) -> io::Result<Subscription>;
 
-    /// Whether the machine has a packet filter and a login history. Without them, the agent neither enforces
+    /// Returns whether the machine has a packet filter and a login history. Without them, the agent neither enforces
     /// bans nor writes firewall rules.
     fn has_firewall(&self) -> bool;
 
-    /// Whether the machine has a kernel that counts the usage of CPU, memory, disk and network. Without one, all usage
-    /// is unknown, and the agent neither records a history nor opens the port for Prometheus.
+    /// Returns whether the kernel counts the usage of CPU, memory, disk and network. If not, all usage is unknown, and
+    /// the agent neither records a history nor opens the port for Prometheus.
     fn has_usage_counters(&self) -> bool;
 
-    /// The name or the path of Docker's client. It need not be installed.
+    /// Returns the name or the path of the Docker client. The client need not be installed.
     fn docker_binary(&self) -> &'static str;
 
     /// Opens the runtime of process tasks, which resumes the tasks that a reboot has interrupted.
@@ -71,7 +72,7 @@ pub trait Host: Send + Sync {
     /// Fails if the runtime's directory cannot be created.
     fn open_process_runtime(&self, home: &Home) -> Result<Arc<dyn TaskRuntime>, TaskError>;
 
-    /// Lists the process tasks whose program is running, each with its process group.
+    /// Lists the process tasks that are running, each with the id of its process group.
     ///
     /// # Errors
     ///
@@ -84,7 +85,10 @@ pub trait Host: Send + Sync {
     /// Returns the drivers with which this member creates and destroys machines.
     fn infrastructure(&self) -> Arc<dyn Infrastructure>;
 
-    /// Runs a program for `raptor exec`. [`crate::process::program::run`] describes the arguments.
+    /// Runs `argv` for `raptor exec` with `input` on standard input, and sends its output and exit status to `events`.
+    ///
+    /// The command is killed after `limit`, when `events` is closed, or when the future is dropped. A `raptor` command
+    /// that it runs uses the member in `home`.
     async fn run_program(
         &self,
         home: &Home,
@@ -94,7 +98,7 @@ pub trait Host: Send + Sync {
         events: mpsc::Sender<ProcessEvent>,
     );
 
-    /// Tells which of `paths` exist, and whether they contain data.
+    /// Returns which of `paths` exist, and whether they contain data.
     ///
     /// # Errors
     ///
@@ -104,7 +108,8 @@ pub trait Host: Send + Sync {
         paths: BTreeSet<String>,
     ) -> Result<BTreeMap<String, Found>, AgentError>;
 
-    /// Runs a copier, whose requests go to `handler`. Dropping the future terminates the copier.
+    /// Runs `job` in a copier, the child process that works on volume snapshots. `handler` serves the copier's
+    /// requests. Dropping the future terminates the copier.
     ///
     /// # Errors
     ///
@@ -122,7 +127,7 @@ pub trait Host: Send + Sync {
     /// Fails unless the target accepts the request in time.
     async fn send_webhook(&self, request: WebhookRequest) -> Result<(), DeliveryError>;
 
-    /// Starts a fence, which locks the file `lease` and kills the lease's tasks when it expires.
+    /// Starts a fence: a process that locks the file `lease`, and kills the lease's tasks when the lease expires.
     ///
     /// # Errors
     ///
@@ -130,14 +135,19 @@ pub trait Host: Send + Sync {
     fn start_fence(&self, home: &Home, lease: &Path) -> io::Result<()>;
 }
 
+/// A subscription to the signals and changes of a machine.
 pub struct Subscription {
+    /// The events, in the order in which they occur.
     pub events: BoxStream<'static, HostEvent>,
-    /// If this is false, [`HostEvent::AddressesChanged`] never arrives, and the agent must poll.
+    /// Whether the machine reports address changes. If not, [`HostEvent::AddressesChanged`] never arrives, and the
+    /// agent must poll.
     pub reports_addresses: bool,
 }
 
+/// A signal or a change of the machine to which the agent must react.
 #[derive(Debug, Clone, Copy)]
 pub enum HostEvent {
+    /// The IP addresses of the machine's network interfaces may have changed.
     AddressesChanged,
     /// The wall clock has jumped by this much, in either direction.
     ClockJumped(Duration),
@@ -145,23 +155,52 @@ pub enum HostEvent {
     Terminate,
 }
 
-/// The mesh's UDP socket. [`raptor_mesh::socket::MeshSocket`] documents the methods and their errors.
+/// The mesh's UDP socket. [`raptor_mesh::socket::MeshSocket`] is the real implementation.
 #[async_trait]
 pub trait Socket: Send + Sync {
+    /// Returns the bound address, with the port that the system has chosen.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operating system cannot report the socket's address.
     fn local_address(&self) -> io::Result<SocketAddr>;
 
-    /// See [`raptor_mesh::interfaces::local_endpoints`].
+    /// Returns the addresses at which other members can reach this socket. Addresses that share a network with one of
+    /// `members` come first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the machine's network interfaces cannot be listed.
     fn local_endpoints(&self, members: &[IpAddr]) -> Result<LocalEndpoints, InterfacesError>;
 
+    /// Waits until [`Self::receive`] has datagrams, or [`Self::flush`] can send. This method is cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket cannot be polled. The socket is then unusable.
     async fn ready(&self) -> io::Result<()>;
 
+    /// Calls `handle` for each datagram of one batch, and returns their number. This method does not block.
+    ///
+    /// # Errors
+    ///
+    /// Fails if reading from the socket fails. The socket is then unusable.
     fn receive(&mut self, handle: &mut dyn FnMut(Endpoint, &mut [u8])) -> io::Result<usize>;
 
+    /// Queues a datagram for [`Self::flush`]. If the queue is full, the datagram is dropped.
     fn send(&mut self, destination: Endpoint, datagram: &[u8]);
 
+    /// Sends queued datagrams until the kernel's buffer is full. This method does not block.
     fn flush(&mut self);
 
+    /// Returns the socket's traffic counters, including the traffic of the data plane.
     fn counters(&self) -> SocketCounters;
 
+    /// Hands receiving over to the threads of the data plane, and returns a socket for them. This socket then only
+    /// sends.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket for the data plane cannot be set up. This socket then keeps receiving.
     fn leave_receiving(&mut self) -> io::Result<DataSocket>;
 }

@@ -1,4 +1,4 @@
-//! Child processes: programs and terminals for users, hooks, jobs, and the supervisor of the agent.
+//! Starts child processes: commands and terminals for users, hooks, jobs, and the supervised agent itself.
 
 pub(crate) mod file_job;
 pub mod hooks;

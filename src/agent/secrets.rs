@@ -1,10 +1,10 @@
-//! The cluster's secrets as an agent holds them. The [`Vault`] decrypts them on demand; [`change`] writes
-//! those that the members create themselves, such as the keys of certificates.
+//! Reads and writes the cluster's encrypted secrets. The [`Vault`] decrypts them on demand. `changes` writes the
+//! secrets that the members create themselves, such as the keys of certificates.
 //!
-//! They are encrypted again when their recipients change: for new members without the evicted ones, or for a
-//! new recovery key.
+//! The key of a secret is encrypted again when its recipients change: when a member joins or is evicted, or when
+//! the recovery key is replaced.
 //!
-//! One of them, the cluster's SSH key, is kept in `authorized_keys` of a machine that raptor created.
+//! This module also keeps the cluster's SSH key in `authorized_keys` on a machine that raptor has created.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
@@ -33,18 +33,19 @@ use zeroize::Zeroizing;
 
 use crate::process::program;
 
-/// How long a member that has just joined may take to get its keys.
+/// How long to wait for the keys of secrets to reach a member that has just joined.
 const KEY_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Holds the cluster's encrypted secrets, and decrypts them on demand.
 #[derive(Debug)]
 pub struct Vault {
-    openers: Vec<Decryptor>,
+    decryptors: Vec<Decryptor>,
     records: watch::Sender<Arc<SecretRecords>>,
 }
 
-/// Why an app does not get a secret.
+/// The reason why an app cannot read a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AppSecretError {
+pub(crate) enum AppSecretError {
     #[error(transparent)]
     Refused(SecretRefusal),
     #[error("secret {name}: {error}")]
@@ -52,10 +53,12 @@ pub enum AppSecretError {
 }
 
 impl Vault {
-    pub fn new(openers: Vec<Decryptor>) -> Self {
-        Self { openers, records: watch::Sender::default() }
+    /// Creates an empty vault, which tries each of `decryptors` in turn to decrypt a secret.
+    pub fn new(decryptors: Vec<Decryptor>) -> Self {
+        Self { decryptors, records: watch::Sender::default() }
     }
 
+    /// Replaces all encrypted secrets, and notifies the subscribers if they have changed.
     pub fn replace(&self, records: Arc<SecretRecords>) {
         self.records.send_if_modified(|known| {
             let is_new = *known != records;
@@ -64,22 +67,27 @@ impl Vault {
         });
     }
 
-    /// The encrypted secrets, and their changes.
-    pub fn subscribe(&self) -> watch::Receiver<Arc<SecretRecords>> {
+    /// Returns a receiver that is notified when the encrypted secrets change.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<SecretRecords>> {
         self.records.subscribe()
     }
 
+    /// Decrypts the current value of the secret `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the secret does not exist, if none of the vault's keys is a recipient, or if the value is damaged.
     pub fn open(&self, name: &str) -> Result<Zeroizing<String>, VaultError> {
         self.open_in(&self.records(), name)
     }
 
-    /// Returns the current records, for [`Self::open_in`].
+    /// Returns a snapshot of the encrypted secrets, which [`Self::open_in`] can decrypt.
     pub fn records(&self) -> Arc<SecretRecords> {
         Arc::clone(&self.records.borrow())
     }
 
-    /// Like [`Self::open`], for a caller that also reads the secret's record. The event loop may replace the vault's
-    /// records between two reads.
+    /// Decrypts the secret `name` from a snapshot of the records. Use this instead of [`Self::open`] to read a value
+    /// together with its record, because the event loop may replace the vault's records between two reads.
     ///
     /// # Errors
     ///
@@ -91,15 +99,15 @@ impl Vault {
     ) -> Result<Zeroizing<String>, VaultError> {
         let record = records.get(name).ok_or(VaultError::Unknown)?;
         let (_, value) = record.current().ok_or(VaultError::Unknown)?;
-        let mut refused = VaultError::NotForUs;
-        for opener in &self.openers {
-            match opener.open(value) {
+        let mut last_error = VaultError::NotForUs;
+        for decryptor in &self.decryptors {
+            match decryptor.open(value) {
                 Ok(text) => return Ok(text),
                 Err(SealError::WrongKey) => {}
-                Err(error) => refused = VaultError::Broken(error),
+                Err(error) => last_error = VaultError::Broken(error),
             }
         }
-        Err(refused)
+        Err(last_error)
     }
 
     /// Decrypts a secret for the tasks of `app`.
@@ -107,7 +115,11 @@ impl Vault {
     /// # Errors
     ///
     /// Fails if `app` may not have the secret, or if this member cannot decrypt it.
-    pub fn open_for(&self, app: &str, name: &str) -> Result<Zeroizing<String>, AppSecretError> {
+    pub(crate) fn open_for(
+        &self,
+        app: &str,
+        name: &str,
+    ) -> Result<Zeroizing<String>, AppSecretError> {
         let records = self.records();
         if let Some(reason) = refusal(&records, name, app) {
             return Err(AppSecretError::Refused(reason));
@@ -116,29 +128,34 @@ impl Vault {
             .map_err(|error| AppSecretError::Unreadable { name: name.to_owned(), error })
     }
 
-    /// `app` with the sealed values of one service in their places, if this member can read them.
-    pub fn open_service(&self, app: &Arc<AppSpec>, service: &str) -> Arc<AppSpec> {
-        let (mut app, name) =
-            (Arc::clone(app), app.services.get(service).and_then(|it| it.sealed.as_ref()));
-        if let Some(Ok(text)) = name.map(|name| self.open_for(&app.name, name)) {
+    /// Returns `app` with the sealed (encrypted) values of `service` decrypted. If this member cannot decrypt them,
+    /// `app` is returned unchanged.
+    pub(crate) fn open_service(&self, app: &Arc<AppSpec>, service: &str) -> Arc<AppSpec> {
+        let secret = app.services.get(service).and_then(|spec| spec.sealed.as_ref());
+        let mut app = Arc::clone(app);
+        if let Some(secret) = secret
+            && let Ok(text) = self.open_for(&app.name, secret)
+        {
             Arc::make_mut(&mut app).open(service, &text);
         }
         app
     }
 
-    /// Like [`Self::open_service`], for all services. The options of a volume are sealed with the services that
-    /// use the volume.
-    pub fn open_all_services(&self, app: &Arc<AppSpec>) -> Arc<AppSpec> {
+    /// Returns `app` with the sealed values of all services decrypted. This includes the options of volumes, which
+    /// are sealed with the services that use them.
+    pub(crate) fn open_all_services(&self, app: &Arc<AppSpec>) -> Arc<AppSpec> {
         app.services.keys().fold(Arc::clone(app), |app, service| self.open_service(&app, service))
     }
 
-    /// What a deploy of `app` needs to find out which values are new. Many who deploy have no key.
-    pub async fn of_app(&self, app: &str) -> Result<StoredSecrets, clock::RandomError> {
+    /// Returns the key and the decrypted secrets of `app`, with which a deploy finds out which values have changed.
+    /// The agent provides them, because many users who deploy have no key of their own.
+    pub(crate) async fn of_app(&self, app: &str) -> Result<StoredSecrets, clock::RandomError> {
         let names = || -> Vec<String> {
             let records = self.records.borrow();
             let own = records.iter().filter(|(_, record)| record.app() == Some(app));
             own.map(|(name, _)| name.to_string()).collect()
         };
+
         let mut changes = self.subscribe();
         let arrival = async {
             while names().iter().any(|name| self.is_awaited(app, name))
@@ -147,6 +164,7 @@ impl Vault {
         };
         // Without the old values, the deploy replaces tasks that it could keep.
         let _ = tokio::time::timeout(KEY_ARRIVAL_TIMEOUT, arrival).await;
+
         let value = |name: String| self.open(&name).ok().map(|text| (name, text.to_string()));
         let key = match self.open(PROOF_SECRET) {
             Ok(secret) => AppKey::new(secret.as_bytes(), app),
@@ -156,10 +174,10 @@ impl Vault {
         Ok(StoredSecrets { key: key.to_text().to_string(), values })
     }
 
-    /// Returns true if the secret is for all members, and its key for this one is still on its way.
+    /// Returns whether the secret `name` is meant for all members, but its key has not reached this member yet.
     ///
     /// A secret that `app` may not use is not awaited, because a worker never gets its key.
-    pub fn is_awaited(&self, app: &str, name: &str) -> bool {
+    pub(crate) fn is_awaited(&self, app: &str, name: &str) -> bool {
         let records = self.records();
         let is_for_all = records.get(name).is_some_and(|record| record.select.is_empty());
         is_for_all
@@ -167,22 +185,22 @@ impl Vault {
             && self.open_in(&records, name) == Err(VaultError::NotForUs)
     }
 
-    /// The id of a secret's current value; none if there is no such secret.
+    /// Returns the id of a secret's current value, or `None` if the secret does not exist.
     pub fn version(&self, name: &str) -> Option<String> {
         let records = self.records.borrow();
         records.get(name)?.current().map(|(id, _)| id.to_owned())
     }
 
-    /// The same as a function, for drivers.
+    /// Returns a function with which compute drivers look up and decrypt secrets in this vault.
     pub fn source(self: &Arc<Self>) -> SecretLookup {
         let vault = Arc::clone(self);
         Arc::new(move |name| Ok(vault.open(name)?))
     }
 }
 
-/// Returns the changes that store a new value of `name`, a secret that the members manage. `public` is stored beside
-/// the value in the clear.
-pub fn changes(
+/// Returns the document changes that store `text` as the new value of `name`, a secret that the members manage.
+/// `public` is stored unencrypted beside the value.
+pub(crate) fn changes(
     document: &Value,
     name: &str,
     note: &str,
@@ -194,6 +212,7 @@ pub fn changes(
     let seed = zeroize::Zeroizing::new(clock::random()?);
     let mut value = seal(text, full_members(document), &recovery, now, &seed)?;
     value.public = Some(public);
+
     let id = clock::value_id()?;
     let secret = fields::secret(name);
     Ok(if secret.values().exists(document) {
@@ -215,18 +234,19 @@ pub fn changes(
     })
 }
 
-/// A value's key, encrypted for each new recipient.
+/// The key of a secret's value, encrypted for each new recipient.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RewrappedKeys {
+    /// The encrypted key for each new member.
     pub members: BTreeMap<NodeId, String>,
-    /// By public half of the recovery key.
+    /// The encrypted key for each new recovery key, keyed by the public half of the recovery key.
     pub recovery: BTreeMap<String, String>,
 }
 
-/// The changes for `rewrap`.
+/// Returns the document changes that add and remove the recipients of a secret, as `rewrap` plans.
 ///
-/// An evicted member is recorded with the value that it knows. In a split network, both parts may evict a
-/// member that knows different values. Both records then stay true when the parts merge.
+/// An evicted member is recorded with the value that it knows. During a network partition, both sides may evict a
+/// member that knows different values. Both records then stay true when the sides merge.
 pub(crate) fn rewrap_changes(
     rewrap: &Rewrap,
     rewrapped: RewrappedKeys,
@@ -261,11 +281,11 @@ pub(crate) fn rewrap_changes(
     changes
 }
 
-/// The secrets that nobody could read with a new recovery key: neither one of `openers` nor a running member
-/// can decrypt them.
+/// Returns the secrets that could not be encrypted for a new recovery key, because neither `decryptors` nor a
+/// `running` member can decrypt them.
 pub fn unreadable<'s>(
     secrets: &'s SecretRecords,
-    openers: &[Decryptor],
+    decryptors: &[Decryptor],
     running: &BTreeSet<NodeId>,
 ) -> Vec<&'s Name> {
     let is_lost = |(name, record): &(&Name, &Arc<SecretRecord>)| {
@@ -273,22 +293,26 @@ pub fn unreadable<'s>(
         name.as_str() != PROOF_SECRET
             && record.current().is_some_and(|(_, value)| {
                 !value.keys.keys().any(|node| running.contains(node))
-                    && !openers.iter().any(|opener| opener.value_key(value).is_ok())
+                    && !decryptors.iter().any(|decryptor| decryptor.value_key(value).is_ok())
             })
     };
     secrets.iter().filter(is_lost).map(|(name, _)| name).collect()
 }
 
-/// The changes that let the recovery key `to` read every secret that one of `openers` can read.
+/// Returns the document changes that let the recovery key `to` decrypt every secret that `decryptors` can decrypt.
+///
+/// # Errors
+///
+/// Fails if the operating system provides no randomness, or if a key cannot be encrypted for `to`.
 pub fn for_recovery_key(
     secrets: &SecretRecords,
-    openers: &[Decryptor],
+    decryptors: &[Decryptor],
     to: AgeRecipient,
 ) -> Result<Vec<FieldChange>, Box<dyn std::error::Error + Send + Sync>> {
     let mut changes = Vec::new();
     for (name, record) in secrets.iter().filter(|(name, _)| name.as_str() != PROOF_SECRET) {
         let Some((id, value)) = record.current() else { continue };
-        let key = openers.iter().find_map(|opener| opener.value_key(value).ok());
+        let key = decryptors.iter().find_map(|decryptor| decryptor.value_key(value).ok());
         let Some(key) = key else { continue };
         let seed = Zeroizing::new(clock::random::<32>()?);
         let recovery = fields::secret(name.as_str()).values().entry(id).recovery();
@@ -297,13 +321,13 @@ pub fn for_recovery_key(
     Ok(changes)
 }
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Limit of the script's output in an error message, in bytes.
+/// The most bytes of the script's output that an error message includes.
 const OUTPUT_LENGTH_MAX: usize = 1024;
 
-/// Writes the line `$2` into the file of the user `$1`. It replaces the line that ends with the same word,
-/// and removes those that contain a line of `$3`. Other lines stay, and the file is replaced atomically.
+/// A shell script that writes the line `$2` into the `authorized_keys` of the user `$1`. It replaces the line that
+/// ends with the same word, and removes the lines that contain a line of `$3`. The file is replaced atomically.
 const SCRIPT: &str = r#"
 set -eu
 umask 077
@@ -330,7 +354,7 @@ chown "$owner" "$new"
 mv "$new" "$file"
 "#;
 
-/// Why `authorized_keys` was not updated.
+/// A failure to update `authorized_keys`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AuthorizeError {
     /// The script could not be started, or has timed out.
@@ -340,15 +364,15 @@ pub(crate) enum AuthorizeError {
     Failed { status: i32, output: String },
 }
 
-/// Allows the key in `line` to log in as `user`. It replaces an earlier key with the same last word.
-/// `revoked` has the Base64 of a key in each line.
+/// Adds `line` to the `authorized_keys` of `user`, and replaces an earlier line that ends with the same word.
+/// The keys in `revoked`, which has one Base64 key per line, are removed.
 pub(crate) async fn keep_authorized(
     user: &str,
     line: &str,
     revoked: &str,
 ) -> Result<(), AuthorizeError> {
     let argv = ["sh", "-c", SCRIPT, "sh", user, line, revoked].map(str::to_owned);
-    let output = program::output(&argv, Stdio::null(), TIMEOUT, OUTPUT_LENGTH_MAX).await;
+    let output = program::output(&argv, Stdio::null(), SCRIPT_TIMEOUT, OUTPUT_LENGTH_MAX).await;
     let output = output.map_err(|cause| AuthorizeError::NotRun { cause })?;
     match output.status {
         0 => Ok(()),
@@ -370,10 +394,10 @@ mod tests {
 
     #[test]
     fn only_recipients_can_decrypt_a_secret_and_get_its_latest_value() {
-        let record = |holder: u64| {
+        let record = |recipient: u64| {
             let value = |text: &str, at: u8| {
-                let holders = [key(holder).node_id()];
-                seal(text, holders, &[], Timestamp::from_millis(at.into()), &[at; 32]).unwrap()
+                let recipients = [key(recipient).node_id()];
+                seal(text, recipients, &[], Timestamp::from_millis(at.into()), &[at; 32]).unwrap()
             };
             let values =
                 [("b".to_owned(), value("old", 1)), ("a".to_owned(), value("new", 2))].into();
@@ -417,7 +441,8 @@ mod tests {
 
     #[test]
     fn full_members_read_the_secret_and_a_new_value_keeps_the_old_one() {
-        let (full, worker) = (key(1), key(2));
+        let full = key(1);
+        let worker = key(2);
         let mut document = json!({"members": {
             full.node_id().to_string(): {"role": "full"},
             worker.node_id().to_string(): {"role": "worker"},
@@ -444,9 +469,9 @@ mod tests {
 
     const AT: Timestamp = Timestamp::from_millis(5);
 
-    fn value(id: &str, set_at: u64, holder: NodeId) -> serde_json::Value {
+    fn value(id: &str, set_at: u64, recipient: NodeId) -> serde_json::Value {
         let set_at = Timestamp::from_millis(set_at);
-        json!({"values": {id: {"set_at": set_at, "sealed": "", "keys": {holder.to_string(): ""}}}})
+        json!({"values": {id: {"set_at": set_at, "sealed": "", "keys": {recipient.to_string(): ""}}}})
     }
 
     fn evicted_for(node: NodeId, value: &str) -> Vec<FieldChange> {
@@ -496,12 +521,14 @@ mod tests {
         assert_eq!(record.select.to_string(), "zone=home");
     }
 
-    /// Both parts of a split network evict the same member, and one of them has set a new value. The other
-    /// made `noise` more writes, so it wins where both wrote.
+    /// Both sides of a network partition evict the same member, and one side has set a new value. The other side
+    /// has made `noise` more writes, so it wins where both have written.
     #[test]
     fn evicted_member_is_listed_as_knowing_a_secret_after_a_partition() {
         for noise in [0, 20] {
-            let (first, second, gone) = (key(1), key(2), key(3).node_id());
+            let first = key(1);
+            let second = key(2);
+            let gone = key(3).node_id();
             let mut here = Document::new(genesis(&first), first.node_id());
             let founding = [
                 admission(first.node_id()),
@@ -543,16 +570,16 @@ mod tests {
         ]
         .into();
         let running = [member.node_id()].into();
-        let lost = |openers: &[Decryptor], running: &BTreeSet<NodeId>| {
-            let lost = unreadable(&secrets, openers, running);
+        let lost = |decryptors: &[Decryptor], running: &BTreeSet<NodeId>| {
+            let lost = unreadable(&secrets, decryptors, running);
             lost.into_iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         assert_eq!(lost(&[], &running), ["unheld"]);
         assert_eq!(lost(&[], &BTreeSet::new()), ["held", "unheld"]);
-        let openers = [Decryptor::Recovery(old)];
-        assert_eq!(lost(&openers, &BTreeSet::new()), [""; 0]);
+        let decryptors = [Decryptor::Recovery(old)];
+        assert_eq!(lost(&decryptors, &BTreeSet::new()), [""; 0]);
 
-        let changes = for_recovery_key(&secrets, &openers, new.recipient()).unwrap();
+        let changes = for_recovery_key(&secrets, &decryptors, new.recipient()).unwrap();
         assert_eq!(changes.len(), 2);
         let FieldChange::Set { path, value } = &changes[1] else { panic!("{changes:?}") };
         assert_eq!(

@@ -1,7 +1,8 @@
-//! Runs the tasks of this member. The [`manager`] carries out the scheduler's orders, with one [`runner`] for each task.
+//! Runs the tasks of this member. The [`manager`] carries out the scheduler's orders, with one [`runner`] for each
+//! task.
 //!
-//! No loop here awaits Docker, the gateway or a hook. Each of these is called from a future that has an owner
-//! and ends with it. The tasks themselves outlive the agent.
+//! No loop in this module awaits Docker, the gateway or a hook. Those calls run in separate futures, which are
+//! cancelled when their owner is dropped. The tasks themselves keep running when the agent exits.
 
 pub(crate) mod boot_marker;
 pub(crate) mod data_directories;
@@ -34,6 +35,7 @@ use raptor_runtime::DockerRuntimeSettings;
 
 use crate::host::Host;
 
+/// Returns the settings with which the member `me` opens the Docker runtime.
 pub(crate) fn docker_settings(host: &dyn Host, home: &Home, me: NodeId) -> DockerRuntimeSettings {
     DockerRuntimeSettings {
         program: host.docker_binary().to_owned(),

@@ -36,7 +36,7 @@ const MEASURING_TIME: Duration = Duration::from_secs(1);
 
 const RECORDING_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Measures this member and its tasks. Clones share the history.
+/// Measures the resource usage of this member and its tasks. Clones share the history.
 #[derive(Clone)]
 pub(crate) struct UsageMeter {
     host: Arc<dyn Host>,
@@ -52,7 +52,7 @@ impl UsageMeter {
         Self { host, home, tasks, history, process_totals: Arc::default() }
     }
 
-    /// Returns the usage during the next second.
+    /// Measures the usage for one second, and returns it.
     ///
     /// # Errors
     ///
@@ -103,7 +103,8 @@ impl UsageMeter {
     }
 }
 
-/// Reads all counters, which blocks. `processes` has the process group of each process task.
+/// Reads the kernel's counters for the machine and its tasks. `processes` has the process group of each process task.
+/// This function blocks.
 fn read_kernel(
     at: Moment,
     home: &Home,
@@ -135,7 +136,7 @@ fn read_kernel(
     CounterSample { at, machine, disk, tasks }
 }
 
-/// Adds a sample to the history every 15 seconds.
+/// The controller that adds a usage sample to the history every 15 seconds.
 pub(crate) struct UsageRecorder {
     meter: UsageMeter,
     previous: CounterSample,

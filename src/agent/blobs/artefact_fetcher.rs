@@ -1,5 +1,5 @@
-//! Keeps the artefacts of the configuration on this member. Missing ones are downloaded from other members,
-//! others are deleted.
+//! Keeps the artefacts that the configuration lists on this member. Missing artefacts are downloaded from other
+//! members, and unlisted artefacts are deleted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,18 +19,18 @@ use crate::cluster::view::ClusterView;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Longest time between two checks of the folder.
+/// The longest time between two checks of the artefact directory.
 const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Artefacts that are unused for this long are deleted.
-const UNWANTED_FOR: Duration = Duration::from_secs(900);
+/// How long an unused artefact is kept before it is deleted.
+const UNUSED_RETENTION: Duration = Duration::from_secs(900);
 
-/// Why the last download of each missing artefact has failed, by its SHA-256.
+/// The error of the last download of each missing artefact, keyed by the artefact's SHA-256.
 pub(crate) type DownloadErrors = watch::Sender<BTreeMap<String, String>>;
 
+/// The controller that downloads missing artefacts and deletes unused artefacts.
 pub(crate) struct ArtefactFetcher {
     pub(crate) blobs: Blobs,
-    /// Why the last download of each missing artefact has failed, by its SHA-256.
     pub(crate) errors: DownloadErrors,
 }
 
@@ -69,7 +69,7 @@ impl Controller for ArtefactFetcher {
 
         let store = self.blobs.store(BlobKind::Artefact);
         let digests = required.values().map(|artefact| artefact.sha256.as_str()).collect();
-        let pruned = store.prune(&digests, wall_clock().before(UNWANTED_FOR));
+        let pruned = store.prune(&digests, wall_clock().before(UNUSED_RETENTION));
 
         let missing: Vec<(&String, &Artefact)> = required
             .iter()

@@ -31,7 +31,7 @@ use crate::peers::client::{EXCHANGE_TIMEOUT, PeerClient};
 /// The most sources that the message of a [`FetchError`] names. A large cluster has hundreds.
 const SHOWN_FAILURES_MAX: usize = 3;
 
-/// Identifies a blob to download.
+/// The identity and the expected size of a blob to download.
 #[derive(Debug, Clone)]
 pub(crate) struct Blob<'a> {
     pub(crate) kind: BlobKind,
@@ -47,7 +47,7 @@ impl<'a> Blob<'a> {
     }
 }
 
-/// Why a download from one member failed.
+/// The reason why a download from one member failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DownloadError {
     #[error("it lacks a file")]
@@ -88,7 +88,7 @@ impl From<DownloadError> for AgentError {
     }
 }
 
-/// Why no member has provided a blob.
+/// The reason why a blob could not be downloaded from any member.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
     /// The list of members is not available.
@@ -101,7 +101,7 @@ pub(crate) enum FetchError {
     Sources(SourceFailures),
 }
 
-/// The members that were tried, in order.
+/// The failure of each member from which a download was tried, in order.
 #[derive(Debug)]
 pub(crate) struct SourceFailures(Vec<SourceFailure>);
 
@@ -113,7 +113,7 @@ struct SourceFailure {
 
 impl fmt::Display for SourceFailures {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // It is normal that a member has not got a new blob yet, so only other causes are shown.
+        // It is normal that a member does not have a new blob yet, so only other causes are shown.
         let causes: Vec<String> = self
             .0
             .iter()
@@ -133,7 +133,7 @@ impl fmt::Display for SourceFailures {
     }
 }
 
-/// The blobs of this member. Clones are cheap.
+/// Stores this member's blobs, and downloads missing blobs from other members. Clones are cheap.
 #[derive(Clone)]
 pub(crate) struct Blobs {
     shared: Arc<Shared>,
@@ -145,7 +145,7 @@ struct Shared {
     image_files: ArtefactStore,
     cluster: Cluster,
     peers: PeerClient,
-    /// Concurrent downloads of the same blob would write to the same partial file.
+    /// One lock for each digest, because concurrent downloads of a blob would write to the same partial file.
     downloads: NamedLocks,
 }
 
@@ -193,7 +193,7 @@ impl Blobs {
         Err(FetchError::Sources(SourceFailures(failures)))
     }
 
-    /// Like [`Self::ensure`], for a blob that only the member `source` has.
+    /// Returns the path of `blob`. If this member lacks the blob, it first downloads the blob from the member `source`.
     ///
     /// # Errors
     ///
@@ -212,7 +212,7 @@ impl Blobs {
     }
 
     /// Returns the other full members that are alive. The list starts after this member, which spreads the load.
-    /// Workers are no sources, because a worker could provide any program under an image's name.
+    /// Workers are never sources, because a worker could provide any content under an image's name.
     ///
     /// # Errors
     ///

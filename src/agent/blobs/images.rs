@@ -1,11 +1,11 @@
-//! The images of apps on this member. They come from registries, from a person's computer and from other
-//! members, and go a day after no app needs them, or at once if the disk is short of space.
+//! Manages the container images of apps on this member.
 //!
-//! Only images that raptor has fetched are removed. The login of a registry is the secret `registry-HOST`,
-//! with `USER:PASSWORD`.
+//! Images come from registries, from the user's host and from other members. An image is removed a day after the
+//! last app needed it, or immediately if the disk is short of space. Only images that raptor has fetched are
+//! removed. The login for a registry is the secret `registry-HOST`, which contains `USER:PASSWORD`.
 //!
-//! Of an image that no registry gives, only the missing layers are copied from other members. A member
-//! without an engine passes on the images that a person sends to it.
+//! If no registry provides an image, only its missing layers are copied from other members. A member without a
+//! Docker engine forwards the images that a user sends to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -54,30 +54,33 @@ use crate::host::disk_space;
 use crate::peers::client::PeerClient;
 use crate::secrets::Vault;
 
-/// Prefix of folders in which images are unpacked.
+/// The name prefix of the temporary directories into which images are exported.
 const UNPACK_PREFIX: &str = ".save-";
 
-/// Most bytes of layers that wait for other members.
+/// The most bytes of exported layers that are kept for other members to download.
 const STORE_BYTES_MAX: u64 = 4 << 30;
 
-/// Layers that are younger than this may be on their way. Those that are older than a day go.
+/// How long a new layer or image is protected from removal, because a transfer or deploy may still be using it.
 const IN_USE_FOR: Duration = Duration::from_secs(60 * 60);
-const STORED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+/// How long an exported layer is kept.
+const LAYER_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Time between two searches for what can go.
+/// How often unused images and layers are removed.
 const CLEAN_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
-/// Time between two checks of the engine's disk, while there are images that could go.
+/// How often the free space of Docker's disk is checked while there are images that could be removed.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The engine's disk is short of space if less than a fifth of it is free, and less than this.
+/// Docker's disk counts as short of space if both less than a fifth of it and less than this many bytes are free.
 const AMPLE_BYTES: u64 = 20 << 30;
 
-/// The engine needs about this many times the size of the compressed layers to load an image.
+/// The approximate disk space that Docker needs to load an image, as a multiple of the compressed layers' size.
 const LOAD_FACTOR: u64 = 5;
 
+/// The most images whose exported files are remembered.
 const EXPORTS_MAX: usize = 64;
 
+/// Finds, pins, transfers and removes the container images of this member. Clones share their state.
 #[derive(Clone)]
 pub struct Images {
     shared: Arc<Shared>,
@@ -87,7 +90,7 @@ struct Shared {
     me: NodeId,
     docker: DockerImages,
     docker_root: OnceLock<PathBuf>,
-    /// Layers and configurations on their way.
+    /// The layers and image configurations that are being transferred to or from this member.
     store: ArtefactStore,
     blobs: Blobs,
     fetched: FetchedImages,
@@ -95,19 +98,20 @@ struct Shared {
     cluster: Cluster,
     vault: Arc<Vault>,
     locks: NamedLocks,
-    /// Read by all who need the files in `store` to stay.
+    /// Each transfer holds a read lock, which keeps [`Images::free_layers`] from deleting the files in `store`.
     transfers: RwLock<()>,
-    /// The files of images that were exported, by the image's id.
+    /// The files of the images that have been exported, keyed by image id.
     exports: Mutex<BTreeMap<String, Export>>,
 }
 
 #[derive(Clone)]
 struct Export {
     config: ImageBlob,
+    /// The exported layers, keyed by diff id.
     layers: BTreeMap<String, ImageBlob>,
 }
 
-/// Why an image cannot be brought into this member's engine.
+/// The reason why an image cannot be loaded into this member's Docker engine.
 #[derive(Debug, thiserror::Error)]
 enum LoadError {
     #[error("{member} has no space left for {megabytes} MB of layers")]
@@ -136,17 +140,17 @@ impl From<LoadError> for AgentError {
     }
 }
 
-/// An engine that refuses is told apart from one that is not there.
-#[allow(clippy::needless_pass_by_value)] // What `map_err` hands over.
-fn failed(cause: DockerError) -> AgentError {
+/// Converts a Docker error into an API error that tells a rejected request apart from an unavailable engine.
+#[allow(clippy::needless_pass_by_value)] // `map_err` passes the error by value.
+fn engine_error(cause: DockerError) -> AgentError {
     match cause.refusal() {
         Some(_) => AgentError::Refused(chain(&cause)),
         None => AgentError::Unavailable(chain(&cause)),
     }
 }
 
-/// What a member of `compute_type` lacks, and what helps.
-fn engine_trouble(cause: &DockerError, compute_type: &str) -> (&'static str, String) {
+/// Returns why a member of `compute_type` cannot use Docker, and the remedy.
+fn describe_engine_problem(cause: &DockerError, compute_type: &str) -> (&'static str, String) {
     let remedy = match (cause, compute_type) {
         (DockerError::EngineDenied { .. }, LOCAL_DRIVER) => {
             // `raptor agent stop` does not stop local members, because each has its own home.
@@ -174,12 +178,13 @@ fn engine_trouble(cause: &DockerError, compute_type: &str) -> (&'static str, Str
     ("has no Docker", remedy)
 }
 
-/// Whether a registry answered that it has no such image, or none for us.
-fn is_unknown_there(cause: &DockerError) -> bool {
+/// Returns whether a registry has responded that the image does not exist, or that access to it is denied.
+fn is_unknown_to_registry(cause: &DockerError) -> bool {
     matches!(cause, DockerError::Refused { status, .. } if [401, 403, 404].contains(&status.as_u16()))
 }
 
-/// Podman cannot look up a tag without pulling the image. If no digest is known, each member pulls the tag.
+/// Pins an image to its last known digest, because Podman cannot look up a tag without pulling the image. If no
+/// digest is known, each member pulls the tag.
 fn pin_without_registry(request: &PinImage) -> PinnedImage {
     let known = request.last.as_ref().or(request.local.as_ref());
     let problem = "Podman cannot look up tags; to update the image, name another tag or a digest";
@@ -226,16 +231,18 @@ impl Images {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Files of images that other members and people's computers send or fetch.
+    /// Returns the storage for the image files that other members and users upload or download.
     pub fn store(&self) -> &ArtefactStore {
         &self.shared.store
     }
 
+    /// Returns a Docker runtime that can copy images from other members.
     pub fn runtime(&self, settings: &DockerRuntimeSettings) -> DockerRuntime {
         let source = Arc::new(self.clone());
         DockerRuntime::with_images(settings, self.shared.docker.clone(), Some(source))
     }
 
+    /// Returns Docker's data directory, or `None` while the engine is unavailable.
     pub(crate) async fn docker_root(&self) -> Option<PathBuf> {
         if let Some(root) = self.shared.docker_root.get() {
             return Some(root.clone());
@@ -263,7 +270,7 @@ impl Images {
             {
                 return;
             }
-            // The regular cleaning reports an image that cannot be removed.
+            // The periodic cleanup reports an image that cannot be removed.
             if matches!(docker.remove(&name).await, Ok(true)) {
                 tracing::info!(
                     image = name,
@@ -274,9 +281,10 @@ impl Images {
         }
     }
 
-    /// Removes the copies of layers that are older than `age`, but for `kept`. The engine has its own.
+    /// Deletes the exported layers that are older than `age`, except for those in `kept`. Docker keeps its own copies.
+    /// Does nothing while a transfer is in progress.
     pub(crate) fn free_layers(&self, kept: &[&str], age: Duration) {
-        if let Ok(_alone) = self.shared.transfers.try_write()
+        if let Ok(_lock) = self.shared.transfers.try_write()
             && let Err(error) =
                 self.shared.store.prune(&kept.iter().copied().collect(), before(wall_clock(), age))
         {
@@ -284,49 +292,52 @@ impl Images {
         }
     }
 
-    /// Frees layers if the image would not fit, and fails if its files still do not.
-    async fn make_room(&self, content: &ImageContent) -> Result<(), LoadError> {
+    /// Frees disk space for the missing files of an image. Fails if they still do not fit.
+    async fn ensure_space(&self, content: &ImageContent) -> Result<(), LoadError> {
         let store = &self.shared.store;
         let mut needed = 0_u64;
         for blob in content.blobs().filter(|blob| store.find(&blob.sha256).is_none()) {
             needed = needed.saturating_add(blob.bytes);
         }
         self.free_images(needed).await;
+
         let Some(home) = store.folder().parent() else { return Ok(()) };
-        // Once for the files, and once for the engine.
+        // The space is needed twice: for the downloaded files, and for Docker's copy.
         if disk_space::space(home).await.is_none_or(|(free, _)| free / 2 >= needed) {
             return Ok(());
         }
+
         let kept: Vec<&str> = content.blobs().map(|blob| blob.sha256.as_str()).collect();
         self.free_layers(&kept, Duration::ZERO);
         if disk_space::space(home).await.is_none_or(|(free, _)| free >= needed) {
             return Ok(());
         }
+
         let member = self.shared.cluster.own_name();
         Err(LoadError::NoSpaceForLayers { member, megabytes: needed.div_ceil(1_000_000) })
     }
 
-    /// Those of `images` that this member has.
+    /// Returns a report for each of `images` that this member has.
     pub async fn find(&self, images: &[String]) -> Vec<ImageReport> {
         let mut found = Vec::new();
         for image in images {
-            // Without an engine there are none.
-            if let Ok(Some(here)) = self.shared.docker.find(image).await {
-                // A deploy that finds its image here does not send it.
-                self.shared.fetched.reserve(&here.name, wall_clock());
-                found.push(report(image, &here));
+            // A member without a Docker engine has no images.
+            if let Ok(Some(local)) = self.shared.docker.find(image).await {
+                // A deploy that finds its image on this member does not send it, so the image must stay.
+                self.shared.fetched.reserve(&local.name, wall_clock());
+                found.push(report(image, &local));
             }
         }
         found
     }
 
-    /// How many of an image's `layers` the engine has, from the lowest one on.
+    /// Returns how many of an image's `layers` Docker already has, counted from the base layer.
     pub async fn count_present(&self, layers: &[String]) -> Result<usize, AgentError> {
-        self.shared.docker.count_present(layers).await.map_err(failed)
+        self.shared.docker.count_present(layers).await.map_err(engine_error)
     }
 
-    /// The reference of an image with its digest: the registry's, that of the last deploy, or what the
-    /// caller's computer or a member knows.
+    /// Resolves an image reference to a digest. The registry is asked first. The fallbacks are the digest of the last
+    /// deploy, the digest on the caller's host, and the digest on any member.
     pub async fn pin(&self, request: &PinImage) -> Result<PinnedImage, AgentError> {
         let image = &request.image;
         let reference = ImageReference::parse(image);
@@ -342,18 +353,20 @@ impl Images {
             }
             Err(cause) => cause,
         };
+
         if cause.has_no_engine() {
             if request.is_forwarded {
-                return Err(failed(cause));
+                return Err(engine_error(cause));
             }
             if let Some(pinned) = self.pin_elsewhere(request).await {
                 return pinned;
             }
         }
-        if is_unknown_there(&cause) && self.shared.docker.is_podman().await {
+        if is_unknown_to_registry(&cause) && self.shared.docker.is_podman().await {
             return Ok(pin_without_registry(request));
         }
-        let last = request.last.as_ref().filter(|_| !is_unknown_there(&cause));
+        // The digest of the last deploy only bridges an outage of the registry.
+        let last = if is_unknown_to_registry(&cause) { None } else { request.last.as_ref() };
         let why = chain(&cause);
         let known = match last.or(request.local.as_ref()) {
             Some(known) => Some(known.clone()),
@@ -368,6 +381,7 @@ impl Images {
         }
     }
 
+    /// Returns the pinned reference of `image` from this member or another member that has the image.
     async fn pinned_by_members(&self, image: &str) -> Option<String> {
         let images = [image.to_owned()];
         if let Some(found) = self.find(&images).await.into_iter().next() {
@@ -377,31 +391,32 @@ impl Images {
         reports.map(|report| report.pinned).next()
     }
 
-    /// Brings an image to this member before a task needs it.
+    /// Downloads an image to this member before a task needs it.
     pub async fn prefetch(&self, image: &str) -> Result<(), AgentError> {
         let apps = self.shared.cluster.apps();
         let login = RegistryLogin::of(&self.shared.vault, image);
-        let folder = match login {
-            Some(login) => Some(login_folder(&login).map_err(|error| unavailable(&error))?),
+        let directory = match login {
+            Some(login) => Some(write_client_config(&login).map_err(|error| unavailable(&error))?),
             None => None,
         };
         let request = ImageRequest {
             image,
-            policy: policy_of(&apps, image),
+            policy: pull_policy_of(&apps, image),
             platform: None,
-            logins: folder.as_ref().map(tempfile::TempDir::path),
+            logins: directory.as_ref().map(tempfile::TempDir::path),
         };
-        self.shared.docker.get(request, Some(self), &|_| {}).await.map(drop).map_err(failed)
+        self.shared.docker.get(request, Some(self), &|_| {}).await.map(drop).map_err(engine_error)
     }
 
-    /// Makes the configuration and some layers of an image ready for downloads.
+    /// Exports the configuration and the requested layers of an image, so that other members can download them.
     pub async fn export(&self, request: &ExportImage) -> Result<ImageContent, AgentError> {
-        let image = self.shared.docker.find(&request.image).await.map_err(failed)?;
+        let image = self.shared.docker.find(&request.image).await.map_err(engine_error)?;
         let image = image.ok_or_else(|| {
             AgentError::NotFound(format!("this member does not have the image {}", request.image))
         })?;
         let _lock = self.shared.locks.lock(&image.id).await;
         let _transfer = self.shared.transfers.read().await;
+
         let mut export = match self.known_export(&image, &request.layers) {
             Some(export) => export,
             None => self.save(&image, &request.layers).await?,
@@ -411,7 +426,7 @@ impl Images {
         Ok(ImageContent::new(&request.image, config, image.layers(), &layers))
     }
 
-    /// Whether [`Self::export`] has made this file of `image`.
+    /// Returns whether the file with the digest `sha256` is an exported part of `image`.
     pub(crate) async fn is_file_of(&self, image: &str, sha256: &str) -> bool {
         let Ok(Some(image)) = self.shared.docker.find(image).await else { return false };
         lock(&self.shared.exports).get(&image.id).is_some_and(|export| {
@@ -419,22 +434,29 @@ impl Images {
         })
     }
 
+    /// Returns an earlier export of `image`, if it includes `layers` and its files still exist.
     fn known_export(&self, image: &Image, layers: &[String]) -> Option<Export> {
         let exports = lock(&self.shared.exports);
         let export = exports.get(&image.id)?.clone();
         drop(exports);
-        let is_there = |blob: &ImageBlob| self.shared.store.find(&blob.sha256).is_some();
-        let has_all = layers.iter().all(|layer| export.layers.get(layer).is_some_and(is_there));
-        (has_all && is_there(&export.config)).then_some(export)
+        let is_stored = |blob: &ImageBlob| self.shared.store.find(&blob.sha256).is_some();
+        let has_all = layers.iter().all(|layer| export.layers.get(layer).is_some_and(is_stored));
+        if has_all && is_stored(&export.config) { Some(export) } else { None }
     }
 
     async fn save(&self, image: &Image, layers: &[String]) -> Result<Export, AgentError> {
         let store = &self.shared.store;
         create_folder(store.folder()).map_err(|error| unavailable(&error))?;
-        let folder = tempfile::Builder::new().prefix(UNPACK_PREFIX).tempdir_in(store.folder());
-        let folder = folder.map_err(|error| unavailable(&error))?;
-        let (wanted, place) = (layers.iter().cloned().collect(), folder.path().to_owned());
-        let saved = self.shared.docker.save(image, wanted, place).await.map_err(failed)?;
+        let staging = tempfile::Builder::new().prefix(UNPACK_PREFIX).tempdir_in(store.folder());
+        let staging = staging.map_err(|error| unavailable(&error))?;
+        let wanted = layers.iter().cloned().collect();
+        let saved = self
+            .shared
+            .docker
+            .save(image, wanted, staging.path().to_owned())
+            .await
+            .map_err(engine_error)?;
+
         let ImageFiles { config, layers } = &saved;
         for file in layers.values().chain([config]) {
             // Two layers may have the same file.
@@ -442,6 +464,7 @@ impl Images {
                 store.adopt(&file.path, &file.sha256).map_err(|error| unavailable(&error))?;
             }
         }
+
         let layers = layers.iter().map(|(diff_id, file)| (diff_id.clone(), file.into()));
         let export = Export { config: config.into(), layers: layers.collect() };
         let mut exports = lock(&self.shared.exports);
@@ -452,7 +475,7 @@ impl Images {
         Ok(export)
     }
 
-    /// Loads an image whose files were sent, or names those that are missing.
+    /// Loads an image into Docker from its uploaded files, or reports which files are still missing.
     /// Fails with [`AgentError::Refused`] if the engine lacks a layer.
     pub async fn load(&self, content: &ImageContent) -> Result<LoadReport, AgentError> {
         Ok(self.load_files(content).await?)
@@ -462,14 +485,17 @@ impl Images {
         let store = &self.shared.store;
         let missing = content.blobs().filter(|blob| store.find(&blob.sha256).is_none());
         let missing: Vec<String> = missing.map(|blob| blob.sha256.clone()).collect();
-        let Some(config) = store.find(&content.config.sha256).filter(|_| missing.is_empty()) else {
-            self.make_room(content).await?;
+        let config = if missing.is_empty() { store.find(&content.config.sha256) } else { None };
+        let Some(config) = config else {
+            self.ensure_space(content).await?;
             return Ok(LoadReport { missing, accepts_compressed: true });
         };
+
         let _transfer = self.shared.transfers.read().await;
         if let Some(cause) = self.missing_engine().await {
             return Ok(self.load_elsewhere(content, cause).await?);
         }
+
         let file = |layer: &ImageLayer| {
             let path = layer.blob.as_ref().and_then(|blob| store.find(&blob.sha256));
             (layer.diff_id.clone(), path)
@@ -477,14 +503,16 @@ impl Images {
         let layers = content.layers.iter().map(file).collect();
         let tag = ImageReference::parse(&content.image).copy_tag();
         let tag = tag.unwrap_or_else(|| content.image.clone());
+
         if let Err(cause) = self.shared.docker.load(tag, config, layers).await {
             if !matches!(cause, DockerError::System(SystemError::NoSpace { .. })) {
-                return Err(failed(cause).into());
+                return Err(engine_error(cause).into());
             }
             let member = self.shared.cluster.own_name();
             return Err(LoadError::NoSpaceInEngine { member, cause });
         }
-        match self.shared.docker.find(&content.image).await.map_err(failed)? {
+
+        match self.shared.docker.find(&content.image).await.map_err(engine_error)? {
             Some(image) => self.shared.fetched.note(&image.name, wall_clock()),
             None => {
                 return Err(
@@ -495,43 +523,52 @@ impl Images {
         Ok(LoadReport::default())
     }
 
-    /// The images of all apps, and who has them.
+    /// Lists the images of all apps, each with the members that have it.
     pub async fn list(&self) -> Result<Vec<AppImage>, AgentError> {
         let apps = self.shared.cluster.apps();
         let needed = app_images(&apps, false);
         let images: Vec<String> = needed.keys().cloned().collect();
         let members = self.shared.cluster.members().await?;
-        let is_asked = |it: &&Member| it.status == Status::Alive && it.id != self.shared.me;
+        let is_asked =
+            |member: &&Member| member.status == Status::Alive && member.id != self.shared.me;
         let asked = members.iter().filter(is_asked).cloned().collect();
         let (own, others) = tokio::join!(self.find(&images), self.reports_of(asked, &images));
         let me = members.into_iter().find(|member| member.id == self.shared.me);
-        let all: Vec<_> = me.map(|me| (me, own)).into_iter().chain(others).collect();
-        let row = |(image, apps): (String, Vec<String>)| {
-            let of_image = |reports: &Vec<ImageReport>| {
-                reports.iter().find(|report| report.image == image).map(|report| report.size_bytes)
-            };
-            let holders = all
-                .iter()
-                .filter_map(|(member, reports)| Some((member.name.clone(), of_image(reports)?)));
-            let (nodes, sizes): (Vec<_>, Vec<u64>) = holders.unzip();
-            AppImage { apps, nodes, size_bytes: sizes.into_iter().max(), image: image.clone() }
-        };
-        Ok(needed.into_iter().map(row).collect())
+        let mut all = Vec::new();
+        if let Some(me) = me {
+            all.push((me, own));
+        }
+        all.extend(others);
+
+        let mut list = Vec::new();
+        for (image, apps) in needed {
+            let mut nodes = Vec::new();
+            let mut size_bytes = None;
+            for (member, reports) in &all {
+                if let Some(report) = reports.iter().find(|report| report.image == image) {
+                    nodes.push(member.name.clone());
+                    size_bytes = size_bytes.max(Some(report.size_bytes));
+                }
+            }
+            list.push(AppImage { apps, nodes, size_bytes, image });
+        }
+        Ok(list)
     }
 
     async fn clean_once(&self, now: Timestamp) -> Result<(), AgentError> {
         let Shared { store, fetched, docker, cluster, .. } = &*self.shared;
         store
-            .prune(&BTreeSet::new(), before(now, STORED_FOR))
+            .prune(&BTreeSet::new(), before(now, LAYER_RETENTION))
             .and_then(|()| store.shrink(STORE_BYTES_MAX, before(now, IN_USE_FOR)))
             .map_err(|error| unavailable(&error))?;
+
         if fetched.is_empty() {
             return Ok(());
         }
         let apps = cluster.apps();
         let Some(needed) = needed_images(&apps) else { return Ok(()) };
         for name in fetched.unneeded(&needed, now) {
-            if docker.remove(&name).await.map_err(failed)? {
+            if docker.remove(&name).await.map_err(engine_error)? {
                 tracing::info!(image = name, "an image that no app needs was removed");
                 fetched.forget(&name);
             }
@@ -573,29 +610,29 @@ impl Controller for ImageCleaner {
     }
 }
 
-/// A folder that the client program uses as its configuration.
-fn login_folder(login: &RegistryLogin) -> io::Result<tempfile::TempDir> {
-    let folder = tempfile::tempdir()?;
-    let path = folder.path().join("config.json");
+/// Creates a temporary configuration directory for the Docker client, which contains `login`.
+fn write_client_config(login: &RegistryLogin) -> io::Result<tempfile::TempDir> {
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("config.json");
     write_atomic(&path, login.client_config().as_bytes()).map_err(io::Error::other)?;
-    Ok(folder)
+    Ok(directory)
 }
 
-fn report(image: &str, here: &Image) -> ImageReport {
+fn report(image: &str, local: &Image) -> ImageReport {
     ImageReport {
         image: image.to_owned(),
-        pinned: here.pinned(image),
-        architecture: here.architecture.clone(),
-        size_bytes: here.size,
-        layers: here.layers(),
+        pinned: local.pinned(image),
+        architecture: local.architecture.clone(),
+        size_bytes: local.size,
+        layers: local.layers(),
     }
 }
 
-/// Removes what an agent that died has left.
-fn remove_unpacked(folder: &Path) {
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+/// Removes the temporary export directories that a crashed agent has left in `directory`.
+fn remove_unpacked(directory: &Path) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with(UNPACK_PREFIX) {
-            // One that stays only takes disk space.
+            // A directory that cannot be removed only wastes disk space.
             let _ = fs::remove_dir_all(entry.path());
         }
     }
@@ -605,7 +642,8 @@ fn specs(record: &AppRecord, with_old: bool) -> Vec<&AppSpec> {
     if with_old { record.all_specs().collect() } else { record.current_specs().collect() }
 }
 
-fn of_service(service: &ServiceSpec) -> impl Iterator<Item = (&str, PullPolicy)> {
+/// Returns the images that `service` uses, including those of its `pre_start` commands, with their pull policy.
+fn service_images(service: &ServiceSpec) -> impl Iterator<Item = (&str, PullPolicy)> {
     let runtime = match &service.runtime {
         Runtime::Docker { image, pull } => Some((image.as_str(), *pull)),
         Runtime::Process => None,
@@ -615,12 +653,13 @@ fn of_service(service: &ServiceSpec) -> impl Iterator<Item = (&str, PullPolicy)>
     runtime.into_iter().chain(before.map(move |image| (image, policy)))
 }
 
-/// The images by reference, each with its apps. `with_old` adds the revisions that are kept for a rollback.
+/// Returns the names of the apps that use each image, keyed by image reference. `with_old` includes the revisions
+/// that are kept for a rollback.
 fn app_images(apps: &AppRecords, with_old: bool) -> BTreeMap<String, Vec<String>> {
     let mut images: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (app, record) in apps {
         for spec in specs(record, with_old) {
-            for (image, _) in spec.services.values().flat_map(of_service) {
+            for (image, _) in spec.services.values().flat_map(service_images) {
                 images.entry(image.to_owned()).or_default().insert(app.clone());
             }
         }
@@ -628,7 +667,7 @@ fn app_images(apps: &AppRecords, with_old: bool) -> BTreeMap<String, Vec<String>
     images.into_iter().map(|(image, apps)| (image, apps.into_iter().collect())).collect()
 }
 
-/// The images of all kept revisions. Returns `None` if an app is unreadable, because it may need any image.
+/// Returns the images of all kept revisions, or `None` if an app is unreadable and may therefore need any image.
 fn needed_images(apps: &AppRecords) -> Option<BTreeSet<String>> {
     for record in apps.values() {
         let has_unreadable_revision =
@@ -640,43 +679,45 @@ fn needed_images(apps: &AppRecords) -> Option<BTreeSet<String>> {
     Some(app_images(apps, true).into_keys().collect())
 }
 
-/// The images in use that no registry has.
+/// Returns the images in use that are never pulled from a registry.
 pub(crate) fn local_images(apps: &AppRecords) -> Vec<String> {
     let images = app_images(apps, false).into_keys();
-    images.filter(|image| policy_of(apps, image) == PullPolicy::Never).collect()
+    images.filter(|image| pull_policy_of(apps, image) == PullPolicy::Never).collect()
 }
 
-/// When a service that needs `image` asks a registry for it.
-fn policy_of(apps: &AppRecords, image: &str) -> PullPolicy {
+/// Returns the pull policy of the first service that uses `image`, or the default policy if no service uses it.
+fn pull_policy_of(apps: &AppRecords, image: &str) -> PullPolicy {
     let specs = apps.values().flat_map(|record| specs(record, true));
     let mut services = specs.flat_map(|spec| spec.services.values());
     let policy = |service: &ServiceSpec| {
-        of_service(service).find(|(known, _)| *known == image).map(|(_, policy)| policy)
+        service_images(service).find(|(known, _)| *known == image).map(|(_, policy)| policy)
     };
     services.find_map(policy).unwrap_or_default()
 }
 
-/// An image that no app has needed for this long is removed.
-const UNNEEDED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+/// How long an image is kept after the last app needed it.
+const UNUSED_IMAGE_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// When each image was needed last, by the name that the engine has for it.
+/// When each image was last needed, keyed by its name in Docker.
 type LastNeeded = BTreeMap<String, Timestamp>;
 
+/// The persistent list of the images that raptor has fetched, and may therefore remove.
 struct FetchedImages {
     path: PathBuf,
     known: Mutex<LastNeeded>,
-    /// When each image arrived or was asked for that no revision has named since. Its deploy may be running.
+    /// When each image that no revision uses yet was fetched or requested. Its deploy may still be running.
     reserved: Mutex<BTreeMap<String, Timestamp>>,
 }
 
 impl FetchedImages {
-    fn read(folder: &Path) -> Self {
-        let path = folder.join("fetched.json");
+    fn read(directory: &Path) -> Self {
+        let path = directory.join("fetched.json");
         let known = std::fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
         Self { path, known: Mutex::new(known.unwrap_or_default()), reserved: Mutex::default() }
     }
 
-    /// Notes an image. One without a digest in its name could be somebody else's, too, and stays.
+    /// Records that raptor has fetched an image. An image without a digest in its name is not recorded and thus never
+    /// removed, because other users of Docker may need it too.
     fn note(&self, name: &str, now: Timestamp) {
         let parsed = ImageReference::parse(name);
         if parsed.digest.is_some() || parsed.tag.is_some_and(|tag| tag.starts_with("sha256-")) {
@@ -685,6 +726,7 @@ impl FetchedImages {
         }
     }
 
+    /// Protects a fetched image from removal for [`IN_USE_FOR`], because a deploy is about to use it.
     fn reserve(&self, name: &str, now: Timestamp) {
         let is_known = lock(&self.known).contains_key(name);
         if is_known {
@@ -692,7 +734,7 @@ impl FetchedImages {
         }
     }
 
-    /// The images that can go at once if space is short, when apps need those in `needed`.
+    /// Returns the images that can be removed immediately if space is short: those that are not `needed` or reserved.
     fn dispensable(&self, needed: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
         let needed: BTreeSet<String> = engine_names(needed).collect();
         let mut names: Vec<String> = lock(&self.known).keys().cloned().collect();
@@ -711,7 +753,7 @@ impl FetchedImages {
         lock(&self.known).is_empty()
     }
 
-    /// The images that can go, when apps need those in `needed`.
+    /// Marks the images in `needed` as used at `now`, and returns those that have been unused for a day.
     fn unneeded(&self, needed: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
         self.change(|known| unneeded(known, needed, now))
     }
@@ -730,7 +772,7 @@ impl FetchedImages {
     }
 }
 
-/// All names that the engine may have for these images.
+/// Returns all names under which Docker may store `images`.
 fn engine_names(images: &BTreeSet<String>) -> impl Iterator<Item = String> {
     images.iter().flat_map(|image| {
         ImageReference::parse(image).copy_tag().into_iter().chain([image.clone()])
@@ -743,18 +785,19 @@ fn unneeded(known: &mut LastNeeded, needed: &BTreeSet<String>, now: Timestamp) -
             *last = now;
         }
     }
-    let limit = u64::try_from(UNNEEDED_FOR.as_millis()).unwrap_or(u64::MAX);
+    let limit = u64::try_from(UNUSED_IMAGE_RETENTION.as_millis()).unwrap_or(u64::MAX);
     let is_old = |last: &Timestamp| now.as_millis().saturating_sub(last.as_millis()) >= limit;
     known.iter().filter(|(_, last)| is_old(last)).map(|(name, _)| name.clone()).collect()
 }
 
+/// The credentials for a container registry.
 pub(crate) struct RegistryLogin {
     pub(crate) host: String,
     login: Zeroizing<String>,
 }
 
 impl RegistryLogin {
-    /// The login for the registry of `image`; none if the cluster has none.
+    /// Returns the login for the registry of `image`, or `None` if this member has no such secret.
     pub(crate) fn of(vault: &Vault, image: &str) -> Option<Self> {
         let reference = ImageReference::parse(image);
         let login = vault.open(&reference.login_secret()).ok()?;
@@ -762,19 +805,19 @@ impl RegistryLogin {
         Some(Self { host, login: Zeroizing::new(login.trim_end().to_owned()) })
     }
 
-    /// The registry as Docker names it in logins.
+    /// Returns the server address under which Docker stores the login for this registry.
     fn server(&self) -> &str {
-        // Docker has kept this name for its own registry.
+        // Docker Hub still uses this legacy address.
         if self.host == "docker.io" { "https://index.docker.io/v1/" } else { &self.host }
     }
 
-    /// The file `config.json` of the client program.
+    /// Returns the content of a `config.json` that logs the Docker client in to this registry.
     pub(crate) fn client_config(&self) -> Zeroizing<String> {
         let auth = BASE64.encode(self.login.as_bytes());
         Zeroizing::new(json!({"auths": {self.server(): {"auth": auth}}}).to_string())
     }
 
-    /// The header `X-Registry-Auth` of the engine's API.
+    /// Returns the value of the `X-Registry-Auth` header for Docker's API.
     pub(crate) fn header(&self) -> Zeroizing<String> {
         let (user, password) = self.login.split_once(':').unwrap_or((&self.login, ""));
         let login = json!({"username": user, "password": password, "serveraddress": self.server()});
@@ -782,23 +825,24 @@ impl RegistryLogin {
     }
 }
 
-/// How long a member may take to say whether it has an image.
+/// How long a member may take to report whether it has an image.
 const FIND_TIMEOUT: Duration = Duration::from_secs(3);
 
-const ATTEMPTS: u32 = 5;
+/// How often the download of one image file is attempted.
+const DOWNLOAD_ATTEMPTS: u32 = 5;
 
-/// Pause between two of them.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The delay between two attempts to download an image file.
+const DOWNLOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Images {
-    /// The members that may be asked for an image. There are none before the document has arrived.
-    async fn others(&self) -> Vec<Member> {
+    /// Returns the members from which an image may be copied. The list is empty until the document has arrived.
+    async fn source_members(&self) -> Vec<Member> {
         self.shared.blobs.sources().await.unwrap_or_default()
     }
 
-    /// What each of the other members says about `images`.
+    /// Asks the other full members which of `images` they have. An unreachable member reports none.
     async fn reports(&self, images: &[String]) -> Vec<(Member, Vec<ImageReport>)> {
-        self.reports_of(self.others().await, images).await
+        self.reports_of(self.source_members().await, images).await
     }
 
     async fn reports_of(
@@ -806,31 +850,31 @@ impl Images {
         members: Vec<Member>,
         images: &[String],
     ) -> Vec<(Member, Vec<ImageReport>)> {
-        let question = &FindImages { images: images.to_vec() };
+        let request = &FindImages { images: images.to_vec() };
         let asked = members.into_iter().map(|member| async move {
             let client = self.shared.client.api(member.id);
-            let answer = client.call(question);
-            let reports = timeout(FIND_TIMEOUT, answer).await.ok().and_then(Result::ok);
+            let response = client.call(request);
+            let reports = timeout(FIND_TIMEOUT, response).await.ok().and_then(Result::ok);
             (member, reports.unwrap_or_default())
         });
         join_all(asked).await
     }
 
-    /// Asks the members that have an engine.
+    /// Forwards a pin request to the other members. Returns `None` if none of them can look the image up.
     async fn pin_elsewhere(&self, request: &PinImage) -> Option<Result<PinnedImage, AgentError>> {
-        let question = PinImage { is_forwarded: true, ..request.clone() };
-        for member in self.others().await {
-            let answer = self.shared.client.api(member.id).call(&question).await;
-            let answer = answer.map_err(AgentError::from);
-            if matches!(answer, Ok(_) | Err(AgentError::NotFound(_))) {
-                return Some(answer);
+        let forwarded = PinImage { is_forwarded: true, ..request.clone() };
+        for member in self.source_members().await {
+            let response = self.shared.client.api(member.id).call(&forwarded).await;
+            let response = response.map_err(AgentError::from);
+            if matches!(response, Ok(_) | Err(AgentError::NotFound(_))) {
+                return Some(response);
             }
         }
         None
     }
 
-    /// Brings the files of an image into [`Self::store`], but for the layers that are `known` by their diff
-    /// id.
+    /// Collects the files of an image in [`Self::store`], from this member or another. The layers in `known`, which is
+    /// keyed by diff id, are skipped.
     pub(crate) async fn gather(
         &self,
         image: &str,
@@ -840,18 +884,20 @@ impl Images {
         let mut found = self.find(&names).await.pop().map(|report| (self.shared.me, report));
         if found.is_none() {
             let mut others = self.reports(&names).await.into_iter();
-            found = others.find_map(|(member, mut it)| Some((member.id, it.pop()?)));
+            found = others.find_map(|(member, mut reports)| Some((member.id, reports.pop()?)));
         }
         let lost = || AgentError::NotFound("no full member that answers has it".to_owned());
         let (node, ImageReport { mut layers, .. }) = found.ok_or_else(lost)?;
         layers.retain(|layer| !known.contains_key(layer));
-        let question = ExportImage { image: image.to_owned(), layers };
+
+        let request = ExportImage { image: image.to_owned(), layers };
         let mut content = if node == self.shared.me {
-            self.export(&question).await?
+            self.export(&request).await?
         } else {
-            self.shared.client.api(node).call(&question).await?
+            self.shared.client.api(node).call(&request).await?
         };
-        self.make_room(&content).await?;
+
+        self.ensure_space(&content).await?;
         for blob in content.blobs() {
             self.download(node, blob).await?;
         }
@@ -867,8 +913,8 @@ impl Images {
         image: &str,
         stage: Stage<'_>,
     ) -> Result<(), LoadError> {
-        let question = FindImages { images: vec![image.to_owned()] };
-        let found: Vec<ImageReport> = self.shared.client.api(node).call(&question).await?;
+        let request = FindImages { images: vec![image.to_owned()] };
+        let found: Vec<ImageReport> = self.shared.client.api(node).call(&request).await?;
         let gone = || AgentError::NotFound("it does not have the image any more".to_owned());
         let layers = found.into_iter().next().ok_or_else(gone)?.layers;
         let present = self.count_present(&layers).await?;
@@ -889,9 +935,9 @@ impl Images {
         stage: Stage<'_>,
     ) -> Result<(), LoadError> {
         stage("waiting for another member's copy of the image");
-        let question = ExportImage { image: image.to_owned(), layers: layers.to_vec() };
-        let content: ImageContent = self.shared.client.api(node).call(&question).await?;
-        self.make_room(&content).await?;
+        let request = ExportImage { image: image.to_owned(), layers: layers.to_vec() };
+        let content: ImageContent = self.shared.client.api(node).call(&request).await?;
+        self.ensure_space(&content).await?;
         let _transfer = self.shared.transfers.read().await;
         let count = content.blobs().count();
         for (number, blob) in content.blobs().enumerate() {
@@ -913,10 +959,10 @@ impl Images {
             match self.shared.blobs.ensure_from(node, &blob).await {
                 Ok(_) => return Ok(()),
                 Err(error @ DownloadError::Missing) => return Err(error.into()),
-                Err(error) if attempt == ATTEMPTS => return Err(error.into()),
+                Err(error) if attempt == DOWNLOAD_ATTEMPTS => return Err(error.into()),
                 Err(error) => {
                     tracing::info!(node = %node.short(), %error, "the download of a layer continues");
-                    sleep(PAUSE).await;
+                    sleep(DOWNLOAD_RETRY_DELAY).await;
                 }
             }
             attempt += 1;
@@ -928,7 +974,7 @@ impl Images {
 impl ImageSource for Images {
     async fn find(&self, request: &ImageRequest<'_>) -> Vec<NodeId> {
         let wanted = match request.platform {
-            // `linux/arm64/v8`
+            // A platform looks like `linux/arm64/v8`.
             Some(platform) => platform.split('/').nth(1).unwrap_or(platform).to_owned(),
             None => self.shared.docker.architecture().await.unwrap_or_default(),
         };
@@ -980,17 +1026,20 @@ impl Images {
         self.shared.docker.architecture().await.err().filter(DockerError::has_no_engine)
     }
 
-    /// How many of an image's layers the engine has that would load it.
+    /// Returns how many of an image's layers are present in the Docker engine that would load the image. A member
+    /// without an engine forwards the request.
     pub async fn find_layers(&self, request: &FindLayers) -> Result<LayerReport, AgentError> {
-        if let Some(cause) = self.missing_engine().await.filter(|_| !request.is_forwarded) {
-            let question = FindLayers { is_forwarded: true, ..request.clone() };
-            return self.ask_others(&question, cause).await;
+        if let Some(cause) = self.missing_engine().await
+            && !request.is_forwarded
+        {
+            let forwarded = FindLayers { is_forwarded: true, ..request.clone() };
+            return self.ask_others(&forwarded, cause).await;
         }
         let present = self.count_present(&request.layers).await?;
         Ok(LayerReport { present })
     }
 
-    /// Lets another member load an image whose files are here.
+    /// Asks another member to load an image whose files are on this member.
     async fn load_elsewhere(
         &self,
         content: &ImageContent,
@@ -1000,11 +1049,11 @@ impl Images {
         self.ask_others(&request, cause).await
     }
 
-    /// Loads an image whose files another member has.
+    /// Downloads the files of an image from the member `request.from`, and loads the image into Docker.
     pub async fn bring(&self, request: &BringImage) -> Result<LoadReport, AgentError> {
-        // A member that has no engine either must not pass it on.
+        // Do not forward the request again if this member has no engine either.
         if let Some(cause) = self.missing_engine().await {
-            return Err(failed(cause));
+            return Err(engine_error(cause));
         }
         for blob in request.content.blobs() {
             self.download(request.from, blob).await?;
@@ -1012,29 +1061,30 @@ impl Images {
         self.load(&request.content).await
     }
 
-    /// The answer of the first member that has an engine. `cause`: why this one has none.
+    /// Sends `request` to each other member until one succeeds. `cause` is why this member has no Docker engine.
     async fn ask_others<T: DeserializeOwned>(
         &self,
-        question: &impl Request<Answer = T>,
+        request: &impl Request<Answer = T>,
         cause: DockerError,
     ) -> Result<T, AgentError> {
-        for member in self.others().await {
-            match self.shared.client.api(member.id).call(question).await {
-                Ok(answer) => return Ok(answer),
+        for member in self.source_members().await {
+            match self.shared.client.api(member.id).call(request).await {
+                Ok(response) => return Ok(response),
                 Err(error) => tracing::debug!(node = %member.id.short(), %error, "no engine there"),
             }
         }
         Err(self.no_engine(&cause).await)
     }
 
-    /// Names this member, because the person sits at another computer, which may well have Docker.
+    /// Returns the error for a missing Docker engine. It names this member, because the user's own host may well have
+    /// Docker.
     async fn no_engine(&self, cause: &DockerError) -> AgentError {
         let members = self.shared.cluster.members().await.unwrap_or_default();
         let Some(me) = members.iter().find(|member| member.id == self.shared.me) else {
             return unavailable(cause);
         };
         let others = if members.len() > 1 { ", and no other member could do it" } else { "" };
-        let (problem, remedy) = engine_trouble(cause, &me.compute_type);
+        let (problem, remedy) = describe_engine_problem(cause, &me.compute_type);
         AgentError::Conflict(format!("{} {problem}{others}; {remedy}", me.name))
     }
 }
@@ -1049,12 +1099,12 @@ mod tests {
     fn member_without_an_engine_says_what_helps() {
         let absent = SystemError::cannot_run("docker", io::ErrorKind::NotFound.into());
         let missing = DockerError::from(absent);
-        let (problem, remedy) = engine_trouble(&missing, "vagrant");
+        let (problem, remedy) = describe_engine_problem(&missing, "vagrant");
         assert_eq!(problem, "has no Docker");
         assert!(remedy.contains("--compute-type vagrant --server-type docker"), "{remedy}");
-        assert!(engine_trouble(&missing, ADOPTED).1.starts_with("`raptor slave"));
+        assert!(describe_engine_problem(&missing, ADOPTED).1.starts_with("`raptor slave"));
         let denied = DockerError::EngineDenied { message: String::new() };
-        assert!(engine_trouble(&denied, LOCAL_DRIVER).1.contains("the group docker"));
+        assert!(describe_engine_problem(&denied, LOCAL_DRIVER).1.contains("the group docker"));
     }
 
     #[test]
@@ -1081,14 +1131,14 @@ mod tests {
             (names(false), names(true)),
             (vec!["new".to_owned()], vec!["new".to_owned(), "old".to_owned()])
         );
-        assert_eq!(policy_of(&apps, "old"), PullPolicy::Never);
-        assert_eq!(policy_of(&apps, "other"), PullPolicy::Missing);
+        assert_eq!(pull_policy_of(&apps, "old"), PullPolicy::Never);
+        assert_eq!(pull_policy_of(&apps, "other"), PullPolicy::Missing);
     }
 
     #[test]
     fn image_is_dispensable_after_its_last_revision_but_not_before_its_first() {
-        let folder = tempfile::tempdir().unwrap();
-        let images = FetchedImages::read(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let images = FetchedImages::read(directory.path());
         let now = Timestamp::from_millis(0);
         let nothing = BTreeSet::new();
 
@@ -1103,18 +1153,18 @@ mod tests {
 
     #[test]
     fn fetched_images_go_a_day_after_no_app_needs_them() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let at = |hours: u64| Timestamp::from_millis(hours * 60 * 60 * 1000);
-        let images = FetchedImages::read(folder.path());
+        let images = FetchedImages::read(directory.path());
         for name in ["a:1@sha256:0a", "b:sha256-0b", "c:1"] {
             images.note(name, at(0));
         }
-        // The second one is needed under its pinned name.
+        // The second image is needed under its pinned name.
         let needed = BTreeSet::from(["b:2@sha256:0b".to_owned()]);
         assert_eq!(images.unneeded(&needed, at(23)), Vec::<String>::new());
         assert_eq!(images.unneeded(&needed, at(24)), ["a:1@sha256:0a"]);
         images.forget("a:1@sha256:0a");
-        let images = FetchedImages::read(folder.path());
+        let images = FetchedImages::read(directory.path());
         assert_eq!(images.unneeded(&BTreeSet::new(), at(47)), Vec::<String>::new());
         assert_eq!(images.unneeded(&BTreeSet::new(), at(48)), ["b:sha256-0b"]);
     }

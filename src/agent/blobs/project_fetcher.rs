@@ -1,5 +1,5 @@
-//! Keeps the manifests and packs of all kept revisions on this member, so that it can run any app when the
-//! member that got them is gone. Others are deleted.
+//! Downloads the project files of all kept revisions, so that this member can run any app even if the member that
+//! received the upload is gone. Files that no revision needs are deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -21,7 +21,7 @@ use crate::cluster::view::ClusterView;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How long an upload waits for its revision. A deploy over a slow link may take hours.
+/// How long an uploaded file is kept while no revision refers to it. A deploy over a slow link may take hours.
 const UPLOAD_KEPT_MS: u64 = 24 * 3600 * 1000;
 
 #[derive(Debug, thiserror::Error)]
@@ -32,17 +32,20 @@ enum ProjectFileError {
     UnreadableManifest { digest: String },
 }
 
+/// The controller that downloads the manifests and packs of project files, and deletes unused files.
 pub(crate) struct ProjectFetcher {
     blobs: Blobs,
-    /// The packs of the manifests that are needed and here.
+    /// The packs of each needed manifest that has been downloaded, keyed by the manifest's digest.
     lists: BTreeMap<String, PackList>,
-    /// What revisions have needed. It is no upload, and goes as soon as none needs it.
-    named: BTreeSet<String>,
+    /// The digests of the files that a revision has referred to. These are not pending uploads, so they are deleted
+    /// as soon as no revision needs them.
+    referenced: BTreeSet<String>,
 }
 
-/// The part of a manifest that says what to fetch.
+/// The part of a manifest that lists the packs to download.
 #[derive(Deserialize)]
 pub(crate) struct PackList {
+    /// The size of each pack in bytes, keyed by the pack's digest.
     pub(crate) packs: BTreeMap<String, u64>,
 }
 
@@ -75,7 +78,7 @@ impl Controller for ProjectFetcher {
 
 impl ProjectFetcher {
     pub(crate) fn new(blobs: Blobs) -> Self {
-        Self { blobs, lists: BTreeMap::new(), named: BTreeSet::new() }
+        Self { blobs, lists: BTreeMap::new(), referenced: BTreeSet::new() }
     }
 
     fn store(&self) -> &ArtefactStore {
@@ -121,19 +124,21 @@ impl ProjectFetcher {
         Ok(())
     }
 
-    /// A manifest that is still on its way may need the packs of one that is gone.
+    /// Deletes the files that no revision needs. Recent files are kept until all manifests have arrived, because a
+    /// missing manifest may need the packs of a removed manifest.
     fn prune(&mut self, manifests: &BTreeSet<String>, has_all_manifests: bool) {
         let packs = self.lists.values().flat_map(|list| list.packs.keys());
         let wanted: BTreeSet<&str> = manifests.iter().chain(packs).map(String::as_str).collect();
         if has_all_manifests {
-            let named = std::mem::take(&mut self.named);
-            let unused = named.iter().filter(|digest| !wanted.contains(digest.as_str()));
+            let referenced = std::mem::take(&mut self.referenced);
+            let unused = referenced.iter().filter(|digest| !wanted.contains(digest.as_str()));
             for path in unused.filter_map(|digest| self.store().find(digest)) {
-                // One that stays is tried again below, a day later.
+                // If this fails, the pruning below removes the file a day later.
                 let _ = fs::remove_file(path);
             }
         }
-        self.named.extend(wanted.iter().map(|digest| (*digest).to_owned()));
+
+        self.referenced.extend(wanted.iter().map(|digest| (*digest).to_owned()));
         let before =
             Timestamp::from_millis(wall_clock().as_millis().saturating_sub(UPLOAD_KEPT_MS));
         if let Err(error) = self.store().prune(&wanted, before) {
@@ -149,6 +154,7 @@ impl ProjectFetcher {
     }
 }
 
+/// Returns the digests of the manifests of all kept revisions.
 pub(crate) fn manifests(apps: &AppRecords) -> BTreeSet<String> {
     apps.values().flat_map(|app| app.all_specs()).filter_map(|spec| spec.manifest.clone()).collect()
 }

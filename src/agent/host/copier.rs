@@ -1,6 +1,7 @@
-//! The jobs and the calls of the child process that copies volumes. `volumes/copier.rs` has the output of each job.
+//! The jobs and requests of the copier, the child process that works on volume snapshots. `volumes/copier.rs` defines
+//! the output of each job.
 //!
-//! No job implements `Debug`, so that no log gets a password.
+//! No job implements `Debug`, so that no password ends up in a log.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -13,100 +14,138 @@ use raptor_snapshots::{FileKind, Privileges, SnapshotRequest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+/// A job that a copier process performs.
 #[derive(Serialize, Deserialize)]
 pub enum CopierJob {
+    /// Takes a snapshot of volumes.
     Take(TakeJob),
+    /// Unpacks one volume of a snapshot into a directory.
     Unpack(UnpackJob),
+    /// Resumes writers that an interrupted snapshot has left paused.
     Resume(ResumeJob),
+    /// Creates an empty repository.
     Create(CreateJob),
+    /// Copies snapshots to a repository with a new key.
     Rekey(RekeyJob),
+    /// Deletes unneeded snapshots and data from a repository.
     Prune(PruneJob),
+    /// Finds the damaged snapshots in a repository.
     Check(CheckJob),
-    /// A job on a store that a worker may have forged. Its memory is limited.
+    /// Performs a job with limited memory, because a worker may have forged its repository.
     Untrusted(Box<CopierJob>),
 }
 
-/// Takes a snapshot, and writes it to the store of the [`CopierHandler`].
+/// Takes a snapshot, and writes it to the repository of the [`CopierHandler`].
 #[derive(Serialize, Deserialize)]
 pub struct TakeJob {
+    /// The password with which the repository is encrypted.
     pub password: String,
+    /// The volumes to include, and the other parameters of the snapshot.
     pub request: SnapshotRequest,
+    /// The longest time for which the volumes' writers may be paused.
     pub pause_max: Duration,
 }
 
-/// Unpacks one volume of a snapshot from the store of the [`CopierHandler`].
+/// Unpacks one volume of a snapshot from the repository of the [`CopierHandler`].
 #[derive(Serialize, Deserialize)]
 pub struct UnpackJob {
+    /// The password with which the repository is encrypted.
     pub password: String,
+    /// The directory for the repository's cache, which is locked during the job.
     pub scratch: PathBuf,
-    /// The snapshot that `folder` has now.
+    /// The id of the snapshot that `folder` already contains, if any.
     pub base: Option<String>,
+    /// The id of the snapshot to unpack.
     pub snapshot: String,
+    /// The name of the volume within the snapshot.
     pub volume: String,
+    /// The directory into which the volume is unpacked.
     pub folder: PathBuf,
+    /// Whether the unpacked files keep their privileges. They are dropped for an untrusted snapshot.
     pub privileges: Privileges,
 }
 
-/// Resumes the writers that a killed guard has left paused.
+/// Resumes the tasks that were paused for a snapshot, if the guard process that should resume them was killed.
 #[derive(Serialize, Deserialize)]
 pub struct ResumeJob {
+    /// The scratch directory of the interrupted [`TakeJob`].
     pub scratch: PathBuf,
 }
 
-/// Creates an empty store.
+/// Creates an empty repository.
 #[derive(Serialize, Deserialize)]
 pub struct CreateJob {
+    /// The password with which the new repository is encrypted.
     pub password: String,
+    /// The directory in which the repository is created.
     pub folder: PathBuf,
 }
 
-/// Copies the `kept` snapshots to a store with a new key.
+/// Copies the `kept` snapshots to a repository with a new key.
 #[derive(Serialize, Deserialize)]
 pub struct RekeyJob {
+    /// The password of the existing repository.
     pub password: String,
+    /// The directory of the existing repository.
     pub folder: PathBuf,
+    /// The ids of the snapshots to copy.
     pub kept: BTreeSet<String>,
+    /// The password with which the new repository is encrypted.
     pub new_password: String,
+    /// The directory of the new repository.
     pub new_folder: PathBuf,
 }
 
-/// Removes everything that the `kept` snapshots do not need.
+/// Removes everything from a repository that the `kept` snapshots do not need.
 #[derive(Serialize, Deserialize)]
 pub struct PruneJob {
+    /// The password with which the repository is encrypted.
     pub password: String,
+    /// The directory of the repository.
     pub folder: PathBuf,
+    /// The ids of the snapshots to keep.
     pub kept: BTreeSet<String>,
+    /// Whether the disk has enough free space to repack a large part of the repository.
     pub has_room: bool,
 }
 
-/// Finds the damaged snapshots among the `kept` ones.
+/// Finds out which of the `kept` snapshots in a repository are damaged.
 #[derive(Serialize, Deserialize)]
 pub struct CheckJob {
+    /// The password with which the repository is encrypted.
     pub password: String,
+    /// The directory of the repository.
     pub folder: PathBuf,
+    /// The ids of the snapshots to check.
     pub kept: BTreeSet<String>,
 }
 
-/// What a copier asks of its agent.
+/// A request that a copier sends to its agent during a job.
 #[derive(Serialize, Deserialize)]
 pub enum CopierRequest {
+    /// Lists the repository's files of one kind.
     List(FileKind),
+    /// Reads the repository's file with this kind and name.
     Read(FileKind, String),
+    /// Writes the request's content to the repository's file with this kind and name.
     Write(FileKind, String),
-    /// The answer is a `WriterList`. No new writer starts until the next call.
+    /// Asks for the tasks that write the volumes, as a `WriterList`. No new writer starts until the next request.
     FindWriters,
+    /// Reports that the paused writers are running again.
     Resumed,
 }
 
+/// The agent's response to a [`CopierRequest`]: a JSON value, and any binary content.
 pub type Answer = Result<(Value, Bytes), AgentError>;
 
-/// What the agent does for a copier.
+/// Serves the requests of a copier on behalf of the agent.
 #[async_trait]
 pub trait CopierHandler: Send {
+    /// Responds to one request. `content` is the file's data for [`CopierRequest::Write`].
     async fn answer(&mut self, call: CopierRequest, content: Bytes) -> Answer;
 }
 
-/// For the jobs that need nothing but the files of this machine.
+/// A handler that rejects all requests, for jobs that need only local files.
 #[async_trait]
 impl CopierHandler for () {
     async fn answer(&mut self, _: CopierRequest, _: Bytes) -> Answer {

@@ -10,27 +10,35 @@ use raptor_model::gateway::{
 };
 use raptor_model::{NodeId, TaskId};
 
-/// What this member asks of the gateway.
+/// The routing table that a member gives to the gateway of its host.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct GatewayTable {
+    /// The ports to listen on, with their routes. If two listeners want the same port, the first gets it.
     pub listeners: Vec<Listener>,
-    /// What is open to these members ends.
+    /// The members that are considered dead. The gateway closes its connections to them.
     pub dead: BTreeSet<NodeId>,
+    /// What each worker may reach through the gateway.
     pub workers: BTreeMap<NodeId, WorkerAccess>,
+    /// The facts about this member's network that the gateway needs.
     pub machine: GatewayMachine,
+    /// The cluster's gateway settings.
     pub config: GatewayConfig,
+    /// The service names that each running container resolves to the gateway.
     pub containers: Vec<ContainerNames>,
-    /// The tasks that open ports of the machine themselves. The end of one makes a new table, so the gateway
-    /// tries a taken port again at once.
+    /// The tasks that open host ports themselves. The table changes when such a task is removed, which makes the
+    /// gateway retry a port that was in use immediately.
     pub port_owners: BTreeSet<TaskId>,
 }
 
+/// A member's connection to the gateway of its host.
 #[async_trait]
 pub trait Gateway: Send + Sync {
-    /// Replaces all that this member publishes.
+    /// Replaces everything that this member publishes with `table`, and returns the state of each listener.
     async fn put(&self, table: &GatewayTable) -> Result<Vec<ListenerReport>, GatewayClientError>;
 
+    /// Returns the gateway's current routes and their counters.
     async fn status(&self) -> Result<GatewayStatus, GatewayClientError>;
 
+    /// Waits until the gateway's process has exited.
     async fn ended(&self);
 }

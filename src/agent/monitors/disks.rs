@@ -1,4 +1,4 @@
-//! Watches the room on the disks with raptor's home and with Docker's data.
+//! Monitors the free space on the disks that hold raptor's home directory and Docker's data.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,28 +18,31 @@ use crate::process::file_job::FileJob;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often an engine is looked for, until there is one.
+/// How often Docker is asked for its data directory, until it responds.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often a disk is checked that the agent's sandbox hides, as below `/home`. Each check costs a process.
+/// How often a disk is checked if the agent's sandbox hides it, as it does below `/home`. Each check starts a process.
 const HIDDEN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Younger layers may be on their way to or from another machine.
+/// The age below which an exported image layer may still be in transfer to or from another machine.
 const TRANSFER_TIME: Duration = Duration::from_secs(10 * 60);
 
 const MIB: u64 = 1 << 20;
 
+/// How close a disk is to being full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Fill {
-    Roomy,
+enum FillLevel {
+    Normal,
     NearlyFull,
     Full,
 }
 
-impl Fill {
-    /// A tenth suits most disks, but is too late on a tiny one and too early on a huge one. A level is left
-    /// later than it is reached, because each change goes to all members.
-    fn of((free, size): (u64, u64), before: Self) -> Self {
+impl FillLevel {
+    /// Classifies a disk with `free` of `size` bytes free, whose level was `before` at the last check.
+    ///
+    /// A tenth of the size suits most disks as the threshold, but is too late on a tiny disk and too early on a huge
+    /// disk. The thresholds have hysteresis, because each change of the level is sent to all members.
+    fn classify(free: u64, size: u64, before: Self) -> Self {
         let low = (size / 10).clamp(32 * MIB, 20 * 1024 * MIB).min(size / 4);
         let is_below = |limit: u64, level: Self| {
             free < if before >= level { limit + limit / 4 } else { limit }
@@ -49,13 +52,15 @@ impl Fill {
         } else if is_below(low, Self::NearlyFull) {
             Self::NearlyFull
         } else {
-            Self::Roomy
+            Self::Normal
         }
     }
 }
 
-async fn measure(path: &Path, before: Fill) -> Fill {
-    space(path).await.map_or(Fill::Roomy, |space| Fill::of(space, before))
+async fn measure(path: &Path, before: FillLevel) -> FillLevel {
+    space(path)
+        .await
+        .map_or(FillLevel::Normal, |(free, size)| FillLevel::classify(free, size, before))
 }
 
 /// Reports disks that are full or nearly full, and deletes copies of image layers to free space.
@@ -63,12 +68,12 @@ pub(crate) struct DiskMonitor {
     cluster: Cluster,
     images: Images,
     home: PathBuf,
-    home_fill: Fill,
-    docker_fill: Fill,
+    home_fill: FillLevel,
+    docker_fill: FillLevel,
     docker_root: Option<PathBuf>,
-    /// Looks for `docker_root`. It is a separate task, because Docker may hang.
+    /// The tokio task that asks Docker for `docker_root`. It runs separately, because Docker may hang.
     search: JoinSet<PathBuf>,
-    /// The last measurement of Docker's disk, if the agent's sandbox hides that disk.
+    /// The free and total bytes of Docker's disk at the last check, if the agent's sandbox hides that disk.
     hidden_space: Option<(u64, u64)>,
     next_hidden_check: Instant,
 }
@@ -80,44 +85,44 @@ impl DiskMonitor {
             cluster,
             images,
             home,
-            home_fill: Fill::Roomy,
-            docker_fill: Fill::Roomy,
+            home_fill: FillLevel::Normal,
+            docker_fill: FillLevel::Normal,
             docker_root: None,
             hidden_space: None,
             next_hidden_check: Instant::now(),
         }
     }
 
-    async fn measure_docker(&mut self) -> Fill {
+    async fn measure_docker(&mut self) -> FillLevel {
         if let Some(Ok(root)) = self.search.try_join_next() {
             self.docker_root = Some(root);
         }
-        let Some(root) = &self.docker_root else { return Fill::Roomy };
+        let Some(root) = &self.docker_root else { return FillLevel::Normal };
 
         let visible_space = space(root).await;
         if visible_space.is_none() && Instant::now() >= self.next_hidden_check {
             self.next_hidden_check = Instant::now() + HIDDEN_INTERVAL;
             self.hidden_space = MeasureSpace(root.clone()).run().await.unwrap_or(self.hidden_space);
         }
-        visible_space
-            .or(self.hidden_space)
-            .map_or(Fill::Roomy, |space| Fill::of(space, self.docker_fill))
+        visible_space.or(self.hidden_space).map_or(FillLevel::Normal, |(free, size)| {
+            FillLevel::classify(free, size, self.docker_fill)
+        })
     }
 
     async fn announce(&self) {
         let Self { home_fill, docker_fill, .. } = *self;
         let disk = if home_fill >= docker_fill { Disk::Home } else { Disk::Docker };
         for (subsystem, fault, has_fault) in [
-            (Subsystem::FullDisk, Fault::DiskFull(Disk::Home), home_fill == Fill::Full),
+            (Subsystem::FullDisk, Fault::DiskFull(Disk::Home), home_fill == FillLevel::Full),
             (
                 Subsystem::FullDockerDisk,
                 Fault::DiskFull(Disk::Docker),
-                docker_fill == Fill::Full && home_fill != Fill::Full,
+                docker_fill == FillLevel::Full && home_fill != FillLevel::Full,
             ),
             (
                 Subsystem::LowDisk,
                 Fault::DiskNearlyFull(disk),
-                home_fill.max(docker_fill) == Fill::NearlyFull,
+                home_fill.max(docker_fill) == FillLevel::NearlyFull,
             ),
         ] {
             let faults = if has_fault { vec![fault] } else { Vec::new() };
@@ -135,8 +140,8 @@ impl Controller for DiskMonitor {
 
     async fn reconcile(&mut self, (): &Self::Input) -> ReconcileResult {
         let mut home_fill = measure(&self.home, self.home_fill).await;
-        if home_fill != Fill::Roomy {
-            let age = if home_fill == Fill::Full { CHECK_INTERVAL } else { TRANSFER_TIME };
+        if home_fill != FillLevel::Normal {
+            let age = if home_fill == FillLevel::Full { CHECK_INTERVAL } else { TRANSFER_TIME };
             self.images.free_layers(&[], age);
             home_fill = measure(&self.home, self.home_fill).await;
         }
@@ -168,18 +173,18 @@ mod tests {
     #[test]
     fn limits_suit_tiny_and_huge_disks() {
         for (free, size, expected) in [
-            (20, 60, Fill::Roomy),
-            (14, 60, Fill::NearlyFull),
-            (0, 60, Fill::Full),
-            (2_100, 20_000, Fill::Roomy),
-            (1_900, 20_000, Fill::NearlyFull),
-            (100, 20_000, Fill::Full),
-            (50_000, 2_000_000, Fill::Roomy),
-            (1_000, 2_000_000, Fill::NearlyFull),
-            (200, 2_000_000, Fill::Full),
+            (20, 60, FillLevel::Normal),
+            (14, 60, FillLevel::NearlyFull),
+            (0, 60, FillLevel::Full),
+            (2_100, 20_000, FillLevel::Normal),
+            (1_900, 20_000, FillLevel::NearlyFull),
+            (100, 20_000, FillLevel::Full),
+            (50_000, 2_000_000, FillLevel::Normal),
+            (1_000, 2_000_000, FillLevel::NearlyFull),
+            (200, 2_000_000, FillLevel::Full),
         ] {
             assert_eq!(
-                Fill::of((free * MIB, size * MIB), Fill::Roomy),
+                FillLevel::classify(free * MIB, size * MIB, FillLevel::Normal),
                 expected,
                 "{free} of {size}"
             );
@@ -188,7 +193,10 @@ mod tests {
 
     #[test]
     fn disk_at_a_limit_keeps_its_level() {
-        assert_eq!(Fill::of((16 * MIB, 60 * MIB), Fill::NearlyFull), Fill::NearlyFull);
-        assert_eq!(Fill::of((20 * MIB, 60 * MIB), Fill::Full), Fill::Roomy);
+        assert_eq!(
+            FillLevel::classify(16 * MIB, 60 * MIB, FillLevel::NearlyFull),
+            FillLevel::NearlyFull
+        );
+        assert_eq!(FillLevel::classify(20 * MIB, 60 * MIB, FillLevel::Full), FillLevel::Normal);
     }
 }

@@ -1,5 +1,5 @@
-//! What the programs of modules say about their health. Each renews a file in `health/` of the home, whose
-//! lines begin with `ok: `, `data: `, `problem: ` or `warning: `.
+//! Reads the health reports of modules. Each module regularly rewrites a file in `health/` in raptor's home
+//! directory, whose lines begin with `ok: `, `data: `, `problem: ` or `warning: `.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,29 +16,40 @@ use crate::cluster::view::ClusterView;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// An older file says nothing about now.
+/// The age after which a module's report is considered stale.
 const AGE_MAX: Duration = Duration::from_secs(90);
 
 const FILE_SIZE_MAX: u64 = 64 * 1024;
 
 const FILE_COUNT_MAX: usize = 32;
 
-/// Bytes of all reports in a member's facts.
+/// The most bytes that all module reports may take in the facts that a member announces.
 const SUMMARY_SIZE_MAX: usize = 2048;
 
-/// Each with its word and the most characters of a line. What does not fit is left out from the end, so these
-/// leave room for a problem.
-const LEVELS: [(Level, &str, usize); 4] = [
-    (Level::Ok, "ok:", 70),
-    (Level::Data, "data:", 20),
-    (Level::Problem, "problem:", 380),
-    (Level::Warning, "warning:", 380),
+/// The syntax of the report lines of one level.
+struct LineFormat {
+    level: Level,
+    prefix: &'static str,
+    /// The most characters of a line's text that are kept.
+    length_max: usize,
+}
+
+const PROBLEM_FORMAT: LineFormat =
+    LineFormat { level: Level::Problem, prefix: "problem:", length_max: 380 };
+
+/// The formats of all levels. A summary that is too long is cut from the end, so the limits of the first levels
+/// leave space for a problem.
+const LINE_FORMATS: [LineFormat; 4] = [
+    LineFormat { level: Level::Ok, prefix: "ok:", length_max: 70 },
+    LineFormat { level: Level::Data, prefix: "data:", length_max: 20 },
+    PROBLEM_FORMAT,
+    LineFormat { level: Level::Warning, prefix: "warning:", length_max: 380 },
 ];
 
 /// A module begins a problem with these words if Docker is at fault. See "Report health" in `docs/modules.md`.
 const ENGINE_PREFIX: &str = "Docker does not answer";
 
-/// Passes the reports in a directory on to all members.
+/// The controller that announces the health reports in a directory to all members.
 pub(crate) struct ModuleMonitor {
     cluster: Cluster,
     directory: PathBuf,
@@ -60,7 +71,7 @@ impl Controller for ModuleMonitor {
 
     async fn reconcile(&mut self, (): &Self::Input) -> ReconcileResult {
         let directory = self.directory.clone();
-        let reports = spawn_blocking(move || summary(&read(&directory))).await?;
+        let reports = spawn_blocking(move || summarise(&read_reports(&directory))).await?;
         if reports != self.announced {
             self.announced.clone_from(&reports);
             self.cluster.announce(Fact::ModuleReports(reports)).await;
@@ -69,27 +80,29 @@ impl Controller for ModuleMonitor {
     }
 }
 
-/// Each module with its report; none if that is old or cannot be read.
-fn read(folder: &Path) -> Vec<(String, Option<String>)> {
+/// Returns the name and the report of each module. The report is `None` if it is stale or cannot be read.
+fn read_reports(directory: &Path) -> Vec<(String, Option<String>)> {
     let mut reports = Vec::new();
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten().take(FILE_COUNT_MAX) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten().take(FILE_COUNT_MAX) {
         let module = entry.file_name().to_string_lossy().into_owned();
-        // A report that is being written.
+        // A name with a dot belongs to a report that is still being written.
         if module.contains('.') {
             continue;
         }
+
         let changed = entry.metadata().and_then(|file| file.modified());
         // The clock may have been set back.
         let age = changed.map(|time| time.elapsed().unwrap_or_else(|ahead| ahead.duration()));
-        let content = read_bounded(&entry.path(), FILE_SIZE_MAX).ok();
-        let content = content.filter(|_| age.is_ok_and(|age| age <= AGE_MAX));
+        let is_fresh = age.is_ok_and(|age| age <= AGE_MAX);
+        let content = if is_fresh { read_bounded(&entry.path(), FILE_SIZE_MAX).ok() } else { None };
         reports.push((module, content.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())));
     }
     reports.sort();
     reports
 }
 
-fn summary(reports: &[(String, Option<String>)]) -> Vec<ModuleReport> {
+/// Parses the reports, sorts their lines by level, and keeps as many lines as fit in [`SUMMARY_SIZE_MAX`].
+fn summarise(reports: &[(String, Option<String>)]) -> Vec<ModuleReport> {
     let mut lines = Vec::new();
     for (module, report) in reports {
         let Some(report) = report else {
@@ -101,7 +114,8 @@ fn summary(reports: &[(String, Option<String>)]) -> Vec<ModuleReport> {
         lines.extend(written.map(|line| parse_line(module, line)));
     }
     lines.sort_by_key(|line| line.level);
-    // As a JSON list: one bracket, and a comma or the other bracket after each.
+
+    // Count the size of a JSON array: the opening bracket, and a comma or the closing bracket after each line.
     let mut size = 1;
     let fits = |line: &ModuleReport| {
         size += json!(line).to_string().len() + 1;
@@ -112,11 +126,11 @@ fn summary(reports: &[(String, Option<String>)]) -> Vec<ModuleReport> {
 
 /// Parses `LEVEL: TEXT`, or `LEVEL: TEXT; REMEDY` for a problem or a warning. A line without a level is a problem.
 fn parse_line(module: &str, line: &str) -> ModuleReport {
-    let known = LEVELS
-        .iter()
-        .find_map(|(level, word, length)| Some((*level, line.strip_prefix(word)?, *length)));
-    let (level, text, length) = known.unwrap_or((Level::Problem, line, LEVELS[2].2));
-    let text: String = text.trim().chars().take(length).collect();
+    let known =
+        LINE_FORMATS.iter().find_map(|format| Some((format, line.strip_prefix(format.prefix)?)));
+    let (format, text) = known.unwrap_or((&PROBLEM_FORMAT, line));
+    let level = format.level;
+    let text: String = text.trim().chars().take(format.length_max).collect();
 
     let mut report = ModuleReport::new(level, module, &text);
     if matches!(level, Level::Problem | Level::Warning) {
@@ -167,21 +181,23 @@ mod tests {
 
     #[test]
     fn report_of_a_module_becomes_problems_and_an_old_one_is_not_believed() {
-        let folder = tempfile::tempdir().unwrap();
-        let told = || summary(&read(folder.path()));
-        assert_eq!(told(), []);
-        let file = folder.path().join("swarm");
+        let directory = tempfile::tempdir().unwrap();
+        let announced = || summarise(&read_reports(directory.path()));
+        assert_eq!(announced(), []);
+        let file = directory.path().join("swarm");
         fs::write(&file, "warning: slow; wait\nnonsense\ndata:\nok: 3 nodes\n").unwrap();
-        fs::write(folder.path().join("swarm.new"), "problem: half").unwrap();
+        fs::write(directory.path().join("swarm.new"), "problem: half").unwrap();
         let line =
             |level: &str, text: &str| json!({"level": level, "module": "swarm", "text": text});
-        let (ok, data) = (line("ok", "3 nodes"), line("data", ""));
+        let ok = line("ok", "3 nodes");
+        let data = line("data", "");
         let slow = json!({"level": "warning", "module": "swarm", "text": "slow", "remedy": "wait"});
-        assert_eq!(json!(told()), json!([ok, data, line("problem", "nonsense"), slow]));
-        let warning = told()[3].problem(&members(), Role::Full);
+        assert_eq!(json!(announced()), json!([ok, data, line("problem", "nonsense"), slow]));
+        let warning = announced()[3].problem(&members(), Role::Full);
         assert!(warning.is_warning());
         assert_eq!([warning.message, warning.remedy], ["swarm on a, b: slow", "wait"]);
-        let forged = ModuleReport { module: "x on a: y; `rm`".to_owned(), ..told()[2].clone() };
+        let forged =
+            ModuleReport { module: "x on a: y; `rm`".to_owned(), ..announced()[2].clone() };
         assert_eq!(
             forged.problem(&members(), Role::Worker).message,
             "x_on_a__y___rm_ on a, b: nonsense"
@@ -189,7 +205,7 @@ mod tests {
 
         for time in [SystemTime::now() - 2 * AGE_MAX, SystemTime::now() + 2 * AGE_MAX] {
             fs::File::open(&file).unwrap().set_modified(time).unwrap();
-            let message = told()[0].problem(&members(), Role::Full).message;
+            let message = announced()[0].problem(&members(), Role::Full).message;
             assert!(message.starts_with("swarm on a, b: its health is unknown"), "{message}");
         }
     }
@@ -198,13 +214,13 @@ mod tests {
     fn long_reports_fit_into_the_facts_and_keep_a_problem() {
         let long = "𝄞".repeat(999);
         let report = format!("warning: {long}\nproblem: {long}\nproblem: {long}\nok: {long}\n");
-        let told = summary(&[("swarm".to_owned(), Some(report))]);
-        assert!(json!(told).to_string().len() <= SUMMARY_SIZE_MAX);
-        let levels: Vec<Level> = told.iter().map(|line| line.level).collect();
+        let announced = summarise(&[("swarm".to_owned(), Some(report))]);
+        assert!(json!(announced).to_string().len() <= SUMMARY_SIZE_MAX);
+        let levels: Vec<Level> = announced.iter().map(|line| line.level).collect();
         assert_eq!(levels, [Level::Ok, Level::Problem]);
 
         let late = format!("{}problem: down\ndata: db\n", "warning: slow\n".repeat(100));
-        let told = summary(&[("swarm".to_owned(), Some(late))]);
-        assert_eq!([told[0].level, told[1].level], [Level::Data, Level::Problem]);
+        let announced = summarise(&[("swarm".to_owned(), Some(late))]);
+        assert_eq!([announced[0].level, announced[1].level], [Level::Data, Level::Problem]);
     }
 }

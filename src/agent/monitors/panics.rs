@@ -13,20 +13,22 @@ use raptor_model::Timestamp;
 use crate::cluster::controller_driver::current_controller;
 use crate::cluster::faults::Fault;
 
-/// `EX_SOFTWARE` of sysexits.h. The init system or raptor's supervisor restarts the agent.
+/// The exit status after a panic, `EX_SOFTWARE` of sysexits.h. The init system or raptor's supervisor then restarts
+/// the agent.
 const EXIT_PANIC: i32 = 70;
 
-/// Files in the agent's directory. Each holds the source location of a panic, and its modification time is
-/// the time of that panic. On a full disk, an empty file still records the time.
+/// The names of the files that record the last two panics. Each holds the source location of a panic, and its
+/// modification time is the time of that panic. On a full disk, an empty file still records the time.
 const LAST_PANIC: &str = "panic";
 const PREVIOUS_PANIC: &str = "panic.previous";
 
+/// How long a panic is reported as a warning.
 const WARNING_TIME: Duration = Duration::from_secs(24 * 3600);
 
-/// Two panics within this time are a problem, because the restart has not helped.
+/// The time within which a second panic is reported as a problem, because the restart has not helped.
 const REPEAT_WINDOW: Duration = Duration::from_secs(600);
 
-/// Makes every later panic in this process leave a record in `home`, and exit the process.
+/// Installs a panic hook that records the panic's location in `home`, and then exits the process.
 pub fn exit_on_panic(home: &Home) {
     let directory = home.agent_folder();
     let print = std::panic::take_hook();
@@ -69,7 +71,7 @@ impl LastPanic {
         })
     }
 
-    /// Returns what this member tells the others, or `None` if the panic was long ago.
+    /// Returns the fault that this member announces for the panic, or `None` if the panic was more than a day ago.
     pub(crate) fn fault(&self, now: Timestamp) -> Option<Fault> {
         if now.since(self.at) >= WARNING_TIME {
             return None;

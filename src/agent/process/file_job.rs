@@ -1,5 +1,6 @@
-//! Work on files that the agent's sandbox forbids: changing their owner, touching those of other users, and
-//! leaving the agent's home. A sandboxed agent runs such a job as `raptor agent task files`, in a separate unit.
+//! Runs file operations that the agent's systemd sandbox forbids: changing a file's owner, accessing the files of
+//! other users, and writing outside raptor's home directory. A sandboxed agent runs such a job as
+//! `raptor agent task files`, in a separate unit.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,19 +19,20 @@ use tokio::time::timeout;
 use crate::process::job::{JobError, JobEvent, JobProcess, JobRequest};
 use crate::process::program::is_systemd_unit;
 
-/// Time limits for work that grows with the data, and for the rest.
+/// The timeout of a file job whose duration grows with the amount of data.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 
+/// The default timeout of a file job.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A blocking job that can run in a child process. `daemon/file_jobs.rs` must list every implementation.
 pub(crate) trait FileJob: Serialize + DeserializeOwned + Send + 'static {
-    /// Identifies the job in a request to the child process.
+    /// The name that identifies the job in a request to the child process.
     const NAME: &'static str;
     const TIMEOUT: Duration = SHORT_TIMEOUT;
     type Output: Serialize + DeserializeOwned + Send;
 
-    /// Does the work on the current thread.
+    /// Performs the job on the current thread, which it blocks.
     fn perform(self) -> anyhow::Result<Self::Output>;
 
     /// Runs the job outside the sandbox. It continues if this future is dropped, and exits with the agent.
@@ -42,7 +44,8 @@ pub(crate) trait FileJob: Serialize + DeserializeOwned + Send + 'static {
         self.run_with_rights(true).await
     }
 
-    /// Like [`Self::run`], but starts no process if the caller knows that the sandbox allows the job.
+    /// Runs the job outside the sandbox if `needs_rights` is true. Otherwise the job runs on a blocking thread of the
+    /// agent, which saves a process.
     async fn run_with_rights(self, needs_rights: bool) -> Result<Self::Output, FileJobError> {
         if !needs_rights || !is_systemd_unit() {
             let result = spawn_blocking(move || self.perform()).await?;
@@ -55,7 +58,7 @@ pub(crate) trait FileJob: Serialize + DeserializeOwned + Send + 'static {
     }
 }
 
-/// A [`FileJob`] on its way to the child process.
+/// A serialised [`FileJob`], as the agent sends it to the child process.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct FileRequest {
     pub(crate) name: String,
@@ -74,11 +77,11 @@ impl JobRequest for FileRequest {
     type Error = JobFailure;
 }
 
-/// A file job needs nothing from the agent.
+/// The call type of a file job. It has no variants, because a file job never calls the agent.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum NoCall {}
 
-/// The error that a file job has returned. It may cross from the child to the agent, so its causes are text.
+/// The error that a file job has returned, with its causes flattened to text so that a child process can send it.
 #[derive(Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error("{0}")]
 pub(crate) struct JobFailure(String);
@@ -109,7 +112,7 @@ impl fmt::Display for FileJobError {
 
 impl std::error::Error for FileJobError {}
 
-/// Except for a panic, a task fails only while the agent exits.
+/// Reports a failed tokio task as a panic. A tokio task is otherwise cancelled only while the agent exits.
 impl From<JoinError> for FileJobError {
     fn from(error: JoinError) -> Self {
         Self::Panicked(error.to_string())
@@ -120,7 +123,7 @@ async fn run_in_child(
     encode: Box<dyn FnOnce() -> serde_json::Result<FileRequest> + Send>,
     limit: Duration,
 ) -> Result<Value, FileJobError> {
-    // A request with a manifest can be large.
+    // Serialise on a blocking thread, because a request with a manifest can be large.
     let prepared = spawn_blocking(move || -> io::Result<_> {
         Ok((installed_program(Path::new(OWN_PROGRAM))?.display().to_string(), encode()?))
     });

@@ -1,4 +1,4 @@
-//! Runs hooks: first the predicate, then the command. Both get the event on standard input.
+//! Runs hooks: first the predicate, then the command. Both receive the event as JSON on standard input.
 
 use std::time::Duration;
 
@@ -9,30 +9,37 @@ use serde_json::{Value, json};
 
 use crate::process::program::{self, ProgramError, ProgramOutput};
 
-/// Limit of output that is kept, in bytes. The rest is dropped.
+/// The most bytes of a hook's output that are kept. The rest is dropped.
 const OUTPUT_LENGTH_MAX: usize = 64 * 1024;
 
+/// The result of running a hook's predicate and command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
 pub enum HookOutcome {
     /// The predicate failed, so the command did not run.
     Skipped,
+    /// The command exited with status 0.
     Done,
-    /// The command failed, or the predicate or the command could not run or took too long.
+    /// The command failed, or the predicate or the command could not be started or timed out.
     Failed {
+        /// A description of the failure, for users.
         why: String,
     },
 }
 
+/// The result and the output of one execution of a hook.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct HookRun {
+    /// The name of the hook in the configuration.
     pub hook: String,
+    /// Whether the command ran, and whether it succeeded.
     #[serde(flatten)]
     pub outcome: HookOutcome,
+    /// The first 64 KiB of the command's standard output and standard error. This is empty after a timeout.
     pub output: String,
 }
 
-/// A machine as hooks see it: its description and how to reach it.
+/// Returns the JSON object that describes a machine to a hook, including how to reach the machine.
 pub fn machine(request_id: RequestId, record: &MachineRecord) -> Value {
     json!({
         "request_id": request_id,
@@ -46,8 +53,8 @@ pub fn machine(request_id: RequestId, record: &MachineRecord) -> Value {
     })
 }
 
-/// Runs the `hooks` for `event` one after the other, with `payload` on standard input. `raptor` commands in
-/// them use `home`.
+/// Runs those of `hooks` that are for `event` one after the other, and logs their results. Each hook receives
+/// `payload` on standard input, and `raptor` commands in a hook use the home directory `home`.
 pub async fn run_all(
     hooks: &Hooks,
     event: HookEvent,
@@ -70,22 +77,28 @@ pub async fn run_all(
     runs
 }
 
-/// Runs one hook. The caller reports the result.
+/// Runs one hook with `payload` on standard input. Unlike [`run_all`], this does not log the result.
 pub async fn run(name: &str, hook: &Hook, payload: &Value, home: &Home) -> HookRun {
     let mut output = String::new();
-    let outcome = carry_out(hook, payload, home, &mut output).await;
+    let outcome = run_predicate_and_command(hook, payload, home, &mut output).await;
     HookRun { hook: name.to_owned(), outcome, output }
 }
 
-async fn carry_out(hook: &Hook, payload: &Value, home: &Home, output: &mut String) -> HookOutcome {
+async fn run_predicate_and_command(
+    hook: &Hook,
+    payload: &Value,
+    home: &Home,
+    output: &mut String,
+) -> HookOutcome {
     if !hook.predicate.is_empty() {
-        match shell(&hook.predicate, hook.timeout(), payload, home).await {
+        match run_shell(&hook.predicate, hook.timeout(), payload, home).await {
             Ok(ProgramOutput { status: 0, .. }) => {}
             Ok(_) => return HookOutcome::Skipped,
             Err(error) => return HookOutcome::Failed { why: format!("the predicate: {error}") },
         }
     }
-    match shell(&hook.command, hook.timeout(), payload, home).await {
+
+    match run_shell(&hook.command, hook.timeout(), payload, home).await {
         Ok(ProgramOutput { status, text }) => {
             *output = text;
             let why = format!("it ended with exit status {status}");
@@ -95,19 +108,22 @@ async fn carry_out(hook: &Hook, payload: &Value, home: &Home, output: &mut Strin
     }
 }
 
-/// Runs a command line and returns its exit status and output.
-async fn shell(
-    text: &str,
+/// Runs a shell command with `payload` on standard input, and returns its exit status and output.
+async fn run_shell(
+    command_line: &str,
     limit: Duration,
     payload: &Value,
     home: &Home,
 ) -> Result<ProgramOutput, ProgramError> {
     let input =
-        program::readable(format!("{payload}\n").as_bytes()).map_err(ProgramError::Input)?;
+        program::stdin_from(format!("{payload}\n").as_bytes()).map_err(ProgramError::Input)?;
+
     // Unlike the commands of `exec`, hooks get `RAPTOR_HOME` on installed members too.
     let mut argv = vec!["env".to_owned(), format!("RAPTOR_HOME={}", home.root().display())];
-    argv.extend(program::path_with_raptor().map(|path| format!("PATH={}", path.display())));
-    argv.extend(["sh", "-c", text].map(str::to_owned));
+    if let Some(path) = program::path_with_raptor() {
+        argv.push(format!("PATH={}", path.display()));
+    }
+    argv.extend(["sh", "-c", command_line].map(str::to_owned));
     program::output(&argv, input, limit, OUTPUT_LENGTH_MAX).await
 }
 
@@ -116,7 +132,8 @@ mod tests {
     use super::*;
 
     async fn outcome(predicate: &str, command: &str, timeout_ms: u64) -> HookRun {
-        let (predicate, command) = (predicate.to_owned(), command.to_owned());
+        let predicate = predicate.to_owned();
+        let command = command.to_owned();
         let hook = Hook { predicate, command, timeout_ms, ..Hook::default() };
         run("it", &hook, &json!({"event": "cluster_change"}), &Home::new("/h")).await
     }

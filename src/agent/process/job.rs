@@ -27,12 +27,12 @@ use tokio::process::{ChildStdin, ChildStdout};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::process::program::{RunningProgram, exit_code};
+use crate::process::program::{ChildGroup, exit_code};
 
-/// The limit for the line of one message from a child.
+/// The maximum length in bytes of the JSON line of one message from a child.
 const LINE_BYTES_MAX: u64 = 16 << 20;
 
-/// The message of a panic may quote damaged or forged data.
+/// The maximum length of a child's panic message, which may quote damaged or forged data.
 const PANIC_LENGTH_MAX: usize = 1000;
 
 /// How long a child has to exit by itself after its last message.
@@ -43,21 +43,21 @@ pub(crate) trait JobRequest: Serialize + DeserializeOwned + Sync {
     /// The subcommand of `raptor agent task`.
     const MODE: &'static str;
 
-    /// The limit for the content of one call.
+    /// The most bytes of content that the child may send with one call.
     const CONTENT_BYTES_MAX: usize = 0;
 
-    /// What the child may ask of the agent while it works.
+    /// The requests that the child may send to the agent while it works.
     type Call: Serialize + DeserializeOwned + Send;
 
-    /// Why the job itself has failed.
+    /// The error that the job itself can return.
     type Error: Serialize + DeserializeOwned + Send;
 }
 
-/// Why a job has no output. Each mode has its own words for these cases.
+/// The reason why a job produced no output. Each mode implements `Display` with its own wording.
 #[derive(Debug)]
 pub(crate) enum JobError<E> {
     NotStarted(io::Error),
-    /// The child was stopped after this time.
+    /// The child was terminated because it exceeded this timeout.
     TimedOut(Duration),
     /// The child has exited without a result, or was killed.
     Crashed {
@@ -123,7 +123,7 @@ pub(crate) fn read_message<T: DeserializeOwned>(
     Ok((header.message, content.into()))
 }
 
-/// What a child does next.
+/// The next message from a child: a call to the agent, or the job's output.
 pub(crate) enum JobEvent<C> {
     /// The child waits for [`JobProcess::respond`].
     Call { call: C, content: Bytes },
@@ -131,21 +131,24 @@ pub(crate) enum JobEvent<C> {
     Done(Value),
 }
 
-/// After anything but a call, the child has exited, and its [`JobProcess`] must not be used again.
+/// The result of waiting for a child's next message. After anything but a call, the child has exited, and its
+/// [`JobProcess`] must not be used again.
 type JobProgress<R> = Result<JobEvent<<R as JobRequest>::Call>, JobError<<R as JobRequest>::Error>>;
 
-/// The agent's end of a job. Dropping it terminates the child, but not the processes that the child has started:
-/// the guard of a pause must survive its copier.
+/// The agent's connection to a child process that performs a job.
+///
+/// Dropping it terminates the child, but not the processes that the child has started. The guard that resumes paused
+/// containers must outlive the copier that started it.
 pub(crate) struct JobProcess<R> {
-    /// This is `None` once the child has exited.
+    /// The child and its pipes, or `None` once the child has exited.
     running: Option<RunningChild>,
-    /// Reads the child's standard error until the child exits.
+    /// The tokio task that reads the child's standard error until the child exits.
     stderr: JoinHandle<io::Result<Vec<u8>>>,
     request: PhantomData<fn(R)>,
 }
 
 struct RunningChild {
-    program: RunningProgram,
+    program: ChildGroup,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
 }
@@ -162,7 +165,7 @@ impl<R: JobRequest> JobProcess<R> {
     }
 
     fn spawn_program(argv: &[String]) -> io::Result<Self> {
-        let mut program = RunningProgram::spawn(argv, |command| {
+        let mut program = ChildGroup::spawn(argv, |command| {
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         })?;
         let input = program.child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
@@ -247,7 +250,7 @@ impl<R: JobRequest> JobProcess<R> {
     /// Stops the child and everything that it has started, and waits for that.
     pub(crate) async fn terminate(mut self) {
         if let Some(running) = self.running.take() {
-            running.program.end().await;
+            running.program.terminate().await;
         }
     }
 
@@ -261,7 +264,7 @@ impl<R: JobRequest> JobProcess<R> {
         }
         self.release();
 
-        // A child in a unit of systemd is not ours to wait for, but it closes this pipe when it exits.
+        // The agent cannot wait for a child in a systemd unit, but the child closes this pipe when it exits.
         match (&mut self.stderr).await {
             Ok(Ok(bytes)) => (status, last_lines(&bytes)),
             _ => (status, String::new()),
@@ -270,7 +273,7 @@ impl<R: JobRequest> JobProcess<R> {
 }
 
 impl<R> JobProcess<R> {
-    /// Closes the pipes, and kills only the process that this has started.
+    /// Closes the pipes and kills the child, but not the processes that the child has started.
     fn release(&mut self) {
         if let Some(running) = self.running.take() {
             running.program.release();
@@ -284,8 +287,8 @@ impl<R> Drop for JobProcess<R> {
     }
 }
 
-/// Held by a thread of the child from its call until the response.
-static TURN: Mutex<()> = Mutex::new(());
+/// The lock that a thread of the child holds from its call until the response, so that calls do not interleave.
+static CALL_LOCK: Mutex<()> = Mutex::new(());
 
 /// In the child, sends a call to the agent, and returns the response with its content.
 ///
@@ -296,12 +299,12 @@ pub(crate) fn call<R: JobRequest, T: DeserializeOwned>(
     call: &R::Call,
     content: &[u8],
 ) -> io::Result<(T, Bytes)> {
-    let _turn = lock(&TURN);
+    let _lock = lock(&CALL_LOCK);
     write_message(&mut io::stdout().lock(), &ChildMessage::<_, ()>::Call(call), content)?;
     read_message(&mut io::stdin().lock())
 }
 
-/// Is the child: reads the request, performs it, reports the result, and exits.
+/// Runs the child's side of a job: reads the request, performs it, reports the result, and exits the process.
 ///
 /// # Errors
 ///
@@ -327,7 +330,8 @@ fn report_and_exit(message: &impl Serialize, status: i32) -> ! {
     std::process::exit(if is_reported { status } else { 1 })
 }
 
-/// The next agent does not know of this process, which would change data under that agent's tasks.
+/// Waits until the agent has exited, and then exits this process. The next agent does not know about this process,
+/// which would otherwise change data while that agent's tasks use it.
 fn exit_with_agent() {
     let output = io::stdout();
     // Without flags, this waits until the pipe has no reader.
@@ -353,7 +357,7 @@ mod tests {
 
     type Message = ChildMessage<String, u32>;
 
-    /// Returns a command of the shell that sends `message`.
+    /// Returns a shell command that sends `message`.
     fn sends(message: &Message, content: &str) -> String {
         let line = String::from_utf8(header_line(message, content.as_bytes()).unwrap()).unwrap();
         format!("printf %s '{line}{content}'")

@@ -1,6 +1,6 @@
-//! Runs a program on this machine for another member or the API, and streams its output.
+//! Runs a command on this machine for another member or the API, and streams its output.
 //!
-//! If systemd sandboxes the agent, programs of users run in units of their own, outside that sandbox.
+//! If systemd sandboxes the agent, each user command runs in its own transient unit, outside that sandbox.
 
 use std::ffi::OsString;
 use std::io::{Seek as _, Write as _};
@@ -27,27 +27,29 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Limit of output in one event, in bytes.
+/// The most bytes of output in one event.
 const CHUNK_SIZE: usize = 16 * 1024;
 
-/// Limit of queued events. When a slow reader fills the queue, the program has to wait.
-pub const EVENT_QUEUE: usize = 32;
+/// The capacity of a queue of [`ProcessEvent`]s. When a slow reader fills the queue, the command has to wait.
+pub(crate) const EVENT_QUEUE: usize = 32;
 
-/// Time between SIGTERM and SIGKILL.
-const GRACE: Duration = Duration::from_secs(2);
+/// How long a process has to exit after SIGTERM, before it gets SIGKILL.
+const KILL_GRACE: Duration = Duration::from_secs(2);
 
+/// An event in the life of a command that runs for `raptor exec`. The last event is `Exited` or `Failed`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProcessEvent {
-    /// The machine has accepted the program.
+    /// The machine has accepted the command, and is about to start it.
     Started,
+    /// The command has written these bytes to its standard output or standard error.
     Output(ExecStream, Bytes),
-    /// The exit status, or 128 + N after signal N.
+    /// The command has exited with this status, which is 128 + N if signal N killed it.
     Exited(i32),
-    /// Why it never ran or was stopped.
+    /// The command could not be started or was terminated, for this reason.
     Failed(String),
 }
 
-/// Why a program has no exit status.
+/// The reason why a command has no exit status.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProgramError {
     #[error("no program was given")]
@@ -64,29 +66,29 @@ pub(crate) enum ProgramError {
     TimedOut(Duration),
 }
 
+/// The exit status and the output of a command that has exited.
 pub(crate) struct ProgramOutput {
     /// The exit status, or 128 + N after signal N.
     pub(crate) status: i32,
-    /// The beginning of its standard output and standard error, in the order of their arrival.
+    /// The beginning of the command's standard output and standard error, interleaved in the order of arrival.
     pub(crate) text: String,
 }
 
-/// How long to wait for more output after the program has ended, if a background process still has its output
-/// open.
-const LINGER: Duration = Duration::from_millis(500);
+/// How long to wait for more output after a command has exited, if a background process still holds its pipes open.
+const OUTPUT_LINGER: Duration = Duration::from_millis(500);
 
 /// Runs `argv` in its own process group with `input` on standard input, and sends its events to `events`. The
 /// whole group is killed after `limit`, when nobody receives the events, and when this future is dropped.
 ///
-/// A `raptor` command in the program finds the member in `home`.
-pub async fn run(
+/// A `raptor` command that `argv` runs uses the member in `home`.
+pub(crate) async fn run(
     home: &Home,
     argv: &[String],
     input: &[u8],
     limit: Duration,
     events: mpsc::Sender<ProcessEvent>,
 ) {
-    let result = match readable(input) {
+    let result = match stdin_from(input) {
         Ok(input) => run_with(argv, input, member_variables(home), limit, &events).await,
         Err(error) => Err(ProgramError::Input(error)),
     };
@@ -97,9 +99,9 @@ pub async fn run(
     let _ = events.send(last).await;
 }
 
-/// Standard input with the content `bytes`. It is a file in memory, so a program that does not read it causes
-/// no waiting.
-pub fn readable(bytes: &[u8]) -> std::io::Result<Stdio> {
+/// Returns a standard input that provides `bytes`. It is an in-memory file rather than a pipe, so a command that
+/// ignores its input blocks nobody.
+pub(crate) fn stdin_from(bytes: &[u8]) -> std::io::Result<Stdio> {
     if bytes.is_empty() {
         return Ok(Stdio::null());
     }
@@ -109,7 +111,7 @@ pub fn readable(bytes: &[u8]) -> std::io::Result<Stdio> {
     Ok(Stdio::from(file))
 }
 
-/// Like [`run`], with an open file or pipe as input. Returns the exit status instead of sending it.
+/// Runs `argv` in its own process group, sends its output to `events`, and returns its exit status.
 async fn run_with(
     argv: &[String],
     input: Stdio,
@@ -122,25 +124,25 @@ async fn run_with(
 
     let deadline = tokio::time::sleep(limit);
     let result = tokio::select! {
-        status = converse(&mut group, events) => status.map(exit_code).map_err(ProgramError::Wait),
+        status = forward_until_exit(&mut group, events) => status.map(exit_code).map_err(ProgramError::Wait),
         () = events.closed() => Err(ProgramError::CallerGone),
         () = deadline => Err(ProgramError::TimedOut(limit)),
     };
 
     if result.is_ok() {
-        // Background processes of the program keep running.
+        // Background processes of the command keep running.
         group.release();
     } else {
-        group.end().await;
+        group.terminate().await;
     }
     result
 }
 
-/// Like [`run_with`], but keeps the first `length_max` bytes of the output.
+/// Runs `argv`, and returns its exit status and the first `length_max` bytes of its output.
 ///
 /// # Errors
 ///
-/// Fails if the program cannot be started, or does not exit within `limit`.
+/// Fails if the command cannot be started, or does not exit within `limit`.
 pub(crate) async fn output(
     argv: &[String],
     input: Stdio,
@@ -154,8 +156,8 @@ pub(crate) async fn output(
     let collect = async {
         while let Some(event) = events.recv().await {
             if let ProcessEvent::Output(_, bytes) = event {
-                let room = length_max.saturating_sub(output.len());
-                output.extend_from_slice(&bytes[..bytes.len().min(room)]);
+                let space_left = length_max.saturating_sub(output.len());
+                output.extend_from_slice(&bytes[..bytes.len().min(space_left)]);
             }
         }
     };
@@ -164,21 +166,17 @@ pub(crate) async fn output(
     Ok(ProgramOutput { status: status?, text: String::from_utf8_lossy(&output).into_owned() })
 }
 
-fn spawn(
-    argv: &[String],
-    input: Stdio,
-    variables: Variables,
-) -> Result<RunningProgram, ProgramError> {
+fn spawn(argv: &[String], input: Stdio, variables: Variables) -> Result<ChildGroup, ProgramError> {
     let program = argv.first().ok_or(ProgramError::NoProgram)?;
-    RunningProgram::spawn(argv, |command| {
+    ChildGroup::spawn(argv, |command| {
         command.envs(variables).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
     })
     .map_err(|error| ProgramError::NotStarted { program: program.clone(), error })
 }
 
-/// Sends events until the program and its output have ended.
-async fn converse(
-    group: &mut RunningProgram,
+/// Sends the command's output to `events` until the command has exited and its output is exhausted.
+async fn forward_until_exit(
+    group: &mut ChildGroup,
     events: &mpsc::Sender<ProcessEvent>,
 ) -> std::io::Result<ExitStatus> {
     let stdout = group.child.stdout.take();
@@ -204,7 +202,7 @@ async fn forward(
 ) {
     let Some(mut reader) = reader else { return };
     let mut buffer = vec![0u8; CHUNK_SIZE];
-    while let Some(length) = read_until_gone(&mut reader, &mut buffer, exited).await {
+    while let Some(length) = read_output(&mut reader, &mut buffer, exited).await {
         let chunk = Bytes::copy_from_slice(&buffer[..length]);
         if events.send(ProcessEvent::Output(stream, chunk)).await.is_err() {
             break;
@@ -212,16 +210,16 @@ async fn forward(
     }
 }
 
-/// Reads output. Returns `None` at its end, or when the program has ended and its background processes write
-/// nothing.
-pub(super) async fn read_until_gone(
+/// Reads output into `buffer`, and returns its length. Returns `None` at the end of the output, or if the command
+/// has exited and its background processes write nothing for [`OUTPUT_LINGER`].
+pub(super) async fn read_output(
     reader: &mut (impl AsyncRead + Unpin),
     buffer: &mut [u8],
     exited: &CancellationToken,
 ) -> Option<usize> {
     let silence = async {
         exited.cancelled().await;
-        tokio::time::sleep(LINGER).await;
+        tokio::time::sleep(OUTPUT_LINGER).await;
     };
     tokio::select! {
         biased;
@@ -230,43 +228,44 @@ pub(super) async fn read_until_gone(
     }
 }
 
-/// A program and everything it starts: a process group, which is killed when this is dropped.
+/// A child process and everything that it starts. Dropping this kills the whole process group.
 #[derive(Debug)]
-pub(crate) struct RunningProgram {
+pub(crate) struct ChildGroup {
     pub(crate) child: Child,
+    /// The process group, or `None` once the group has been released.
     id: Option<ProcessGroup>,
-    /// The program's unit, if it is not a child of the agent.
+    /// The name of the command's systemd unit, or `None` if the command is a direct child of the agent.
     unit: Option<String>,
 }
 
-impl RunningProgram {
-    /// Starts `argv` as the leader of a group, with the pipes from `connect`. The agent's own environment
-    /// variables are removed.
+impl ChildGroup {
+    /// Starts `argv` as the leader of a new process group, without the agent's `RAPTOR_*` environment variables.
+    /// `configure` sets up the pipes.
     pub(crate) fn spawn(
         argv: &[String],
-        connect: impl FnOnce(&mut Command),
+        configure: impl FnOnce(&mut Command),
     ) -> std::io::Result<Self> {
-        let outside = user_program(argv, UnitStdio::Pipes)?;
+        let launch = outside_sandbox(argv, UnitStdio::Pipes)?;
         let (program, arguments) =
-            outside.argv.split_first().ok_or(std::io::ErrorKind::InvalidInput)?;
+            launch.argv.split_first().ok_or(std::io::ErrorKind::InvalidInput)?;
         let mut command = Command::new(program);
         command.args(arguments);
-        for name in own_settings() {
+        for name in raptor_variable_names() {
             command.env_remove(name);
         }
-        connect(&mut command);
+        configure(&mut command);
         let child = command.process_group(0).kill_on_drop(true).spawn()?;
-        Ok(Self::of(child, outside.unit))
+        Ok(Self::new(child, launch.unit))
     }
 
-    pub(crate) fn of(child: Child, unit: Option<String>) -> Self {
+    pub(crate) fn new(child: Child, unit: Option<String>) -> Self {
         let id = ProcessGroup::of(&child);
         Self { child, id, unit }
     }
 
     fn signal(&self, signal: Signal) {
         let Some(group) = self.id else { return };
-        // The process that started a unit ends with it. It is signalled first, because its last request to
+        // `systemd-run` exits together with its unit. It is killed first, because its last request to
         // systemd must arrive before the unit is killed.
         if self.unit.is_none() || signal == Signal::KILL {
             group.signal(signal);
@@ -276,45 +275,48 @@ impl RunningProgram {
         }
     }
 
-    /// Ends the whole group, first with SIGTERM, then with SIGKILL.
-    pub(super) async fn end(mut self) {
+    /// Terminates the whole process group, first with SIGTERM and then with SIGKILL.
+    pub(super) async fn terminate(mut self) {
         self.signal(Signal::TERM);
-        let _ = timeout(GRACE, self.child.wait()).await;
-        // Also if the leader has ended: others may remain in its group.
+        let _ = timeout(KILL_GRACE, self.child.wait()).await;
+        // Send SIGKILL even if the leader has exited, because other processes may remain in its group.
         self.signal(Signal::KILL);
         let _ = self.child.wait().await;
         self.release();
     }
 
-    /// The program has ended; its background processes keep running.
+    /// Gives up the process group without killing it, so that the command's background processes keep running.
     pub(crate) fn release(mut self) {
         self.id = None;
     }
 }
 
-impl Drop for RunningProgram {
+impl Drop for ChildGroup {
     fn drop(&mut self) {
         self.signal(Signal::KILL);
     }
 }
 
-/// Environment variables for raptor itself. They are for the user who started the agent.
-pub(super) fn own_settings() -> impl Iterator<Item = OsString> {
+/// Returns the names of the agent's `RAPTOR_*` environment variables. They belong to the user who started the agent,
+/// so commands must not inherit them.
+pub(super) fn raptor_variable_names() -> impl Iterator<Item = OsString> {
     let names = std::env::vars_os().map(|(name, _)| name);
     names.filter(|name| name.to_str().is_some_and(|name| name.starts_with("RAPTOR_")))
 }
 
 type Variables = Vec<(&'static str, OsString)>;
 
-/// The environment variables with which a `raptor` command finds the member in `home`. An installed member needs
-/// none, and they would mislead the commands of other users there.
+/// Returns the environment variables with which a `raptor` command finds the member in `home`. An installed member
+/// needs none, and they would mislead the commands of other users there.
 pub(super) fn member_variables(home: &Home) -> Variables {
     if home.root() == Path::new(&InstallPaths::default().home()) {
         return Variables::new();
     }
 
     let mut variables = vec![("RAPTOR_HOME", home.root().into())];
-    variables.extend(path_with_raptor().map(|path| ("PATH", path)));
+    if let Some(path) = path_with_raptor() {
+        variables.push(("PATH", path));
+    }
     variables
 }
 
@@ -331,20 +333,21 @@ pub(super) fn path_with_raptor() -> Option<OsString> {
     std::env::join_paths(std::env::split_paths(&path).chain([directory.to_owned()])).ok()
 }
 
-/// The exit status as shells report it.
-pub fn exit_code(status: ExitStatus) -> i32 {
+/// Converts an exit status to the number that a shell reports: the exit code, or 128 + N after signal N.
+pub(crate) fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default())
 }
 
-/// The agent's unit sets this variable to [`SYSTEMD`]: see `provision::service`.
+/// The environment variable that the agent's systemd unit sets to [`SYSTEMD`]; see `provision::service`.
 const RUN_THROUGH: &str = "RAPTOR_RUN_THROUGH";
 
-/// This variable says that systemd could only set up a part of the sandbox.
-pub const CONFINED: &str = "RAPTOR_CONFINED";
+/// The environment variable that is set if systemd could set up only a part of the agent's sandbox.
+pub(crate) const CONFINED: &str = "RAPTOR_CONFINED";
 
-/// The value of [`RUN_THROUGH`] if systemd runs users' programs.
+/// The value of [`RUN_THROUGH`] if user commands run in systemd units.
 const SYSTEMD: &str = "systemd";
 
+/// How a command in a systemd unit is connected to its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UnitStdio<'a> {
     Pipes,
@@ -352,58 +355,61 @@ pub(crate) enum UnitStdio<'a> {
     Terminal(&'a str),
 }
 
-/// Wraps the program in a shell that turns a signal into an exit status, because systemd-run does not report
-/// it. The shell's own message is dropped.
-const COUNTING: &str = r#"{ (exec 2>&3 3>&-; exec "$@"); exit $?; } 3>&2 2>/dev/null"#;
+/// A shell script that runs a command and turns its death by a signal into an exit status, because `systemd-run`
+/// does not report signals. The shell's own message about the signal is dropped.
+const EXIT_STATUS_WRAPPER: &str = r#"{ (exec 2>&3 3>&-; exec "$@"); exit $?; } 3>&2 2>/dev/null"#;
 
+/// The command line that starts a user's command, wrapped in `systemd-run` if necessary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct TransientUnit {
+pub(crate) struct LaunchCommand {
     pub(crate) argv: Vec<String>,
-    /// Name of its unit; `None` if it is a child of the agent.
+    /// The name of the transient unit, or `None` if the command runs as a direct child of the agent.
     pub(crate) unit: Option<String>,
 }
 
-/// True if systemd runs this agent. It restarts the agent after a crash and sandboxes it.
+/// Returns whether this agent runs as a systemd unit, which sandboxes it and restarts it after a crash.
 pub(crate) fn is_systemd_unit() -> bool {
     std::env::var_os(RUN_THROUGH).is_some_and(|through| through == SYSTEMD)
 }
 
-/// How to start `argv` here.
-pub(super) fn user_program(
+/// Returns the command line that runs `argv` outside the agent's sandbox. Without a sandbox, this is `argv` itself.
+pub(super) fn outside_sandbox(
     argv: &[String],
     channel: UnitStdio<'_>,
-) -> std::io::Result<TransientUnit> {
+) -> std::io::Result<LaunchCommand> {
     if !is_systemd_unit() {
-        return Ok(TransientUnit { argv: argv.to_vec(), unit: None });
+        return Ok(LaunchCommand { argv: argv.to_vec(), unit: None });
     }
     if argv.first().is_some_and(|program| !is_installed(program)) {
         return Err(std::io::ErrorKind::NotFound.into());
     }
+
     let number = clock::random::<8>().map_err(std::io::Error::other)?;
     let unit = format!("raptor-run-{}.service", HEXLOWER.encode(&number));
     let mut argv = argv.to_vec();
     if let Some(program) = argv.first_mut().filter(|program| **program == OWN_PROGRAM) {
         *program = installed_program(Path::new(OWN_PROGRAM))?.display().to_string();
     }
-    Ok(TransientUnit { argv: through_systemd(&argv, channel, &unit), unit: Some(unit) })
+    Ok(LaunchCommand { argv: systemd_run_argv(&argv, channel, &unit), unit: Some(unit) })
 }
 
-/// Whether a program is in one of the usual folders. Only a plain name can be checked here: a path may be
-/// visible only outside the sandbox.
+/// Returns whether the executable `program` is found in `PATH`. A path with a slash always counts as installed,
+/// because it may be visible only outside the sandbox.
 pub(crate) fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     program.contains('/')
-        || std::env::split_paths(&path).any(|folder| folder.join(Path::new(program)).is_file())
+        || std::env::split_paths(&path)
+            .any(|directory| directory.join(Path::new(program)).is_file())
 }
 
-fn through_systemd(argv: &[String], channel: UnitStdio<'_>, unit: &str) -> Vec<String> {
+fn systemd_run_argv(argv: &[String], channel: UnitStdio<'_>, unit: &str) -> Vec<String> {
     let run = SystemdRun::new(unit, UnitRole::Workload)
         .option("--wait")
         // By default systemd would write the command line to the journal.
         .option("--description=a program run by raptor")
         // Sets the variables of a login, such as HOME.
         .property("User=root")
-        // Background processes of the program keep running.
+        // Background processes of the command keep running.
         .property("KillMode=process");
     let mut words = match channel {
         UnitStdio::Pipes => run.option("--pipe").argv(),
@@ -412,11 +418,13 @@ fn through_systemd(argv: &[String], channel: UnitStdio<'_>, unit: &str) -> Vec<S
         }
     };
     if channel == UnitStdio::Pipes {
-        words.extend(["/bin/sh", "-c", COUNTING, "sh"].map(|word| word.replace('$', "$$")));
+        words.extend(
+            ["/bin/sh", "-c", EXIT_STATUS_WRAPPER, "sh"].map(|word| word.replace('$', "$$")),
+        );
     }
     if let Some((program, arguments)) = argv.split_first() {
         words.push(program.clone());
-        // systemd replaces `$NAME` by its own variables; `$$` stands for `$`.
+        // systemd expands `$NAME` in arguments, so each `$` is escaped as `$$`.
         words.extend(arguments.iter().map(|argument| argument.replace('$', "$$")));
     }
     words
@@ -433,7 +441,7 @@ fn signal_unit(unit: &str, signal: Signal) {
         .stdout(Stdio::null())
         .stderr(Stdio::null());
     runtime.spawn(async move {
-        // The unit may have ended already.
+        // The unit may have exited already.
         let _ = command.status().await;
     });
 }
@@ -496,8 +504,8 @@ mod tests {
     async fn program_that_exceeds_its_time_limit_is_killed_with_its_children() {
         let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
         tokio::spawn(async move { run(&Home::new("/h"), &sleeper(), b"", LONG, sender).await });
-        // The time is over as soon as it has its child, however slowly it starts.
-        let child = printed(&mut receiver).await;
+        // Let the timeout expire only once the command has started its child, however long that takes.
+        let child = read_printed_pid(&mut receiver).await;
         tokio::time::pause();
         tokio::time::advance(LONG).await;
         tokio::time::resume();
@@ -507,8 +515,8 @@ mod tests {
         wait_until_gone(child).await;
     }
 
-    /// The process id on the first line of a program's output.
-    async fn printed(receiver: &mut mpsc::Receiver<ProcessEvent>) -> u32 {
+    /// Waits for the first output of a command, and parses it as a process id.
+    async fn read_printed_pid(receiver: &mut mpsc::Receiver<ProcessEvent>) -> u32 {
         loop {
             if let ProcessEvent::Output(_, bytes) = receiver.recv().await.unwrap() {
                 return String::from_utf8_lossy(&bytes).trim().parse().unwrap();
@@ -538,7 +546,7 @@ mod tests {
         let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
         let running =
             tokio::spawn(async move { run(&Home::new("/h"), &sleeper(), b"", LONG, sender).await });
-        let child = printed(&mut receiver).await;
+        let child = read_printed_pid(&mut receiver).await;
         drop(receiver);
         wait_until_gone(child).await;
         running.await.unwrap();
@@ -549,7 +557,7 @@ mod tests {
         let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
         let running =
             tokio::spawn(async move { run(&Home::new("/h"), &sleeper(), b"", LONG, sender).await });
-        let child = printed(&mut receiver).await;
+        let child = read_printed_pid(&mut receiver).await;
         running.abort();
         wait_until_gone(child).await;
     }
@@ -585,12 +593,12 @@ mod tests {
     #[test]
     fn program_in_its_own_unit_keeps_its_arguments_out_of_the_journal() {
         let argv = ["sh", "-c", "echo $HOME $$"].map(str::to_owned);
-        let words = through_systemd(&argv, UnitStdio::Pipes, "u.service");
+        let words = systemd_run_argv(&argv, UnitStdio::Pipes, "u.service");
         let sent = ["sh", "sh", "-c", "echo $$HOME $$$$"].map(str::to_owned);
         assert!(words.ends_with(&sent), "{words:?}");
         assert!(words.contains(&"--pipe".to_owned()));
         assert!(words.iter().any(|word| word.starts_with("--description=")));
-        let words = through_systemd(&argv, UnitStdio::Terminal("xterm"), "u.service");
+        let words = systemd_run_argv(&argv, UnitStdio::Terminal("xterm"), "u.service");
         assert!(
             words.contains(&"--setenv=TERM=xterm".to_owned())
                 && !words.contains(&"--pipe".to_owned())
@@ -606,7 +614,7 @@ mod tests {
     #[test]
     fn unconfined_agent_starts_programs_without_systemd() {
         let argv = ["no-such-program-anywhere".to_owned()];
-        let outside = user_program(&argv, UnitStdio::Pipes).unwrap();
-        assert_eq!(outside, TransientUnit { argv: argv.to_vec(), unit: None });
+        let launch = outside_sandbox(&argv, UnitStdio::Pipes).unwrap();
+        assert_eq!(launch, LaunchCommand { argv: argv.to_vec(), unit: None });
     }
 }

@@ -1,5 +1,5 @@
-//! raptor's own supervisor, for machines without one. It starts the agent, restarts it after a crash, and
-//! forwards signals.
+//! Supervises the agent on machines without an init system that could do so. The supervisor starts the agent,
+//! restarts it after a crash, and forwards signals.
 
 use std::io;
 use std::path::Path;
@@ -13,33 +13,34 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-/// Exit status of an agent that must not be restarted (`EX_CONFIG` of sysexits.h): another agent is running,
-/// or the machine was evicted.
+/// The exit status of an agent that must not be restarted, because another agent is running or the machine was
+/// evicted. This is `EX_CONFIG` of sysexits.h.
 pub const EXIT_NO_RESTART: i32 = 78;
 
-/// Exit status of an agent after which the supervisor starts anew, from the current program (`EX_TEMPFAIL`).
+/// The exit status with which an agent asks its supervisor to restart itself from the current binary. This is
+/// `EX_TEMPFAIL` of sysexits.h.
 pub const EXIT_RESTART: i32 = 75;
 
-/// The variable with which the supervisor names its process to the agent.
+/// The environment variable in which the supervisor passes its process id to the agent.
 pub(crate) const SUPERVISOR: &str = "RAPTOR_SUPERVISOR";
 
-/// First pause before a restart. It doubles after each early crash.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// After running this long, the pause starts again at the minimum.
-const SETTLED: Duration = Duration::from_secs(30);
-/// Time between SIGTERM and SIGKILL.
-const GRACE: Duration = Duration::from_secs(5);
-/// How often the log's size is checked. Other members can cause log lines.
+/// The shortest delay before a restart. The delay doubles after each early crash.
+const RESTART_DELAY_MIN: Duration = Duration::from_millis(100);
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
+/// How long an agent must run for the restart delay to return to its minimum.
+const STABLE_RUN_TIME: Duration = Duration::from_secs(30);
+/// How long the agent has to exit after SIGTERM, before it gets SIGKILL.
+const KILL_GRACE: Duration = Duration::from_secs(5);
+/// How often the size of the log is checked. Other members can cause log lines, so the log may grow quickly.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Leaves the caller's terminal and process group, so that the agent survives them.
+/// Detaches this process from the caller's terminal and process group, so that the agent outlives them.
 pub fn detach() {
     // This only fails for the leader of a process group, which needs no new session.
     let _ = rustix::process::setsid();
 }
 
-async fn watch_log(path: &Path) {
+async fn rotate_log(path: &Path) {
     loop {
         tokio::time::sleep(LOG_INTERVAL).await;
         if let Err(error) = shorten_log(path) {
@@ -48,35 +49,39 @@ async fn watch_log(path: &Path) {
     }
 }
 
-/// Runs `raptor ARGUMENTS` until it exits normally or this process gets a signal, and returns the exit
-/// status. Also rotates the `log` of both.
+/// Runs `raptor ARGUMENTS` and restarts it after each crash, until it exits on purpose or this process gets SIGTERM
+/// or SIGINT. Returns the exit status. Meanwhile, this rotates `log`, to which both processes write.
+///
+/// # Errors
+///
+/// Fails if the signal handlers cannot be installed, or if waiting for the agent or killing it fails.
 pub async fn supervise(arguments: &[String], log: &Path) -> io::Result<i32> {
     tokio::select! {
-        status = restart(arguments) => status,
-        () = watch_log(log) => Ok(0),
+        status = restart_after_crashes(arguments) => status,
+        () = rotate_log(log) => Ok(0),
     }
 }
 
-/// Repeats `work` until it succeeds, with growing pauses. A disk error may be temporary.
+/// Retries `work` with exponential backoff until it succeeds, and logs each error. A disk error may be temporary.
 pub async fn insist<T, E, F>(work: impl FnMut() -> F) -> T
 where
     E: std::error::Error,
     F: Future<Output = Result<T, E>>,
 {
-    let log = |error: E, pause: Duration| {
+    let log = |error: E, delay: Duration| {
         tracing::warn!(
             why = chain(&error),
-            pause_ms = pause.as_millis(),
+            pause_ms = delay.as_millis(),
             "cannot start yet; trying again"
         );
     };
-    retry_forever(Backoff { first: 2 * PAUSE_MIN, max: PAUSE_MAX }, work, log).await
+    retry_forever(Backoff { first: 2 * RESTART_DELAY_MIN, max: RESTART_DELAY_MAX }, work, log).await
 }
 
-async fn restart(arguments: &[String]) -> io::Result<i32> {
+async fn restart_after_crashes(arguments: &[String]) -> io::Result<i32> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut pause = PAUSE_MIN;
+    let mut delay = RESTART_DELAY_MIN;
     loop {
         let started = Instant::now();
         let mut command = Command::new(OWN_PROGRAM);
@@ -93,29 +98,32 @@ async fn restart(arguments: &[String]) -> io::Result<i32> {
                 }
                 status.to_string()
             }
-            // There may be too many processes or too little memory for a moment.
+            // The machine may be temporarily out of processes or memory.
             Err(error) => error.to_string(),
         };
-        pause = next_pause(pause, started.elapsed());
-        tracing::warn!(why, pause_ms = pause.as_millis(), "the agent crashed; restarting it");
+
+        delay = next_restart_delay(delay, started.elapsed());
+        tracing::warn!(why, pause_ms = delay.as_millis(), "the agent crashed; restarting it");
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(delay) => {}
             _ = terminate.recv() => return Ok(0),
             _ = interrupt.recv() => return Ok(0),
         }
     }
 }
 
-fn next_pause(pause: Duration, ran: Duration) -> Duration {
-    if ran >= SETTLED { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) }
+fn next_restart_delay(delay: Duration, run_time: Duration) -> Duration {
+    if run_time >= STABLE_RUN_TIME { RESTART_DELAY_MIN } else { (delay * 2).min(RESTART_DELAY_MAX) }
 }
 
+/// Terminates `child` with SIGTERM, or with SIGKILL after a grace period. Returns the child's exit code, or 0 if it
+/// was killed or has asked for a restart.
 pub(crate) async fn end(mut child: Child) -> io::Result<i32> {
     let process = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     if let Some(process) = process {
         let _ = kill_process(process, Signal::TERM);
     }
-    if let Ok(status) = timeout(GRACE, child.wait()).await {
+    if let Ok(status) = timeout(KILL_GRACE, child.wait()).await {
         Ok(status?.code().filter(|code| *code != EXIT_RESTART).unwrap_or_default())
     } else {
         child.kill().await?;
@@ -123,23 +131,26 @@ pub(crate) async fn end(mut child: Child) -> io::Result<i32> {
     }
 }
 
-/// What the process does when its agent has ended without an error.
+/// The action that the process takes after its agent has stopped without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
+    /// The process exits, and the agent stays stopped.
     Stop,
+    /// The agent is started again, for example to run a new binary.
     Restart,
 }
 
-/// The variable with which the old program names its process to the new one.
+/// The environment variable in which the old binary passes its process id to the new binary during an upgrade.
 pub(crate) const TRIAL: &str = "RAPTOR_UPGRADE_TRIAL";
 
-/// The variable is inherited, so it counts only if it names the parent.
+/// Returns whether the environment variable `variable` contains the id of this process's parent. It is not enough
+/// that the variable is set, because it is inherited.
 pub(crate) fn is_child_of(variable: &str) -> bool {
     let parent = getppid().map(|parent| parent.as_raw_nonzero().to_string());
     parent.is_some() && std::env::var(variable).ok() == parent
 }
 
-/// Whether this process is a new program on trial.
+/// Returns whether this process is the trial run of a new binary during an upgrade.
 pub(crate) fn is_trial() -> bool {
     is_child_of(TRIAL)
 }
@@ -151,12 +162,13 @@ mod tests {
     #[test]
     fn restart_delay_grows_and_resets_after_a_stable_run() {
         let early = Duration::from_secs(1);
-        let pauses: Vec<_> =
-            std::iter::successors(Some(PAUSE_MIN), |&last| Some(next_pause(last, early)))
-                .take(10)
-                .collect();
-        assert!(pauses.is_sorted());
-        assert_eq!(pauses.last(), Some(&PAUSE_MAX));
-        assert_eq!(next_pause(PAUSE_MAX, SETTLED), PAUSE_MIN);
+        let delays: Vec<_> = std::iter::successors(Some(RESTART_DELAY_MIN), |&last| {
+            Some(next_restart_delay(last, early))
+        })
+        .take(10)
+        .collect();
+        assert!(delays.is_sorted());
+        assert_eq!(delays.last(), Some(&RESTART_DELAY_MAX));
+        assert_eq!(next_restart_delay(RESTART_DELAY_MAX, STABLE_RUN_TIME), RESTART_DELAY_MIN);
     }
 }

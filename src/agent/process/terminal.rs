@@ -1,4 +1,4 @@
-//! Runs a program on this machine for a remote caller, with a terminal or with pipes.
+//! Runs an interactive command on this machine for a remote caller, with a terminal or with pipes.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -15,39 +15,42 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::process::program::{
-    self, RunningProgram, UnitStdio, exit_code, own_settings, read_until_gone,
+    self, ChildGroup, UnitStdio, exit_code, raptor_variable_names, read_output,
 };
 
-/// Size of one read from the program, in bytes.
+/// The most bytes that are read from the command at once.
 const CHUNK_SIZE: usize = 8 * 1024;
 
-/// A shell's exit status for a program that cannot be started.
+/// The exit status that a shell reports for a command that cannot be started.
 const CANNOT_START: i32 = 127;
 
 /// Control-D, which a terminal turns into the end of the input.
 const END_OF_TRANSMISSION: u8 = 4;
 
-/// How long raptor itself may go on after a hang-up. With its pipes closed, it cleans up and ends.
+/// How long a `raptor` command may keep running after the caller has disconnected. It notices that its pipes are
+/// closed, cleans up and exits.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs one session over `stream` until the program ends or the caller hangs up. Without a program in the
-/// request it runs the login shell; with zero rows it uses pipes instead of a terminal. If the caller hangs
-/// up, the program and everything it started are killed. It returns only after the caller has hung up.
+/// Runs the command in `request`, and connects it to the caller on `stream`. Returns once the caller has disconnected.
+///
+/// A request without a command runs the login shell, and a request with zero rows uses pipes instead of a terminal.
+/// If the caller disconnects early, the command and everything that it has started are killed.
 pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalRequest, home: Home) {
     let request = with_home(request, home.root());
     let (mut reader, mut writer) = split(stream);
-    let cleans_up = request.argv.iter().any(|word| word == OWN_PROGRAM);
+    let needs_cleanup_time = request.argv.iter().any(|word| word == OWN_PROGRAM);
     match open(&request, &home) {
         Ok(session) => {
-            if let Some(status) = relay(&mut reader, &mut writer, session, cleans_up).await {
-                end(reader, writer, status).await;
+            if let Some(status) = relay(&mut reader, &mut writer, session, needs_cleanup_time).await
+            {
+                send_exit_status(reader, writer, status).await;
             }
         }
         Err(error) => refuse(join(reader, writer), &error.to_string()).await,
     }
 }
 
-/// Replaces [`OWN_HOME`] among the options of a request that runs raptor itself.
+/// Replaces the placeholder [`OWN_HOME`] with `home` in the options of a request that runs raptor itself.
 fn with_home(mut request: TerminalRequest, home: &Path) -> TerminalRequest {
     if request.argv.first().is_some_and(|program| program == OWN_PROGRAM) {
         for word in request.argv.iter_mut().take_while(|word| *word != "--") {
@@ -59,29 +62,29 @@ fn with_home(mut request: TerminalRequest, home: &Path) -> TerminalRequest {
     request
 }
 
-/// Tells the caller why its program does not start.
+/// Tells the caller why its command cannot be started, and closes the session with exit status 127.
 pub async fn refuse<S: AsyncRead + AsyncWrite>(stream: S, reason: &str) {
     let (reader, mut writer) = split(stream);
     let text = format!("raptor: cannot start the program: {reason}\r\n").into_bytes();
     if send(&mut writer, &ServerFrame::Data(text)).await.is_some() {
-        end(reader, writer, CANNOT_START).await;
+        send_exit_status(reader, writer, CANNOT_START).await;
     }
 }
 
-async fn end<S: AsyncRead + AsyncWrite>(
+async fn send_exit_status<S: AsyncRead + AsyncWrite>(
     mut reader: ReadHalf<S>,
     mut writer: WriteHalf<S>,
     status: i32,
 ) {
     let _ = send(&mut writer, &ServerFrame::Exit(status)).await;
     let _ = writer.shutdown().await;
-    // A lingering close. If input that is still on its way met a closed stream, the agent that carries
-    // the session would give up, and drop the last output and the status.
+    // Drain the input before closing. If input in transit hit a closed stream, the agent that relays the
+    // session would give up, and drop the last output and the exit status.
     let _ = tokio::io::copy(&mut reader, &mut tokio::io::sink()).await;
 }
 
 struct TerminalSession {
-    group: RunningProgram,
+    group: ChildGroup,
     input: ProgramInput,
     output: Box<dyn AsyncRead + Send + Unpin>,
     errors: Box<dyn AsyncRead + Send + Unpin>,
@@ -96,26 +99,29 @@ fn open(request: &TerminalRequest, home: &Home) -> Result<TerminalSession, pty_p
     let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
     let login = [shell, "-l".to_owned()];
     let argv = if request.argv.is_empty() { &login[..] } else { &request.argv[..] };
+
     if request.rows == 0 {
-        let mut group = RunningProgram::spawn(argv, |command| {
+        let mut group = ChildGroup::spawn(argv, |command| {
             command.envs(program::member_variables(home));
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         })?;
         let input = ProgramInput::Pipe(group.child.stdin.take());
-        let output = group.child.stdout.take().map_or_else(nothing, boxed);
-        let errors = group.child.stderr.take().map_or_else(nothing, boxed);
+        let output = group.child.stdout.take().map_or_else(empty_reader, boxed);
+        let errors = group.child.stderr.take().map_or_else(empty_reader, boxed);
         return Ok(TerminalSession { group, input, output, errors });
     }
+
     let (pty, pts) = pty_process::open()?;
     pty.resize(pty_process::Size::new(request.rows, request.columns))?;
-    let outside = program::user_program(argv, UnitStdio::Terminal(&request.term))?;
+    let launch = program::outside_sandbox(argv, UnitStdio::Terminal(&request.term))?;
     let (program, arguments) =
-        outside.argv.split_first().ok_or(std::io::Error::from(std::io::ErrorKind::InvalidInput))?;
+        launch.argv.split_first().ok_or(std::io::Error::from(std::io::ErrorKind::InvalidInput))?;
     let mut command = pty_process::Command::new(program).args(arguments);
-    for name in own_settings() {
+    for name in raptor_variable_names() {
         command = command.env_remove(name);
     }
-    // With a terminal, the program leads a new session and thereby a new process group.
+
+    // With a terminal, the command leads a new session and therefore a new process group.
     let child = command
         .envs(program::member_variables(home))
         .env("TERM", &request.term)
@@ -125,10 +131,10 @@ fn open(request: &TerminalRequest, home: &Home) -> Result<TerminalSession, pty_p
         .spawn(pts)?;
     let (output, input) = pty.into_split();
     Ok(TerminalSession {
-        group: RunningProgram::of(child, outside.unit),
+        group: ChildGroup::new(child, launch.unit),
         input: ProgramInput::Terminal(input),
         output: boxed(output),
-        errors: nothing(),
+        errors: empty_reader(),
     })
 }
 
@@ -136,22 +142,22 @@ fn boxed(reader: impl AsyncRead + Send + Unpin + 'static) -> Box<dyn AsyncRead +
     Box::new(reader)
 }
 
-fn nothing() -> Box<dyn AsyncRead + Send + Unpin> {
+fn empty_reader() -> Box<dyn AsyncRead + Send + Unpin> {
     Box::new(tokio::io::empty())
 }
 
-/// Copies bytes in both directions independently, because a program may wait for its output to be read.
-/// Returns the exit status, or `None` if the caller hung up first.
+/// Copies bytes in both directions independently, because a command may wait for its output to be read.
+/// Returns the exit status, or `None` if the caller disconnected first.
 async fn relay(
     reader: impl AsyncRead + Unpin,
     writer: &mut (impl AsyncWrite + Unpin),
     session: TerminalSession,
-    cleans_up: bool,
+    needs_cleanup_time: bool,
 ) -> Option<i32> {
     let TerminalSession { mut group, input, output, errors } = session;
     let exited = CancellationToken::new();
     let writer = Mutex::new(writer);
-    let ended = async {
+    let finished = async {
         let (status, stdout_copied, stderr_copied) = tokio::join!(
             async {
                 let status = group.child.wait().await;
@@ -165,18 +171,18 @@ async fn relay(
         status.ok().map(exit_code)
     };
     let status = tokio::select! {
-        status = ended => status,
-        () = listen(reader, input) => None,
+        status = finished => status,
+        () = forward_input(reader, input) => None,
     };
     if status.is_some() {
         group.release();
-    } else if cleans_up {
+    } else if needs_cleanup_time {
         let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, group.child.wait()).await;
     }
     status
 }
 
-/// Copies the program's output. Returns `None` if the caller hung up.
+/// Sends the command's output to the caller. Returns `None` if the caller has disconnected.
 async fn send_output<W: AsyncWrite + Unpin>(
     mut output: impl AsyncRead + Unpin,
     writer: &Mutex<&mut W>,
@@ -184,22 +190,22 @@ async fn send_output<W: AsyncWrite + Unpin>(
     frame: impl Fn(Vec<u8>) -> ServerFrame,
 ) -> Option<()> {
     let mut buffer = vec![0u8; CHUNK_SIZE];
-    while let Some(length) = read_until_gone(&mut output, &mut buffer, exited).await {
+    while let Some(length) = read_output(&mut output, &mut buffer, exited).await {
         let frame = frame(buffer[..length].to_vec());
         send(&mut **writer.lock().await, &frame).await?;
     }
     Some(())
 }
 
-/// Copies the caller's input until the caller hangs up or sends an invalid frame.
-async fn listen(mut reader: impl AsyncRead + Unpin, mut input: ProgramInput) {
+/// Passes the caller's input to the command, until the caller disconnects or sends an invalid frame.
+async fn forward_input(mut reader: impl AsyncRead + Unpin, mut input: ProgramInput) {
     let mut frames = FrameDecoder::default();
     let mut buffer = vec![0u8; CHUNK_SIZE];
     while let Some(length) = reader.read(&mut buffer).await.ok().filter(|length| *length > 0) {
         frames.push(&buffer[..length]);
         loop {
             match frames.next_frame() {
-                Ok(Some(frame)) => apply(&mut input, frame).await,
+                Ok(Some(frame)) => apply_frame(&mut input, frame).await,
                 Ok(None) => break,
                 Err(_) => return,
             }
@@ -207,8 +213,9 @@ async fn listen(mut reader: impl AsyncRead + Unpin, mut input: ProgramInput) {
     }
 }
 
-/// Errors are ignored: a program that closed its input may still write output.
-async fn apply(input: &mut ProgramInput, frame: ClientFrame) {
+/// Passes one frame from the caller to the command. Errors are ignored, because a command that has closed its input
+/// may still write output.
+async fn apply_frame(input: &mut ProgramInput, frame: ClientFrame) {
     let _ = match (input, frame) {
         (ProgramInput::Terminal(pty), ClientFrame::Data(data)) => pty.write_all(&data).await,
         (ProgramInput::Terminal(pty), ClientFrame::Resize { rows, columns }) => {
@@ -258,7 +265,8 @@ mod tests {
         serving.await.unwrap();
         let mut frames = FrameDecoder::default();
         frames.push(&received);
-        let (mut text, mut status) = (Vec::new(), None);
+        let mut text = Vec::new();
+        let mut status = None;
         while let Some(frame) = frames.next_frame().unwrap() {
             match frame {
                 ServerFrame::Data(data) | ServerFrame::Error(data) => text.extend(data),

@@ -1,10 +1,10 @@
-//! Keeps the engine from starting a container after a boot, before what it depends on is there, or before
-//! this member knows that it still owns the container's volumes.
+//! Prevents Docker from starting a container after a reboot before its dependencies run, or before this member
+//! knows that it still owns the container's volumes.
 //!
-//! Docker has no restart policy for "when it ends, but not at a boot". So such a container mounts an empty
-//! file that lives in memory. After a boot the file is gone, the engine's start fails, and the container
-//! waits until raptor has made the file again and resumes it. While the machine is up, the engine restarts
-//! it as usual, also without the agent.
+//! Docker has no restart policy for "restart on exit, but not at boot". Such a container therefore mounts the boot
+//! marker, an empty file on a tmpfs. After a reboot the file is gone, so Docker fails to start the container until
+//! raptor has recreated the file and resumes the container. While the machine is up, Docker restarts the container
+//! as usual, even if the agent is not running.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::MetadataExt;
@@ -21,25 +21,28 @@ use serde::{Deserialize, Serialize};
 use crate::process::file_job::FileJob;
 use crate::process::program::is_systemd_unit;
 
-/// The option of `docker create` that makes a container wait at a boot. None if it needs not wait, or if
-/// the file cannot be made.
-pub(super) async fn option(spec: &TaskSpec, is_job: bool) -> Option<String> {
+/// Returns the `docker create` option that mounts the boot marker. Returns `None` if the container may start at
+/// boot, or if the marker cannot be created.
+pub(super) async fn mount_option(spec: &TaskSpec, is_job: bool) -> Option<String> {
     let service = &spec.service;
     // With an SELinux label, the engine would replace a missing pin with an empty directory.
     let has_pins = spec.carried.values().any(|path| path.starts_with(PINS_DIRECTORY));
-    let waits = (is_job || !service.depends_on.is_empty() || service.has_own_volume() || has_pins)
-        && service.runtime != Runtime::Process
-        && service.restart.condition != RestartCondition::Never;
-    if !waits {
+    let must_wait =
+        (is_job || !service.depends_on.is_empty() || service.has_own_volume() || has_pins)
+            && service.runtime != Runtime::Process
+            && service.restart.condition != RestartCondition::Never;
+    if !must_wait {
         return None;
     }
+
     let source = ensure().await?;
     Some(format!("--mount=type=bind,source={},target={BOOT_MARKER},readonly", source.display()))
 }
 
-/// In its sandbox the agent sees `/run`, but cannot write there.
+/// Creates the boot marker if it is missing, and returns its path. Returns `None` if it cannot be created.
 pub(super) async fn ensure() -> Option<PathBuf> {
-    if !is_systemd_unit() || path_in(Path::new("/run")).exists() {
+    // The agent's systemd sandbox can read `/run`, but cannot write there.
+    if !is_systemd_unit() || marker_path(Path::new("/run")).exists() {
         return create();
     }
     CreateBootMarker.run().await.unwrap_or_else(|error| {
@@ -48,16 +51,19 @@ pub(super) async fn ensure() -> Option<PathBuf> {
     })
 }
 
-fn path_in(folder: &Path) -> PathBuf {
-    folder.join(format!("{BOOT_MARKER_PREFIX}-{}", geteuid().as_raw()))
+fn marker_path(directory: &Path) -> PathBuf {
+    directory.join(format!("{BOOT_MARKER_PREFIX}-{}", geteuid().as_raw()))
 }
 
-/// All members of a user share the file. `/run` comes first, because other users cannot write there.
+/// Creates the boot marker on the first tmpfs that allows it, and returns its path.
+///
+/// All members that run as the same user share the file. `/run` is preferred, because other users cannot write there.
 fn create() -> Option<PathBuf> {
     let user = geteuid().as_raw();
-    let in_memory = ["/run", "/dev/shm"].into_iter().map(Path::new).filter(|it| is_tmpfs(it));
-    in_memory.map(path_in).find(|path| {
-        // It is there already for all tasks but the first.
+    let in_memory =
+        ["/run", "/dev/shm"].into_iter().map(Path::new).filter(|directory| is_tmpfs(directory));
+    in_memory.map(marker_path).find(|path| {
+        // Creation fails if the file exists, as it does for every task but the first.
         let _ = OpenOptions::new().write(true).create_new(true).open(path);
         fs::symlink_metadata(path).is_ok_and(|file| file.is_file() && file.uid() == user)
     })

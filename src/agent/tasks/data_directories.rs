@@ -15,20 +15,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::process::file_job::{FileJob, LONG_TIMEOUT};
 
-/// False if there is none.
-fn remove_folder(folder: &Path) -> Result<bool, FileError> {
-    match remove_tree(folder) {
+/// Removes `directory` with its contents. Returns `false` if it does not exist.
+fn remove_directory(directory: &Path) -> Result<bool, FileError> {
+    match remove_tree(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        removed => removed.map(|()| true).map_err(FileError::new("remove", folder)),
+        removed => removed.map(|()| true).map_err(FileError::new("remove", directory)),
     }
 }
 
-/// Puts `new` on the disk, and exchanges the folders in one step. False if the agent cannot reach them, or
-/// their file system cannot do that.
+/// Flushes `new` to disk, and then swaps the two directories atomically. Returns `false` if the agent cannot
+/// access them, or if their file system does not support the swap.
 fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
     refuse_mounts_in(old)?;
-    let Ok(folder) = File::open(new) else { return Ok(false) };
-    flush(&folder, Flush::FileSystem).map_err(FileError::new("write", new))?;
+    let Ok(directory) = File::open(new) else { return Ok(false) };
+    flush(&directory, Flush::FileSystem).map_err(FileError::new("write", new))?;
     match renameat_with(CWD, old, CWD, new, RenameFlags::EXCHANGE) {
         Ok(()) => sync_folder(old.parent().unwrap_or(old)).map(|()| true),
         Err(Errno::ACCESS | Errno::PERM | Errno::XDEV | Errno::INVAL | Errno::BUSY) => Ok(false),
@@ -36,37 +36,48 @@ fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
     }
 }
 
-/// A file system that is mounted inside a folder would move with it, and be emptied with the old data.
-pub(super) fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
-    let Ok(folder) = folder.canonicalize() else { return Ok(()) };
+/// Fails if a file system is mounted below `directory`. That file system would move with the directory, and would
+/// then be emptied together with the old data.
+pub(super) fn refuse_mounts_in(directory: &Path) -> Result<(), FileError> {
+    let Ok(directory) = directory.canonicalize() else { return Ok(()) };
     let inside = MountTable::read()
         .mount_points()
-        .find(|point| point.starts_with(&folder) && *point != folder);
-    inside.map_or(Ok(()), |point| {
-        Err(FileError::new("replace", &point)(std::io::Error::other("unmount it first")))
-    })
+        .find(|point| point.starts_with(&directory) && *point != directory);
+    match inside {
+        Some(point) => {
+            Err(FileError::new("replace", &point)(std::io::Error::other("unmount it first")))
+        }
+        None => Ok(()),
+    }
 }
 
-/// The mount point that keeps `new` from taking the place of `old`.
+/// Returns a mount point that prevents the directory `new` from replacing `old`, if there is any.
 pub(crate) fn obstructing_mount(old: &Path, new: &Path) -> Option<PathBuf> {
-    let (old, new) = (old.canonicalize().ok()?, new.canonicalize().ok()?);
+    let old = old.canonicalize().ok()?;
+    let new = new.canonicalize().ok()?;
     MountTable::read().mount_points().find(|point| obstructs(point, &old, &new))
 }
 
+/// Returns whether a mount prevents swapping two directories, because it is inside `old` or contains only `old`.
 pub(crate) fn obstructs(mount_point: &Path, old: &Path, new: &Path) -> bool {
     mount_point.starts_with(old) || (old.starts_with(mount_point) && !new.starts_with(mount_point))
 }
 
-/// Like [`exchange`] in three steps, for a file system that has no other way.
+/// Swaps two directories with three renames, for file systems that cannot swap atomically. `old` may be missing.
 pub(super) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
     refuse_mounts_in(old)?;
     let aside = new.with_added_extension("old");
     let rename =
         |from: &Path, to: &Path| fs::rename(from, to).map_err(FileError::new("move", from));
-    let is_there = old.symlink_metadata().is_ok();
-    is_there.then(|| rename(old, &aside)).transpose()?;
+
+    let old_exists = old.symlink_metadata().is_ok();
+    if old_exists {
+        rename(old, &aside)?;
+    }
     rename(new, old)?;
-    is_there.then(|| rename(&aside, new)).transpose()?;
+    if old_exists {
+        rename(&aside, new)?;
+    }
     sync_folder(old.parent().unwrap_or(old))
 }
 
@@ -80,7 +91,7 @@ impl FileJob for RemoveDirectory {
     type Output = bool;
 
     fn perform(self) -> anyhow::Result<Self::Output> {
-        Ok(remove_folder(&self.0)?)
+        Ok(remove_directory(&self.0)?)
     }
 }
 
@@ -117,7 +128,7 @@ impl FileJob for ExchangeDirectories {
     }
 }
 
-/// The fallback for [`ExchangeDirectories`], which is not atomic.
+/// Exchanges two directories with several renames. This is the non-atomic fallback for [`ExchangeDirectories`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ReplaceDirectory {
     pub(crate) old: PathBuf,

@@ -1,9 +1,9 @@
 //! Keeps a task from starting on empty data where it had data before.
 //!
-//! The member notes each volume and written path once it has existed for an app. A note is a file called
-//! `HASH.APP.CREATED`, which counts for no later app of the same name. It contains the identity of the volume,
-//! which changes if somebody deletes the volume and creates it again: a hash of the labels of a Docker volume,
-//! or the inode and the creation time of a directory.
+//! The member writes a *note* for each volume and writable host path that an app has used. A note is a file called
+//! `HASH.APP.CREATED`, so it does not apply to a later app of the same name. The note contains the volume's
+//! *identity*, which changes if the volume is deleted and recreated. The identity of a Docker volume is a hash of its
+//! labels, and that of a directory is its inode and creation time.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -35,10 +35,10 @@ use crate::tasks::task_directories::TaskDirectories;
 /// The file that [`DataGuard::note_engine_use`] creates.
 const ENGINE_MARKER: &str = "has-docker-volumes";
 
-/// As Docker creates a missing path.
+/// The mode that Docker gives to the missing source directory of a bind mount.
 const PATH_MODE: u32 = 0o755;
 
-/// Why a task must not start on its data, or why the guard cannot tell.
+/// The reason why a task must not start on its data, or the failure that prevented the check.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DataError {
     #[error(
@@ -72,10 +72,13 @@ pub(crate) enum DataError {
     Interrupted(#[from] JoinError),
 }
 
+/// Records which volumes and host paths each app has used on this member, and detects when they are lost.
 #[derive(Debug, Clone)]
 pub(crate) struct DataGuard {
     home: PathBuf,
+    /// The directory that contains the volumes that are plain directories.
     volumes: PathBuf,
+    /// The directory that contains the notes.
     notes: PathBuf,
 }
 
@@ -88,15 +91,18 @@ impl DataGuard {
         }
     }
 
-    /// Names the unnamed volumes of a task whose image is there, checks its data, and creates new paths.
+    /// Checks that the volumes and host paths of a task still hold its data, and creates new host paths.
+    ///
+    /// This also names the unnamed volumes in `spec`, so the task's image must already be on this member.
     pub(crate) async fn admit(
         &self,
         runtime: &dyn TaskRuntime,
         record: &AppRecord,
         spec: &mut TaskSpec,
     ) -> Result<(), DataError> {
-        let of_image = runtime.image_volumes(spec).await.map_err(DataError::Runtime)?;
-        name_unnamed_volumes(spec, record, &of_image);
+        let image_volumes = runtime.image_volumes(spec).await.map_err(DataError::Runtime)?;
+        name_unnamed_volumes(spec, record, &image_volumes);
+
         for (driver, key, name) in volumes(spec) {
             let marker = restore_marker(&name);
             if self.identity(runtime, driver, &marker).await?.is_some() {
@@ -104,11 +110,13 @@ impl DataGuard {
             }
             self.check_driver(driver, &name, spec.id.app(), record).await?;
 
-            // Such a volume only leads to its data, as on an NFS server. A new one leads to the same.
-            let leads_on = |it: &VolumeSpec| it.driver_options.contains_key("device");
-            if driver == VolumeDriver::Docker && spec.volumes.get(&key).is_some_and(leads_on) {
+            // A volume with a `device` only points to its data, for example on an NFS server. A recreated volume
+            // points to the same data.
+            let has_device = |volume: &VolumeSpec| volume.driver_options.contains_key("device");
+            if driver == VolumeDriver::Docker && spec.volumes.get(&key).is_some_and(has_device) {
                 continue;
             }
+
             // The document learns of an unnamed volume only when it exists. The notes do not cover a
             // volume that an earlier app of this name has left.
             let is_inherited = record.ownership.data.is_inherited(&name)
@@ -124,6 +132,7 @@ impl DataGuard {
                 return Err(DataError::VolumeLost { volume: name, is_replaced: found.is_some() });
             }
         }
+
         let mut absent = missing_paths(spec).await?;
         for mount in &spec.service.mounts {
             if let MountSource::HostPath { path } = &mount.source
@@ -154,6 +163,8 @@ impl DataGuard {
         Ok(())
     }
 
+    /// Creates the missing source `path` of a bind mount. Fails if the app has had data there, or if the mount
+    /// forbids creating the path.
     async fn create_path(
         &self,
         record: &AppRecord,
@@ -173,7 +184,7 @@ impl DataGuard {
         self.note(path, (spec.id.app(), record), String::new()).await
     }
 
-    /// Notes the data of a task that is set up and does not run yet.
+    /// Records the volumes and host paths of a task that has been created, but has not started yet.
     pub(crate) async fn note_task(
         &self,
         runtime: &dyn TaskRuntime,
@@ -182,7 +193,7 @@ impl DataGuard {
     ) -> Result<(), DataError> {
         for (driver, _, name) in volumes(spec) {
             if driver == VolumeDriver::Folder {
-                // The runtime of processes would do so only as it starts the program.
+                // The process runtime would create the directory only when it starts the process.
                 create_folder(&self.volumes.join(&name))?;
             }
             if let Some(identity) = self.identity(runtime, driver, &name).await? {
@@ -190,14 +201,16 @@ impl DataGuard {
             }
         }
         for mount in &spec.service.mounts {
-            if let (MountSource::HostPath { path }, true) = (&mount.source, mount.is_local_data()) {
+            if let MountSource::HostPath { path } = &mount.source
+                && mount.is_local_data()
+            {
                 self.note(path, (spec.id.app(), record), String::new()).await?;
             }
         }
         Ok(())
     }
 
-    /// What the notes call a volume: the name of one of Docker, else its path.
+    /// Returns the key under which a volume is recorded: the name of a Docker volume, or the path of a directory.
     pub(crate) fn key(&self, driver: VolumeDriver, name: &str) -> String {
         match driver {
             VolumeDriver::Docker => name.to_owned(),
@@ -205,25 +218,28 @@ impl DataGuard {
         }
     }
 
-    /// An empty `identity` fits any, until the next task notes the real one.
+    /// Records that `app` has data in the volume or host path `key`. An empty `identity` matches any volume, until
+    /// the next task records the real identity.
     pub(crate) async fn note(
         &self,
         key: &str,
         (app, record): (&str, &AppRecord),
         identity: String,
     ) -> Result<(), DataError> {
-        let (folder, note) = (self.notes.clone(), self.note_path(key, app, record));
+        let directory = self.notes.clone();
+        let note = self.note_path(key, app, record);
         blocking(move || {
             if fs::read_to_string(&note).is_ok_and(|noted| noted == identity) {
                 return Ok(());
             }
-            create_folder(&folder)?;
+            create_folder(&directory)?;
             write_atomic(&note, identity.as_bytes())
         })
         .await
     }
 
-    /// True if the app has had the volume `key` here, and `found` is the identity of none or another.
+    /// Returns whether `app` has used the volume `key` on this member, and the volume is now missing or replaced.
+    /// `found` is the volume's current identity, or `None` if the volume does not exist.
     pub(crate) async fn is_lost(
         &self,
         key: &str,
@@ -236,8 +252,8 @@ impl DataGuard {
         }
     }
 
-    /// True if apps have had a volume `name` here, and the volume with the identity `found` is another one.
-    /// Unlike [`Self::is_lost`], this also covers removed apps.
+    /// Returns whether apps have used a volume called `name` on this member, and the volume with the identity
+    /// `found` is a different volume. Unlike [`Self::is_lost`], this also covers removed apps.
     pub(crate) fn is_replaced(&self, driver: VolumeDriver, name: &str, found: &str) -> bool {
         let key = self.key(driver, name);
         let notes = self.notes(&key);
@@ -249,7 +265,10 @@ impl DataGuard {
         })
     }
 
-    /// A new directory that has files passes, because an operator may have copied the home to another disk.
+    /// Returns whether the volume with the identity `found` is not the volume that was recorded as `noted`.
+    ///
+    /// A new directory that contains files counts as the same volume, because an operator may have copied the home
+    /// directory to another disk.
     fn differs(&self, key: &str, noted: &str, found: &str) -> bool {
         if noted.is_empty() || noted == found {
             return false;
@@ -258,7 +277,7 @@ impl DataGuard {
         !is_directory || is_blank(Path::new(key))
     }
 
-    /// The notes of all apps about `key`, also of removed apps.
+    /// Returns the note files that any app has for the volume `key`, including removed apps.
     pub(crate) fn notes(&self, key: &str) -> Vec<PathBuf> {
         let hash = digest_of(key.as_bytes());
         let entries = fs::read_dir(&self.notes).into_iter().flatten().flatten();
@@ -272,14 +291,15 @@ impl DataGuard {
             return Ok(());
         }
 
-        let folder = self.notes.clone();
+        let directory = self.notes.clone();
         blocking(move || {
-            create_folder(&folder)?;
-            write_atomic(&folder.with_file_name(ENGINE_MARKER), b"")
+            create_folder(&directory)?;
+            write_atomic(&directory.with_file_name(ENGINE_MARKER), b"")
         })
         .await
     }
 
+    /// Returns whether [`Self::note_engine_use`] has ever been called on this member.
     pub(crate) fn has_used_engine(&self) -> bool {
         self.notes.with_file_name(ENGINE_MARKER).exists()
     }
@@ -289,7 +309,7 @@ impl DataGuard {
         self.notes.join(format!("{}.{app}.{created}", digest_of(key.as_bytes())))
     }
 
-    /// None if there is no such volume.
+    /// Returns a value that changes when the volume `name` is recreated, or `None` if the volume does not exist.
     async fn identity(
         &self,
         runtime: &dyn TaskRuntime,
@@ -298,7 +318,10 @@ impl DataGuard {
     ) -> Result<Option<String>, DataError> {
         if driver == VolumeDriver::Folder {
             let directory = self.volumes.join(name);
-            return Ok(exists(&directory).await.then(|| directory_identity(&directory)));
+            if !exists(&directory).await {
+                return Ok(None);
+            }
+            return Ok(Some(directory_identity(&directory)));
         }
         let labels = runtime.volume_labels(name).await.map_err(DataError::Runtime)?;
         Ok(labels.as_ref().map(identity_of))
@@ -312,39 +335,47 @@ fn other_driver(driver: VolumeDriver) -> VolumeDriver {
     }
 }
 
-/// Whether a directory looks like a new one, or like the root of a new file system.
+/// Returns whether `directory` is empty, apart from the `lost+found` of a new file system.
 fn is_blank(directory: &Path) -> bool {
     let Ok(mut entries) = fs::read_dir(directory) else { return false };
     entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
 }
 
-/// File systems reuse inodes, and some have no creation times, so the identity has both.
+/// Returns the inode and creation time of `directory`, or an empty string if it cannot be read.
+///
+/// Both are needed, because file systems reuse inodes, and some do not record creation times.
 pub(crate) fn directory_identity(directory: &Path) -> String {
     let Ok(metadata) = fs::metadata(directory) else { return String::new() };
     let created = metadata.created().unwrap_or(UNIX_EPOCH).duration_since(UNIX_EPOCH);
     format!("{}-{}", metadata.ino(), created.unwrap_or_default().as_nanos())
 }
 
+/// Returns the identity of a Docker volume, which is a hash of its labels.
 pub(crate) fn identity_of(labels: &Labels) -> String {
     digest_of(&serde_json::to_vec(labels).unwrap_or_default())
 }
 
-/// The volumes in which a task has data: the driver, the key in the file and the name of each.
+/// Returns the driver, the key in the Compose file, and the name of each volume that a task mounts. The key of the
+/// volume that holds the project directory is empty.
 pub(crate) fn volumes(spec: &TaskSpec) -> Vec<(VolumeDriver, String, String)> {
     let is_process = spec.service.runtime == Runtime::Process;
     let driver = if is_process { VolumeDriver::Folder } else { VolumeDriver::Docker };
-    let volume = |mount: &Mount| {
+
+    let mut volumes = Vec::new();
+    for mount in &spec.service.mounts {
         if let MountSource::Project { is_written: true, .. } = mount.source {
-            return Some((VolumeDriver::Folder, String::new(), project_volume(spec.id.app())));
+            volumes.push((VolumeDriver::Folder, String::new(), project_volume(spec.id.app())));
+        } else if let Some(key) = mount.volume() {
+            let declared_name = spec.volumes.get(key).and_then(|declared| declared.name.clone());
+            let name = declared_name.unwrap_or_else(|| format!("{}_{key}", spec.id.app()));
+            volumes.push((driver, key.to_owned(), name));
         }
-        let key = mount.volume()?;
-        let name = spec.volumes.get(key).and_then(|declared| declared.name.clone());
-        Some((driver, key.to_owned(), name.unwrap_or_else(|| format!("{}_{key}", spec.id.app()))))
-    };
-    spec.service.mounts.iter().filter_map(volume).collect()
+    }
+    volumes
 }
 
-/// What the agent sees is there. Its sandbox may hide the rest.
+/// Returns the host paths that a task mounts and that do not exist. A path that the agent cannot see is checked
+/// again outside the agent's sandbox, which may hide it.
 async fn missing_paths(spec: &TaskSpec) -> Result<BTreeSet<String>, DataError> {
     let mut unseen = BTreeSet::new();
     for mount in &spec.service.mounts {
@@ -357,26 +388,29 @@ async fn missing_paths(spec: &TaskSpec) -> Result<BTreeSet<String>, DataError> {
     if unseen.is_empty() { Ok(unseen) } else { Ok(FindMissing(unseen).run().await?) }
 }
 
-/// What this user may not look at counts as there: the engine may have more rights.
-fn missing(mut paths: BTreeSet<String>) -> BTreeSet<String> {
+/// Returns those of `paths` that do not exist. A path that this user cannot access counts as existing, because
+/// Docker may have more privileges.
+fn filter_missing(mut paths: BTreeSet<String>) -> BTreeSet<String> {
     paths.retain(|path| {
         fs::metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     });
     paths
 }
 
-fn create_as_docker(folder: &Path) -> Result<(), FileError> {
-    let new: Vec<&Path> = folder.ancestors().take_while(|path| !path.exists()).collect();
-    fs::create_dir_all(folder).map_err(FileError::new("create", folder))?;
+/// Creates `directory` and its missing parents, with the mode that Docker would use.
+fn create_as_docker(directory: &Path) -> Result<(), FileError> {
+    let new: Vec<&Path> = directory.ancestors().take_while(|path| !path.exists()).collect();
+    fs::create_dir_all(directory).map_err(FileError::new("create", directory))?;
     for path in new {
-        let opened = fs::set_permissions(path, Permissions::from_mode(PATH_MODE));
-        opened.map_err(FileError::new("create", path))?;
-        // The note must not survive a power failure that the folder does not.
+        let changed = fs::set_permissions(path, Permissions::from_mode(PATH_MODE));
+        changed.map_err(FileError::new("create", path))?;
+        // After a power failure, a note without its directory would make the path look lost.
         sync_folder(path.parent().unwrap_or(path))?;
     }
     Ok(())
 }
 
+/// Returns `false` only if `path` is known not to exist. Any other error counts as existing.
 async fn exists(path: &Path) -> bool {
     !async_fs::metadata(path).await.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
@@ -387,7 +421,7 @@ async fn blocking<T: Send + 'static>(
     Ok(spawn_blocking(work).await??)
 }
 
-/// Returns those of the paths that do not exist.
+/// A file job that returns those of its paths that do not exist.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct FindMissing(BTreeSet<String>);
 
@@ -396,7 +430,7 @@ impl FileJob for FindMissing {
     type Output = BTreeSet<String>;
 
     fn perform(self) -> anyhow::Result<Self::Output> {
-        Ok(missing(self.0))
+        Ok(filter_missing(self.0))
     }
 }
 
@@ -426,14 +460,15 @@ mod tests {
     use super::*;
     use crate::scheduler::testing::FakeRuntime;
 
-    /// What a runner does before the program of a process with this mount starts.
+    /// Runs the checks that a runner performs before it starts a process task that mounts `source`.
     async fn start(
         guard: &DataGuard,
         record: &AppRecord,
         source: &MountSource,
         option: &str,
     ) -> Result<(), String> {
-        let (target, options) = ("data".to_owned(), vec![option.to_owned()]);
+        let target = "data".to_owned();
+        let options = vec![option.to_owned()];
         let mounts = vec![Mount { target, source: source.clone(), read_only: false, options }];
         let service = ServiceSpec { runtime: Runtime::Process, mounts, ..ServiceSpec::default() };
         let cluster = ClusterId::derive(7, &"test".parse().unwrap());
@@ -452,7 +487,8 @@ mod tests {
         let project = MountSource::Project { path, digest: String::new(), is_written: true };
         for source in [volume("db"), volume(""), project] {
             let home = tempfile::tempdir().unwrap();
-            let (guard, record) = (DataGuard::new(&Home::new(home.path())), AppRecord::default());
+            let guard = DataGuard::new(&Home::new(home.path()));
+            let record = AppRecord::default();
             start(&guard, &record, &source, "").await.unwrap();
             start(&guard, &record, &source, "").await.unwrap();
             fs::remove_dir_all(&guard.volumes).unwrap();
@@ -516,22 +552,22 @@ mod tests {
     #[tokio::test]
     async fn path_is_created_once_and_only_if_no_member_had_it() {
         let home = tempfile::tempdir().unwrap();
-        let (guard, folder) =
-            (DataGuard::new(&Home::new(home.path())), home.path().join("opt/data"));
-        let path = folder.display().to_string();
-        let (source, mut record) =
-            (MountSource::HostPath { path: path.clone() }, AppRecord::default());
+        let guard = DataGuard::new(&Home::new(home.path()));
+        let directory = home.path().join("opt/data");
+        let path = directory.display().to_string();
+        let source = MountSource::HostPath { path: path.clone() };
+        let mut record = AppRecord::default();
         assert!(start(&guard, &record, &source, "").await.is_err());
         record
             .ownership
             .host_paths
             .insert(path, HostPathRecord { is_new: true, ..HostPathRecord::default() });
         assert!(start(&guard, &record, &source, "nocreate").await.is_err());
-        assert!(!folder.exists());
+        assert!(!directory.exists());
         start(&guard, &record, &source, "").await.unwrap();
-        assert_eq!(folder.metadata().unwrap().permissions().mode() & 0o777, PATH_MODE);
-        fs::remove_dir(&folder).unwrap();
+        assert_eq!(directory.metadata().unwrap().permissions().mode() & 0o777, PATH_MODE);
+        fs::remove_dir(&directory).unwrap();
         let error = start(&guard, &record, &source, "").await.unwrap_err();
-        assert!(error.contains("mkdir -p") && !folder.exists(), "{error}");
+        assert!(error.contains("mkdir -p") && !directory.exists(), "{error}");
     }
 }

@@ -17,7 +17,7 @@ use tokio::task::{self, JoinSet};
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::runner::TaskRunner;
 
-/// The serial in the id of a fetch. Those of real tasks begin at 1.
+/// The serial number in the task id of a fetch. The serial numbers of real tasks start at 1.
 pub(super) const FETCH_SERIAL: u64 = 0;
 
 /// The fetches of this member, at most one for each slot.
@@ -29,13 +29,13 @@ pub(crate) struct Fetches {
 
 struct Fetch {
     order: FetchOrder,
-    /// Shared with the runner.
+    /// The progress of the fetch, shared with its runner.
     task: watch::Sender<KnownTask>,
     runner: task::Id,
 }
 
 impl Fetches {
-    /// Begins a fetch, unless its slot has one. A cancelled fetch keeps its slot until it has cleaned up.
+    /// Starts a fetch, unless its slot already has a fetch. A cancelled fetch keeps its slot until it has cleaned up.
     pub(crate) fn begin(&mut self, order: FetchOrder, app: Arc<AppSpec>, runner: TaskRunner) {
         self.by_id.entry(runner.id.clone()).or_insert_with(|| {
             let task = runner.task.clone();
@@ -50,7 +50,7 @@ impl Fetches {
         }
     }
 
-    /// Waits until a runner has exited, and forgets its fetch. The future may be dropped.
+    /// Waits until the runner of any fetch has exited, and removes that fetch. This method is cancel safe.
     pub(crate) async fn forget_next(&mut self) {
         let runner = match self.runners.join_next_with_id().await {
             Some(Ok((runner, ()))) => runner,
@@ -69,7 +69,7 @@ impl Fetches {
 }
 
 impl Fetch {
-    /// Returns `None` if the fetch has been cancelled.
+    /// Returns the progress of this fetch for the coordinator, or `None` if the fetch has been cancelled.
     fn report(&self) -> Option<FetchReport> {
         let task = self.task.borrow();
         if task.is_stopping {

@@ -1,4 +1,4 @@
-//! The containers of this computer that are no tasks of this cluster, as the engine lists them.
+//! Lists the Docker containers on this host that are not tasks of this cluster.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,23 +9,26 @@ use raptor_sys::docker::{DockerError, Engine};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// On Compose's containers and volumes.
+/// The label in which Docker Compose stores the project name of a container or volume.
 pub(crate) const PROJECT_LABEL: &str = "com.docker.compose.project";
 
+/// A Docker container that is not a task of this cluster, with its Compose project if it has any.
 pub(crate) struct ForeignContainer {
     pub(crate) container: Container,
-    /// The name and the folder of its Compose project; empty if it has none.
+    /// The name of the container's Compose project, or an empty string if it has no project.
     pub(crate) project: String,
+    /// The Compose project directory, or an empty string if the container has no project.
     pub(crate) folder: String,
     /// The project's first Compose file.
     pub(crate) file: String,
-    /// Whether it belongs to a service of the project. One of `docker compose run` does not.
+    /// Whether the container runs a service of its Compose project. This is `false` for `docker compose run`.
     pub(crate) is_service: bool,
 }
 
+/// An entry in Docker's response to `GET /containers/json`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Listed {
+struct ListedContainer {
     id: String,
     names: Option<Vec<String>>,
     state: String,
@@ -44,31 +47,40 @@ struct ListedMount {
     is_written: bool,
 }
 
+/// Lists all containers that do not belong to `cluster`, including stopped containers.
 pub(crate) async fn list(
     engine: &Engine,
     cluster: ClusterId,
 ) -> Result<Vec<ForeignContainer>, DockerError> {
-    let listed = engine.get::<Vec<Listed>>("/containers/json?all=true").await?.unwrap_or_default();
+    let listed =
+        engine.get::<Vec<ListedContainer>>("/containers/json?all=true").await?.unwrap_or_default();
     let cluster = cluster.to_string();
-    Ok(listed.into_iter().filter_map(|listed| ForeignContainer::read(listed, &cluster)).collect())
+    Ok(listed
+        .into_iter()
+        .filter_map(|listed| ForeignContainer::from_listed(listed, &cluster))
+        .collect())
 }
 
-/// All that the engine says about a container; null if it is gone.
+/// Returns the `docker inspect` output for the container `id`, or JSON null if the container does not exist.
 pub(crate) async fn inspect(engine: &Engine, id: &str) -> Result<Value, DockerError> {
     Ok(engine.get::<Value>(&format!("/containers/{id}/json")).await?.unwrap_or_default())
 }
 
 impl ForeignContainer {
-    fn read(listed: Listed, cluster: &str) -> Option<Self> {
+    /// Converts an entry of Docker's container list. Returns `None` if the container is a task of `cluster`.
+    fn from_listed(listed: ListedContainer, cluster: &str) -> Option<Self> {
         let labels = listed.labels.unwrap_or_default();
         let owner = labels.get("raptor.cluster");
         if owner.is_some_and(|owner| owner == cluster) {
             return None;
         }
+
         // A task of another cluster may carry Compose's labels, too.
         let label = |name: &str| {
-            let value = labels.get(&format!("com.docker.compose.{name}"));
-            value.filter(|_| owner.is_none()).cloned().unwrap_or_default()
+            if owner.is_some() {
+                return String::new();
+            }
+            labels.get(&format!("com.docker.compose.{name}")).cloned().unwrap_or_default()
         };
         let mounts = listed.mounts.into_iter().flatten().filter_map(|mount| {
             let source = match mount.r#type.as_str() {
@@ -78,7 +90,8 @@ impl ForeignContainer {
             };
             Some(ContainerMount { source, target: mount.destination, is_written: mount.is_written })
         });
-        // The other names are those of links.
+
+        // Names with more slashes are the aliases of legacy container links.
         let name = listed.names.into_iter().flatten().min_by_key(|name| name.matches('/').count());
         let container = Container {
             id: listed.id,
@@ -89,13 +102,16 @@ impl ForeignContainer {
             number: label("container-number").parse().unwrap_or_default(),
             mounts: mounts.collect(),
         };
-        let (project, folder) = (label("project"), label("project.working_dir"));
+
+        let project = label("project");
+        let folder = label("project.working_dir");
         let files = label("project.config_files");
         let file = Path::new(&folder).join(files.split(',').next().unwrap_or_default());
         let is_service = folder.starts_with('/') && !label("oneoff").eq_ignore_ascii_case("true");
         Some(Self { container, project, folder, file: file.display().to_string(), is_service })
     }
 
+    /// Returns whether this container runs a service of the Compose project that `takeover` replaces.
     pub(crate) fn is_of(&self, takeover: &Takeover) -> bool {
         self.is_service && self.project == takeover.project && self.folder == takeover.folder
     }
@@ -107,8 +123,8 @@ mod tests {
 
     use super::*;
 
-    /// As Docker 20.10 lists a container of Compose 5.5.
-    fn read(more: &[(&str, &str)]) -> Option<ForeignContainer> {
+    /// Parses a container of Compose 5.5, as Docker 20.10 lists it, with `extra_labels` added.
+    fn read(extra_labels: &[(&str, &str)]) -> Option<ForeignContainer> {
         let mut listed = json!({
             "Id": "953a", "Names": ["/web/db", "/shop-db-1"], "State": "running",
             "Labels": {
@@ -125,10 +141,10 @@ mod tests {
                 {"Type": "tmpfs", "Destination": "/t", "RW": true},
             ],
         });
-        for (label, value) in more {
+        for (label, value) in extra_labels {
             listed["Labels"][*label] = json!(value);
         }
-        ForeignContainer::read(serde_json::from_value(listed).unwrap(), "ours")
+        ForeignContainer::from_listed(serde_json::from_value(listed).unwrap(), "ours")
     }
 
     #[test]

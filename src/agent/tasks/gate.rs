@@ -1,5 +1,5 @@
-//! Keeps new programs away from an app's volumes during a pause or a restore, and new data away from a member
-//! that is being removed.
+//! Delays the start of tasks and commands while an app's volumes are paused or restored, and keeps new data off
+//! a member that is being removed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,26 +12,27 @@ use raptor_sys::task::spawn;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// How long a program may take to start after it has passed. `exec` fails in a paused container.
+/// How long a gate stays open for a process to start after it has passed. `exec` fails in a paused container.
 const START_TIME: Duration = Duration::from_millis(1500);
 
-/// One for each app.
+/// One gate for each app. While an app's gate is closed, no task or command of that app can start.
 #[derive(Clone, Default)]
 pub(crate) struct Gates {
+    /// The gates that are in use, keyed by app name. A write lock closes a gate.
     by_app: Arc<Mutex<BTreeMap<String, Arc<RwLock<()>>>>>,
     refuses_data_until: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Gates {
-    fn of(&self, app: &str) -> Arc<RwLock<()>> {
+    fn gate_of(&self, app: &str) -> Arc<RwLock<()>> {
         let mut gates = lock(&self.by_app);
         gates.retain(|_, gate| Arc::strong_count(gate) > 1);
         Arc::clone(gates.entry(app.to_owned()).or_default())
     }
 
-    /// Waits until the gate is open, and keeps it so for a moment.
+    /// Waits until the gate of `app` is open, and then keeps the gate open for [`START_TIME`].
     pub(crate) async fn pass(&self, app: &str) {
-        let open = self.of(app).read_owned().await;
+        let open = self.gate_of(app).read_owned().await;
         spawn(async move {
             sleep(START_TIME).await;
             drop(open);
@@ -43,7 +44,7 @@ impl Gates {
         *lock(&self.refuses_data_until) = Some(Instant::now() + duration);
     }
 
-    /// Returns `None` if this member accepts data.
+    /// Returns when this member will accept new data again, or `None` if it accepts data now.
     pub(crate) fn end_of_refusal(&self) -> Option<Instant> {
         lock(&self.refuses_data_until).filter(|end| *end > Instant::now())
     }
@@ -55,14 +56,16 @@ impl Gates {
         }
     }
 
-    /// It opens again when the result is dropped.
+    /// Closes the gate of `app` until the returned guard is dropped.
     pub(crate) async fn close(&self, app: &str) -> OwnedRwLockWriteGuard<()> {
-        self.of(app).write_owned().await
+        self.gate_of(app).write_owned().await
     }
 }
 
-/// The file of [`lease_file`]. `services` is that folder of the home. The fence knows containers by its name,
-/// so no other member of this computer has the same.
+/// Returns the path of the file that holds the lease on the volumes of `app`. `services` is the directory of that
+/// name in raptor's home directory.
+///
+/// The fence finds containers by the name of this file, so the name differs for each member on a host.
 pub(crate) fn lease_path(services: &Path, me: NodeId, app: &str) -> PathBuf {
     services.join("memory").join(format!("lease.{me}.{app}"))
 }

@@ -1,4 +1,4 @@
-//! What the rest of the agent knows about the tasks of this member, and can order them to do.
+//! The handle through which the rest of the agent reads the state of this member's tasks, and sends them orders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -27,10 +27,10 @@ use crate::tasks::known_task::OwnTasks;
 use crate::tasks::logs::{AccessLogs, PreviousLogs};
 use crate::tasks::one_off::{OneOff, exec_with_options};
 
-/// How long the answer with a member's tasks waits for a change.
+/// How long a request for this member's report waits for the report to change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Limits for the last lines of a task that made a deploy fail.
+/// The number of log lines that are shown for a task that made a deploy fail, and the timeout for reading them.
 const LAST_LINES_MAX: usize = 20;
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -40,19 +40,22 @@ pub struct TasksHandle {
     pub(crate) view: ViewReader,
     /// The protocol numbers and ports that containers may reach on members.
     pub published_ports: Arc<watch::Sender<PublishedPorts>>,
-    /// From this machine's own file.
+    /// The kinds of work that this machine accepts, according to its local configuration file.
     pub accept: AcceptConfig,
-    /// Of this member.
+    /// The state of this member's volume replication and leases.
     pub(crate) copies: Arc<watch::Sender<CopyReport>>,
     pub(crate) gates: Gates,
+    /// The latest state of this member's tasks, as the task manager publishes it.
     pub(crate) own: Arc<watch::Sender<OwnTasks>>,
-    /// When a coordinator asked for `own` last.
+    /// When a coordinator last requested this member's report.
     pub(crate) asked_at: Arc<watch::Sender<Moment>>,
-    /// Empty until the cluster has its first app. Most never do, and their members open no runtime.
+    /// The runtimes and the task manager's queue. This is unset until the cluster has its first app, so that
+    /// clusters without apps never open a runtime.
     pub(crate) local: Arc<OnceLock<LocalTasks>>,
     pub(crate) clock: Clock,
 }
 
+/// The parts of the agent that run tasks. They exist only once the cluster has an app.
 pub(crate) struct LocalTasks {
     pub(crate) cluster: ClusterId,
     pub(crate) orders: mpsc::Sender<Orders>,
@@ -62,11 +65,14 @@ pub(crate) struct LocalTasks {
     pub(crate) access_logs: AccessLogs,
 }
 
+/// A batch of orders for the task manager.
 pub(crate) struct Orders {
     pub(crate) actions: Vec<TaskAction>,
-    /// See [`PerformActions::stamps`]. `None` for this member's own orders.
+    /// The document stamps for which the actions are valid; see [`PerformActions::stamps`]. This is `None` for
+    /// orders that this member gives itself.
     pub(crate) stamps: Option<BTreeSet<Stamp>>,
     pub(crate) one_off: Option<OneOff>,
+    /// Signalled when this member's report shows the effect of the orders.
     pub(crate) done: oneshot::Sender<()>,
 }
 
@@ -91,7 +97,8 @@ impl TasksHandle {
         view.has_document.then(|| Arc::clone(&view.document.apps))
     }
 
-    /// What this member runs. Waits for a while if that is version `after`. Version 0 says nothing yet.
+    /// Returns the report of this member's tasks, once its version differs from `after` or the long poll times out.
+    /// A report with version 0 means that the tasks are not known yet.
     pub async fn own_report(&self, after: u64) -> MemberReport {
         self.asked_at.send_replace(self.clock.now());
         let mut own = self.own.subscribe();
@@ -101,23 +108,38 @@ impl TasksHandle {
         own.borrow_and_update().report(self.clock.now())
     }
 
-    /// The tasks of this member that should take requests, and whether each does. None until it has looked.
+    /// Returns whether each task that should receive requests is ready, keyed by task id. Returns `None` until this
+    /// member has listed its tasks.
     pub(crate) fn task_readiness(&self) -> Option<BTreeMap<String, bool>> {
         let report = self.own.borrow().report(self.clock.now());
-        let open = report.tasks.iter().filter(|task| task.traffic == Traffic::Open);
-        let readiness =
-            open.filter(|task| !matches!(task.condition, TaskState::Ended { .. })).map(|task| {
-                (task.report.id.to_string(), matches!(task.condition, TaskState::Ready { .. }))
-            });
-        (report.version > 0).then(|| readiness.collect())
+        if report.version == 0 {
+            return None;
+        }
+
+        let mut readiness = BTreeMap::new();
+        for task in &report.tasks {
+            if task.traffic == Traffic::Open && !matches!(task.condition, TaskState::Ended { .. }) {
+                let is_ready = matches!(task.condition, TaskState::Ready { .. });
+                readiness.insert(task.report.id.to_string(), is_ready);
+            }
+        }
+        Some(readiness)
     }
 
-    /// Passes on the orders of the coordinator, and returns the first report that shows them.
+    /// Passes the coordinator's orders to the task manager, and returns the first report that shows their effect.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the task manager has not started yet, or if the agent is stopping.
     pub async fn obey(&self, order: PerformActions) -> Result<MemberReport, AgentError> {
         self.perform(order.actions, Some(order.stamps)).await
     }
 
-    /// Like [`Self::obey`], for what this member has decided itself.
+    /// Performs actions that this member has decided on itself, and returns the first report that shows their effect.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the task manager has not started yet, or if the agent is stopping.
     pub async fn act(&self, actions: Vec<TaskAction>) -> Result<MemberReport, AgentError> {
         self.perform(actions, None).await
     }
@@ -132,6 +154,7 @@ impl TasksHandle {
                 "this member does not run services yet".to_owned(),
             ));
         };
+
         let (done, is_done) = oneshot::channel();
         let orders = Orders { actions, stamps, one_off: None, done };
         local.orders.send(orders).await.map_err(|_| AgentError::stopping())?;
@@ -139,12 +162,13 @@ impl TasksHandle {
         Ok(self.own.borrow().report(self.clock.now()))
     }
 
-    /// The last lines that a task of this member wrote.
+    /// Returns the last log lines of the task with the id `task`. The list is empty if this member has no such task.
     pub async fn last_lines(&self, task: &str) -> Vec<String> {
         let (Ok(id), Some(local)) = (task.parse(), self.local.get()) else { return Vec::new() };
         let Some(kind) = self.own.borrow().tasks.get(&id).map(|task| task.runtime) else {
             return Vec::new();
         };
+
         let query = LogQuery { tail: Some(LAST_LINES_MAX), ..LogQuery::default() };
         let mut lines = local.runtimes.get(kind).logs(&id, query);
         let mut found = Vec::new();
@@ -153,22 +177,28 @@ impl TasksHandle {
                 found.push(line.text);
             }
         };
-        // A log that is still being read has given its first lines.
+        // After a timeout, the lines that have been read so far are still useful.
         let _ = timeout(LAST_LINES_TIMEOUT, read).await;
         found
     }
 
-    /// The command that runs a program in a task of this member. Of several, a ready one is chosen.
+    /// Returns the command line that executes `request` in a running task of `app` on this member. If several tasks
+    /// match, a ready task is preferred.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no matching task is running, or if the request has container options and the task is a process.
     pub fn command(&self, app: &str, request: &CommandRequest) -> Result<Vec<String>, AgentError> {
-        let (own, now) = (self.own.borrow(), self.clock.now());
+        let own = self.own.borrow();
+        let now = self.clock.now();
         let task = own
             .tasks
             .values()
             .filter(|task| task.id.app() == app && task.phase() == Some(&TaskPhase::Running))
             .filter(|task| {
-                // A deploy ends while its old tasks still drain. They are about to stop.
-                let stays = task.traffic == Traffic::Open && !task.is_stopping;
-                (stays && task.id.service() == request.target)
+                // A deploy finishes while its old tasks are still draining. Skip them, because they are about to stop.
+                let is_current = task.traffic == Traffic::Open && !task.is_stopping;
+                (is_current && task.id.service() == request.target)
                     || task.id.to_string() == request.target
             })
             .min_by_key(|task| match task.state(now) {
@@ -187,13 +217,14 @@ impl TasksHandle {
         })
     }
 
-    /// The metrics of this member's tasks, and those of its cluster's routes in the computer's gateway.
-    /// `protects` tells whether a standby is on another computer.
-    pub async fn metrics(&self, protects: impl Fn(NodeId) -> bool) -> Vec<MetricFamily> {
+    /// Returns the metrics of this member's tasks, and of this cluster's routes in the host's gateway.
+    /// `is_on_other_host` returns whether a standby is on another host, so that its copy protects the data.
+    pub async fn metrics(&self, is_on_other_host: impl Fn(NodeId) -> bool) -> Vec<MetricFamily> {
         let own = self.own.borrow().report(self.clock.now());
         if own.tasks.is_empty() && own.listeners.is_empty() {
             return Vec::new();
         }
+
         let mut ready = MetricFamily::new(
             "raptor_task_ready",
             MetricKind::Gauge,
@@ -211,6 +242,7 @@ impl TasksHandle {
             ready = ready.with(&labels, f64::from(u8::from(task.state == ReportedState::Ready)));
             restarts = restarts.with(&labels, f64::from(task.restarts));
         }
+
         let mut ages = MetricFamily::new(
             "raptor_volume_copy_age_seconds",
             MetricKind::Gauge,
@@ -218,13 +250,16 @@ impl TasksHandle {
         );
         let owned = self.copies.borrow().owned.clone();
         for (app, report) in &owned {
-            let copies = report.copied_at.iter().filter(|(standby, _)| protects(**standby));
+            let copies = report.copied_at.iter().filter(|(standby, _)| is_on_other_host(**standby));
             let newest = copies.map(|(_, at)| at).max().or(report.since.values().min());
             let Some(newest) = newest else { continue };
             ages = ages.with(&[("app", app)], wall_clock().since(*newest).as_secs_f64());
         }
+
         let mut families = vec![ready, restarts];
-        families.extend((!owned.is_empty()).then_some(ages));
+        if !owned.is_empty() {
+            families.push(ages);
+        }
         if let Some(LocalTasks { cluster, gateway, .. }) = self.local.get() {
             let status = gateway.status().await.unwrap_or_default();
             families.extend(route_metrics(&cluster.to_string(), &status));

@@ -1,19 +1,20 @@
-//! Which containers a member starts again by itself after a boot. Pure.
+//! Decides, without I/O, which stopped containers a member resumes by itself after a reboot.
 //!
-//! Usually the coordinator does that, in the order of their dependencies (decision 26). A worker may have no
+//! Usually the coordinator resumes them, in the order of their dependencies (decision 26). A worker may have no
 //! coordinator.
 
 use std::time::Duration;
 
 use raptor_model::service::DependencyCondition;
-use raptor_model::{Moment, TaskId, TaskPhase};
+use raptor_model::{Moment, ServiceSpec, TaskId, TaskPhase};
 use raptor_planner::services::TaskState;
 
 use crate::tasks::known_task::KnownTask;
 
-/// A coordinator asks for a member's report more often than this.
+/// A member that gets no request for its report for this long assumes that it has no coordinator.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(45);
 
+/// Returns whether a reboot has left `task` stopped, and nobody has ordered it to resume yet.
 pub(super) fn is_held(task: &KnownTask, now: Moment) -> bool {
     !task.is_job
         && !task.must_resume
@@ -21,28 +22,43 @@ pub(super) fn is_held(task: &KnownTask, now: Moment) -> bool {
         && matches!(task.phase(), Some(TaskPhase::Exited { exit }) if exit.code.is_none())
 }
 
-/// `asked_at` is when a coordinator asked last. Without one, only the dependencies on this member count.
+/// Returns the held tasks that this member may resume by itself. `asked_at` is when a coordinator last requested
+/// this member's report. Without a coordinator, only dependencies on this member are considered.
 pub(super) fn to_resume(tasks: &[KnownTask], now: Moment, asked_at: Moment) -> Vec<TaskId> {
-    let may_run = |task: &&KnownTask| {
-        let Some(service) = task.service() else { return false };
-        // Its engine would have started it, if the files of its secrets had been there.
-        if service.depends_on.is_empty() && !service.secrets.is_empty() && !service.has_own_volume()
+    let has_coordinator = now.since(asked_at) < COORDINATOR_TIMEOUT;
+
+    let mut resumable = Vec::new();
+    for task in tasks.iter().filter(|task| is_held(task, now)) {
+        let Some(service) = task.service() else { continue };
+
+        // Docker would have started this container at boot, if its secret files had existed.
+        let lacked_only_secrets = service.depends_on.is_empty()
+            && !service.secrets.is_empty()
+            && !service.has_own_volume();
+        if lacked_only_secrets
+            || (!has_coordinator && are_dependencies_met(task, service, tasks, now))
         {
-            return true;
+            resumable.push(task.id.clone());
         }
-        let is_met = |other: &KnownTask| {
-            let need = service.depends_on.get(other.id.service());
-            let Some(need) = need.filter(|_| other.id.app() == task.id.app()) else { return true };
-            match other.state(now) {
-                TaskState::Held | TaskState::Starting => other.is_job,
-                TaskState::Unready { .. } => need.condition == DependencyCondition::Started,
-                _ => true,
-            }
-        };
-        now.since(asked_at) >= COORDINATOR_TIMEOUT && tasks.iter().all(is_met)
-    };
-    let held = tasks.iter().filter(|task| is_held(task, now));
-    held.filter(may_run).map(|task| task.id.clone()).collect()
+    }
+    resumable
+}
+
+/// Returns whether each of `tasks` on which `task` depends is far enough for `task` to start.
+fn are_dependencies_met(
+    task: &KnownTask,
+    service: &ServiceSpec,
+    tasks: &[KnownTask],
+    now: Moment,
+) -> bool {
+    tasks.iter().filter(|other| other.id.app() == task.id.app()).all(|other| {
+        let Some(dependency) = service.depends_on.get(other.id.service()) else { return true };
+        match other.state(now) {
+            TaskState::Held | TaskState::Starting => other.is_job,
+            TaskState::Unready { .. } => dependency.condition == DependencyCondition::Started,
+            _ => true,
+        }
+    })
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Hides raptor's home from a container that mounts a folder above it, as monitoring does with `/`. The home
-//! has the member's key and the agent's socket, and so the command of all members.
+//! Hides raptor's home directory from a container that mounts a parent directory, as monitoring tools do with `/`.
+//!
+//! The home directory contains the member's key and the agent's socket, which give control over all members.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -9,39 +10,45 @@ use raptor_model::AppSpec;
 use raptor_model::service::{Mount, MountSource, Runtime, ServiceSpec};
 use raptor_sys::files::outermost_home;
 
-/// Hides the home, and the stores of snapshots if they are linked to another disk. Blocks.
-pub(super) fn hide_with_stores(own_home: &Path, app: &AppSpec, service: &mut ServiceSpec) {
+/// Adds mounts to `service` that hide the home directory, and the snapshot repositories if a symbolic link puts
+/// them on another disk. This function blocks.
+pub(super) fn hide_with_repositories(own_home: &Path, app: &AppSpec, service: &mut ServiceSpec) {
     let outermost = outermost_home(own_home);
     hide(outermost, app, service);
 
     for home in [outermost, own_home] {
-        if let Ok(stores) = Home::new(home).snapshots_folder().canonicalize()
-            && !stores.starts_with(resolve(outermost))
+        if let Ok(repositories) = Home::new(home).snapshots_folder().canonicalize()
+            && !repositories.starts_with(resolve(outermost))
         {
-            hide(&stores, app, service);
+            hide(&repositories, app, service);
         }
     }
 }
 
-/// Adds an empty file system wherever the container would see `home`. Blocks.
+/// Mounts an empty tmpfs wherever the container would see the directory `home`. This function blocks.
 fn hide(home: &Path, app: &AppSpec, service: &mut ServiceSpec) {
     if service.runtime == Runtime::Process {
         return;
     }
     let home = resolve(home);
     let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
+
     let mut covers = Vec::new();
     for mount in &service.mounts {
-        let Some((source, is_recursive)) = bound_folder(app, mount) else { continue };
+        let Some(BindSource { directory: source, is_recursive }) = bind_source(app, mount) else {
+            continue;
+        };
         let Ok(below) = home.strip_prefix(resolve(&source)) else { continue };
         let target = Path::new(&mount.target).join(below);
         let is_covered = service.mounts.iter().any(|other| {
             other.target.len() > mount.target.len() && target.starts_with(&other.target)
         });
-        // It would spread to the machine, and hide the real home.
-        let is_shared = mount.options.iter().any(|it| it == "shared" || it == "rshared");
+
+        // The tmpfs would propagate through a shared mount to the host, and hide the real home directory.
+        let is_shared =
+            mount.options.iter().any(|option| option == "shared" || option == "rshared");
         let is_visible = is_recursive || device(&source) == device(&home);
-        // A file that names the home itself means it.
+        // A Compose file that mounts the home directory itself does so on purpose.
         if is_visible && !is_covered && !is_shared && !below.as_os_str().is_empty() {
             covers.push(Mount {
                 target: target.display().to_string(),
@@ -58,15 +65,25 @@ fn resolve(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
 }
 
-/// The folder of the machine that a mount shows, and whether with the file systems below it.
-fn bound_folder(app: &AppSpec, mount: &Mount) -> Option<(PathBuf, bool)> {
+/// The host directory that a bind mount exposes.
+struct BindSource {
+    directory: PathBuf,
+    /// Whether the mount includes the file systems that are mounted below the directory.
+    is_recursive: bool,
+}
+
+/// Returns the host directory that `mount` exposes, or `None` if it is not a bind mount.
+fn bind_source(app: &AppSpec, mount: &Mount) -> Option<BindSource> {
     match &mount.source {
         MountSource::HostPath { path } => {
-            Some((path.into(), !mount.options.iter().any(|it| it == "bind-recursive=disabled")))
+            let is_recursive =
+                !mount.options.iter().any(|option| option == "bind-recursive=disabled");
+            Some(BindSource { directory: path.into(), is_recursive })
         }
         MountSource::Volume { name, subpath } => {
-            let (folder, is_recursive) = app.volumes.get(name)?.bound_folder()?;
-            Some((Path::new(folder).join(subpath.as_deref().unwrap_or_default()), is_recursive))
+            let (device, is_recursive) = app.volumes.get(name)?.bound_folder()?;
+            let directory = Path::new(device).join(subpath.as_deref().unwrap_or_default());
+            Some(BindSource { directory, is_recursive })
         }
         _ => None,
     }
@@ -80,8 +97,9 @@ mod tests {
 
     #[test]
     fn home_is_covered_below_each_mount_of_a_folder_above_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let (real, link) = (folder.path().join("real"), folder.path().join("link"));
+        let root = tempfile::tempdir().unwrap();
+        let real = root.path().join("real");
+        let link = root.path().join("link");
         std::fs::create_dir_all(real.join("home")).unwrap();
         std::os::unix::fs::symlink(&real, &link).unwrap();
         let bind = |target: &str, path: &Path, options: &[&str]| {
@@ -89,7 +107,7 @@ mod tests {
             json!({"target": target, "source": source, "options": options})
         };
         let mounts = json!([
-            bind("/a", folder.path(), &["rslave"]),
+            bind("/a", root.path(), &["rslave"]),
             bind("/b", &link, &[]),
             {"target": "/c", "source": {"type": "volume", "name": "all", "subpath": "real"}},
             bind("/shared", &real, &["rshared"]),
@@ -98,11 +116,12 @@ mod tests {
             bind("/twice", &real, &[]),
             {"target": "/twice/home", "source": {"type": "tmpfs"}},
         ]);
-        let volume = json!({"driver_options": {"o": "ro,bind", "device": folder.path()}});
+        let volume = json!({"driver_options": {"o": "ro,bind", "device": root.path()}});
         let app = serde_json::from_value(json!({"volumes": {"all": volume}})).unwrap();
         let mut service = serde_json::from_value(json!({"mounts": mounts})).unwrap();
         hide(&link.join("home"), &app, &mut service);
-        let added: Vec<&str> = service.mounts[8..].iter().map(|it| it.target.as_str()).collect();
+        let added: Vec<&str> =
+            service.mounts[8..].iter().map(|mount| mount.target.as_str()).collect();
         assert_eq!(added, ["/a/real/home", "/b/home", "/c/home"]);
     }
 
@@ -117,7 +136,7 @@ mod tests {
         let mount = json!({"target": "/a", "source": {"type": "host_path", "path": root.path()}});
         let mut service: ServiceSpec = serde_json::from_value(json!({"mounts": [mount]})).unwrap();
 
-        hide_with_stores(&home, &AppSpec::default(), &mut service);
+        hide_with_repositories(&home, &AppSpec::default(), &mut service);
 
         let targets: Vec<&str> = service.mounts.iter().map(|mount| mount.target.as_str()).collect();
         assert_eq!(targets, ["/a", "/a/home", "/a/stores"]);

@@ -1,4 +1,4 @@
-//! One app of the document, with its current revisions parsed.
+//! Caches the parsed revisions and the fingerprints of each app in the document.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -9,23 +9,24 @@ use raptor_planner::services::{ServiceTarget, desired};
 
 use crate::secrets::Vault;
 
-/// By name.
+/// The parsed apps of the document, keyed by app name.
 pub(crate) type KnownApps = BTreeMap<String, Arc<KnownApp>>;
 
-/// The targets by revision and service.
+/// The desired state of each service, keyed by revision and then by service name.
 type Targets = BTreeMap<Revision, BTreeMap<String, ServiceTarget>>;
 
-/// An app of the document with the revisions that matter now.
+/// An app of the document, with its desired and last good revisions parsed.
 pub(crate) struct KnownApp {
     pub(crate) record: Arc<AppRecord>,
     pub(crate) specs: BTreeMap<Revision, Arc<AppSpec>>,
-    /// Computed on first use. Only the coordinator needs the targets of all services.
+    /// The desired state of each service. It is computed on first use, because only the coordinator needs it.
     targets: OnceLock<Targets>,
-    /// The versions of the secrets that are part of the fingerprints, by name.
+    /// The version of each secret that is part of a fingerprint, keyed by secret name.
     secret_versions: BTreeMap<String, String>,
 }
 
 impl KnownApp {
+    /// Parses all apps in `records`, and reuses those in `earlier` that have not changed.
     pub(crate) fn read_all(records: &AppRecords, vault: &Vault, earlier: &KnownApps) -> KnownApps {
         let mut apps = KnownApps::new();
         for (name, record) in records {
@@ -46,7 +47,7 @@ impl KnownApp {
                 .all(|(secret, version)| vault.version(secret).unwrap_or_default() == *version)
     }
 
-    /// Reads the desired and the last good revision. Those that `earlier` has are shared with it.
+    /// Parses the desired and the last good revision of an app. Revisions that `earlier` has parsed are reused.
     pub(crate) fn read(record: &Arc<AppRecord>, vault: &Vault, earlier: Option<&Self>) -> Self {
         let mut specs = BTreeMap::new();
         let mut secret_versions = BTreeMap::new();
@@ -54,8 +55,13 @@ impl KnownApp {
             let Some(stored) = record.intent.revisions.get(revision) else { continue };
             let earlier =
                 earlier.filter(|app| app.record.intent.revisions.get(revision) == Some(stored));
-            let known = earlier.and_then(|app| app.specs.get(revision)).cloned();
-            match known.map_or_else(|| stored.spec().map(desired::with_jobs).map(Arc::new), Ok) {
+            let cached = earlier.and_then(|app| app.specs.get(revision));
+            let spec = match cached {
+                Some(spec) => Ok(Arc::clone(spec)),
+                None => stored.spec().map(desired::with_jobs).map(Arc::new),
+            };
+
+            match spec {
                 Ok(spec) => {
                     for secret in spec.services.values().flat_map(desired::versioned_secrets) {
                         secret_versions
@@ -71,7 +77,7 @@ impl KnownApp {
         Self { record: Arc::clone(record), specs, targets: OnceLock::new(), secret_versions }
     }
 
-    /// The version is empty if the secret does not exist.
+    /// Returns the version of `secret`, or an empty string if the secret does not exist.
     fn secret_version(&self, secret: &str) -> String {
         self.secret_versions.get(secret).cloned().unwrap_or_default()
     }
@@ -88,8 +94,8 @@ impl KnownApp {
         })
     }
 
-    /// The revision that describes a task which was started with `revision`. A task outlives its revision
-    /// while later deploys do not change its service.
+    /// Returns the current revision that describes a task which was started with `revision`. The two can differ,
+    /// because a task keeps running through later deploys that do not change its service.
     pub(crate) fn revision_of_task<'a>(&'a self, revision: &'a Revision) -> &'a Revision {
         if self.specs.contains_key(revision) {
             return revision;
@@ -97,7 +103,7 @@ impl KnownApp {
         self.record.observed.last_good.as_ref().unwrap_or(self.record.intent.desired.revision())
     }
 
-    /// What a task of a service runs in a revision.
+    /// Returns the fingerprint of `service` in `revision`, or an empty fingerprint if either is unknown.
     pub(crate) fn fingerprint(&self, revision: &Revision, service: &str) -> Fingerprint {
         match self.specs.get(revision) {
             Some(spec) if spec.services.contains_key(service) => {
@@ -131,26 +137,32 @@ impl KnownApp {
             .is_some_and(|spec| desired::job_kind(&self.record, spec, service).is_some())
     }
 
-    /// The last good revision, while another is on its way. What it publishes must still work.
+    /// Returns the last good revision while a deploy replaces it. Its published ports must keep working meanwhile.
     pub(crate) fn replaced_spec(&self) -> Option<&Arc<AppSpec>> {
         let good = self.specs.get(self.record.observed.last_good.as_ref()?)?;
-        self.target_spec().filter(|target| !Arc::ptr_eq(target, good)).map(|_| good)
+        let target = self.target_spec()?;
+        if Arc::ptr_eq(target, good) { None } else { Some(good) }
     }
 
-    /// The revision that must run, whose ports are published. None if this version cannot read it, or if
-    /// Compose gets the ports back.
+    /// Returns the revision that should run, and whose ports are published. Returns `None` if this version of raptor
+    /// cannot parse that revision, or if a failed takeover gives the ports back to Docker Compose.
     pub(crate) fn target_spec(&self) -> Option<&Arc<AppSpec>> {
         self.specs.get(self.target_revision()?)
     }
 
-    /// The name of the revision that must run. None if Compose gets the ports back.
+    /// Returns the id of the revision that should run: the desired revision, or the last good revision if the deploy
+    /// has failed. Returns `None` if a failed takeover gives the ports back to Docker Compose.
     pub(crate) fn target_revision(&self) -> Option<&Revision> {
         if self.record.is_takeover_failed() {
             return None;
         }
         let has_failed = self.record.observed.failed.contains_key(&self.record.intent.desired);
-        let good = self.record.observed.last_good.as_ref().filter(|_| has_failed);
-        let good = good.filter(|good| self.specs.contains_key(*good));
-        Some(good.unwrap_or(self.record.intent.desired.revision()))
+        if has_failed
+            && let Some(good) = &self.record.observed.last_good
+            && self.specs.contains_key(good)
+        {
+            return Some(good);
+        }
+        Some(self.record.intent.desired.revision())
     }
 }

@@ -1,5 +1,5 @@
-//! What this member knows about its tasks: since when each is ready, how far its runner is, and what follows
-//! from that for the planner.
+//! Tracks the state of each task on this member, from its orders, its runner's progress and its runtime's status.
+//! The member's report for the coordinator is derived from that state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,19 +26,20 @@ use raptor_sys::os::total_memory;
 use crate::ingress::publish::RoutedTask;
 use crate::tasks::restarts::Restarts;
 
-/// A task that has been ready for so long has recovered.
+/// How long a task must stay ready to count as recovered from its restarts.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
 
-/// A task that ended so often since it last stayed ready, or within minutes, is called failing.
+/// A task counts as failing after this many restarts, either since it last recovered or within a few minutes.
 const FAILING_RESTARTS: u32 = 5;
 
-/// A stop that has failed so often is a problem.
+/// The number of failed attempts to stop a task after which the task is reported as a problem.
 const FAILING_STOPS: u32 = 3;
 
-/// For so long, even a task without a check or a port may not be ready.
+/// How long an unready task is reported as starting before its health check is blamed. Even a task without a
+/// health check or a port may be unready for this long.
 const FIRST_CHECK_TIME: Duration = Duration::from_secs(5);
 
-/// For so long after it became ready, a task may open further ports.
+/// How long a task is polled after it became ready, because it may still open more ports.
 const SETTLING_TIME: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,64 +48,70 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// `update_config.monitor` can last for hours.
 const LONG_WATCH_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
+/// Everything that this member knows about one task. The task manager and the task's runner share this state.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::struct_excessive_bools)] // They are independent of each other.
 pub(crate) struct KnownTask {
     pub(crate) id: TaskId,
     pub(crate) runtime: RuntimeKind,
-    /// The revision with which it was started.
+    /// The revision with which the task was started.
     pub(crate) revision: Revision,
     pub(crate) fingerprint: Fingerprint,
-    /// The task needs its app until it has stopped, when the document may have another or none.
+    /// The definition of the task's app. The task needs it until it has stopped, even if the document has changed or
+    /// removed the app by then.
     app: Option<Arc<AppSpec>>,
-    /// The ports that show that it is ready, if its service names no other check.
+    /// The ports that are probed for readiness if the service defines no health check.
     readiness_ports: Vec<u16>,
-    /// When its runtime starts it again, without a limit.
-    comes_back: RestartCondition,
+    /// The condition under which the runtime restarts the task without a limit. This is `Never` for a job, and for a
+    /// service with `max_attempts`.
+    unlimited_restart: RestartCondition,
     pub(crate) is_job: bool,
     created: Moment,
 
-    // What its runner must do.
-    /// The names that lead to the gateway. It is not created before they are known.
+    // Orders for the runner.
+    /// The host names that resolve to the gateway. The runner does not create the task while this is `None`.
     pub(crate) hosts: Option<BTreeMap<String, IpAddr>>,
-    /// The first table of the gateway in which it drains.
+    /// The number of the first gateway routing table that marks the task as draining.
     pub(crate) drain_table: Option<u64>,
     pub(crate) is_stopping: bool,
     pub(crate) must_resume: bool,
-    /// Whether it has worked since it was last started. One that has not is replaced instead of resumed.
+    /// Whether the task has stayed ready since it was last started. If not, it is replaced instead of resumed.
     pub(crate) may_resume: bool,
 
-    // How far its runner is.
+    // The runner's progress.
     pub(crate) is_starting: bool,
-    /// The state of the program until the runtime confirms its start. It leaves `NotBegun` only once, so
-    /// either the start or a cancellation wins.
+    /// The state of the task's process until the runtime confirms its start. The state leaves `NotBegun` only once,
+    /// so either the start or a cancellation wins.
     unconfirmed_program: ProgramState,
-    /// Only known of a task that this agent has started.
+    /// Whether the task may run only under a volume lease. This is known only if this agent has started the task.
     pub(crate) needs_lease: bool,
-    /// See [`FetchReport::has_unnamed_volumes`]. Only a fetch sets it.
+    /// Whether the task would have unnamed volumes; see [`FetchReport::has_unnamed_volumes`]. Only a fetch sets this.
     pub(crate) has_unnamed_volumes: bool,
-    /// What its start does now, such as pulling the image.
+    /// A description of the current step of the task's start, such as pulling the image.
     pub(crate) stage: String,
     pub(crate) start_error: Option<String>,
     pub(crate) notices: Vec<String>,
     pub(crate) traffic: Traffic,
-    /// How often it could not be stopped, and the last reason.
-    failed_stops: (u32, String),
+    /// The number of failed attempts to stop the task.
+    failed_stops: u32,
+    /// The error of the last failed attempt to stop the task.
+    last_stop_error: String,
 
-    // What its runtime has reported.
+    // The status from the runtime.
     pub(crate) status: Option<TaskStatus>,
     is_ready: bool,
-    /// See [`MemberTask::confirmed_for`]. Whole seconds, like `unready_for`.
+    /// How long the runtime has confirmed that the task is ready, in whole seconds; see [`MemberTask::confirmed_for`].
     confirmed_for: Option<Duration>,
     was_ready: bool,
     last_exit: Option<TaskExit>,
     recent_restarts: Restarts,
-    /// How often it had been started again when it last stayed ready.
+    /// The task's restart count when it last stayed ready for [`RECOVERY_TIME`].
     restarts_when_ready: u32,
     is_failure_notified: bool,
-    /// Since when it is ready or not.
+    /// When the task last started, or changed between ready and unready.
     since: Moment,
-    /// How long it was seen not to be ready. Whole seconds, so that not every listing makes a new report.
+    /// How long the task has been observed to be unready. This is rounded down to whole seconds, so that not every
+    /// listing causes a new report.
     unready_for: Duration,
 }
 
@@ -123,7 +130,7 @@ impl KnownTask {
             fingerprint,
             app: None,
             readiness_ports: Vec::new(),
-            comes_back: RestartCondition::Never,
+            unlimited_restart: RestartCondition::Never,
             is_job: false,
             created: now,
             hosts: None,
@@ -139,7 +146,8 @@ impl KnownTask {
             start_error: None,
             notices: Vec::new(),
             traffic: Traffic::Open,
-            failed_stops: (0, String::new()),
+            failed_stops: 0,
+            last_stop_error: String::new(),
             status: None,
             is_ready: false,
             confirmed_for: None,
@@ -153,9 +161,10 @@ impl KnownTask {
         }
     }
 
-    /// A task that an earlier agent has started.
+    /// Creates the state of a task that an earlier agent has started.
     pub(crate) fn adopted(now: Moment, runtime: RuntimeKind, status: TaskStatus) -> Self {
-        let (revision, fingerprint) = (status.revision.clone(), status.fingerprint.clone());
+        let revision = status.revision.clone();
+        let fingerprint = status.fingerprint.clone();
         let mut task = Self::new(now, status.id.clone(), runtime, revision, fingerprint);
         task.is_starting = status.phase == TaskPhase::Starting;
         task.hosts = Some(BTreeMap::new());
@@ -165,17 +174,18 @@ impl KnownTask {
         task
     }
 
-    /// The task as it was just before it became ready.
+    /// Returns a copy of this task in the state that it had just before it became ready.
     pub(crate) fn before_ready(&self) -> Self {
         Self { is_ready: false, was_ready: false, confirmed_for: None, ..self.clone() }
     }
 
+    /// Stores the definition of the task's app. Does nothing if `app` lacks the task's service.
     pub(crate) fn set_app(&mut self, app: &Arc<AppSpec>, is_job: bool) {
         let name = self.id.service();
         let Some(service) = app.services.get(name) else { return };
         self.is_job = is_job;
         if service.restart.max_attempts.is_none() && !is_job {
-            self.comes_back = service.restart.condition;
+            self.unlimited_restart = service.restart.condition;
         }
         if matches!(service.healthcheck.test, HealthTest::Default | HealthTest::Disabled) {
             self.readiness_ports = service.readiness_ports();
@@ -187,7 +197,7 @@ impl KnownTask {
         self.app.as_deref()
     }
 
-    /// Like [`Self::app`], for a caller that keeps the revision across an `await`.
+    /// Returns a shared pointer to the definition of the task's app, which a caller can keep across an `await`.
     pub(crate) fn shared_app(&self) -> Option<Arc<AppSpec>> {
         self.app.clone()
     }
@@ -196,14 +206,14 @@ impl KnownTask {
         self.app()?.services.get(self.id.service())
     }
 
-    /// Whether its program has exited, and neither its runtime nor the coordinator will start it again.
+    /// Returns whether the task's process has exited, and neither the runtime nor the coordinator will restart it.
     pub(crate) fn is_finished(&self) -> bool {
         let (Some(TaskPhase::Exited { exit }), Some(service)) = (self.phase(), self.service())
         else {
             return false;
         };
-        // A restart of the engine gives a failed job further attempts. It also resumes any other service, whose
-        // exit may have been part of a shutdown.
+        // A restart of Docker gives a failed job more attempts. It also resumes any other service, whose exit may
+        // have been part of a shutdown.
         match service.restart.condition {
             RestartCondition::Never => true,
             RestartCondition::OnFailure => self.is_job && exit.code == Some(0),
@@ -211,6 +221,7 @@ impl KnownTask {
         }
     }
 
+    /// Returns the information that the gateway needs to route traffic to this task.
     pub(crate) fn routed(&self, now: Moment) -> RoutedTask {
         RoutedTask {
             id: self.id.clone(),
@@ -244,6 +255,7 @@ impl KnownTask {
         self.is_stopping = true;
     }
 
+    /// Prevents the task's process from starting. Does nothing if the start has already begun.
     pub(crate) fn cancel(&mut self) {
         if self.unconfirmed_program == ProgramState::NotBegun {
             self.unconfirmed_program = ProgramState::Cancelled;
@@ -268,22 +280,28 @@ impl KnownTask {
         let restarts = self.status.as_ref().map(|status| status.restarts);
         let has_begun =
             self.phase() == Some(&TaskPhase::Starting) && status.phase != TaskPhase::Starting;
-        // It may have ended and started between two listings.
+
+        // A changed restart count means that the task has exited and restarted between two listings.
         if is_ready != self.is_ready || restarts != Some(status.restarts) || has_begun {
             self.since = now;
         }
         self.is_ready = is_ready;
+
         // The service of an adopted task is unknown at first.
         let watch_time = self.service().map_or(SETTLING_TIME, watch_time);
         let lasted = observed_at.since(self.since);
-        self.confirmed_for =
-            (is_ready && lasted < watch_time).then(|| Duration::from_secs(lasted.as_secs()));
+        self.confirmed_for = if is_ready && lasted < watch_time {
+            Some(Duration::from_secs(lasted.as_secs()))
+        } else {
+            None
+        };
         self.was_ready |= is_ready;
         self.may_resume |= is_ready && lasted >= RECOVERY_TIME;
-        // What an earlier agent saw is forgotten.
+        // Restarts from before this agent's first listing do not count as failures.
         if is_ready && (restarts.is_none() || lasted >= RECOVERY_TIME) {
             self.restarts_when_ready = status.restarts;
         }
+
         self.recent_restarts
             .add(now, restarts.map_or(0, |seen| status.restarts.saturating_sub(seen)));
         if let TaskPhase::Restarting { exit } | TaskPhase::Exited { exit } = &status.phase {
@@ -296,8 +314,8 @@ impl KnownTask {
         self.count_unready_time(observed_at);
     }
 
-    /// Only an answer of the runtime, or its failure, makes the time of an unready task pass: a busy engine
-    /// is silent for seconds, and the task may have become ready meanwhile.
+    /// Updates how long the task has been unready. Call this only when the runtime has responded or failed, because
+    /// a busy Docker engine can take seconds to respond, and the task may have become ready meanwhile.
     pub(crate) fn count_unready_time(&mut self, now: Moment) {
         if !matches!(self.state(now), TaskState::Ended { .. } | TaskState::Starting) {
             let seconds = if self.is_ready { 0 } else { now.since(self.since).as_secs() };
@@ -305,8 +323,9 @@ impl KnownTask {
         }
     }
 
-    /// How often its runtime must be asked for what causes no event: that it is still not ready, that it
-    /// stays ready, and which ports it has opened. None if events are enough.
+    /// Returns how often the runtime must be polled for this task, or `None` if the runtime's events are enough.
+    ///
+    /// No event says that a task is still unready, that it is still ready, or that it has opened a port.
     pub(crate) fn poll_interval(&self, now: Moment) -> Option<Duration> {
         match self.state(now) {
             TaskState::Unready { .. } => Some(POLL_INTERVAL),
@@ -318,20 +337,21 @@ impl KnownTask {
         }
     }
 
-    /// How often its program was started again since it last stayed ready.
+    /// Returns how often the task has restarted since it last stayed ready.
     pub(crate) fn failures(&self) -> u32 {
         let restarts = self.status.as_ref().map_or(0, |status| status.restarts);
         restarts.saturating_sub(self.restarts_when_ready)
     }
 
-    /// True once when it has ended many times, also if it was ready in between.
+    /// Returns `true` once each time that the task starts to crash repeatedly, even if it is ready between crashes.
     pub(crate) fn begins_to_fail(&mut self) -> bool {
         let is_failing = self.failures() >= FAILING_RESTARTS
             || self.recent_restarts.last_burst() >= FAILING_RESTARTS as usize;
-        !std::mem::replace(&mut self.is_failure_notified, is_failing) && is_failing
+        let was_notified = std::mem::replace(&mut self.is_failure_notified, is_failing);
+        is_failing && !was_notified
     }
 
-    /// Takes an exit that no listing may have shown, because the program ran again at once.
+    /// Records an exit that the listings may have missed, because the task restarted immediately.
     pub(crate) fn note_exit(&mut self, exit: Option<TaskExit>) {
         if exit.is_some() && self.phase() == Some(&TaskPhase::Running) {
             self.last_exit = exit;
@@ -339,15 +359,16 @@ impl KnownTask {
     }
 
     pub(crate) fn note_failed_stop(&mut self, reason: String) {
-        self.failed_stops = (self.failed_stops.0.saturating_add(1), reason);
+        self.failed_stops = self.failed_stops.saturating_add(1);
+        self.last_stop_error = reason;
     }
 
-    /// Why its program ended last.
+    /// Returns why the task's process last exited, or "unknown".
     pub(crate) fn last_reason(&self) -> String {
-        self.last_exit.as_ref().map_or_else(|| "unknown".to_owned(), explain)
+        self.last_exit.as_ref().map_or_else(|| "unknown".to_owned(), describe_exit)
     }
 
-    /// See [`TaskReport::is_out_of_memory`].
+    /// Returns whether the task was recently killed for lack of memory; see [`TaskReport::is_out_of_memory`].
     fn is_out_of_memory(&self, now: Moment) -> bool {
         // A kill of last week does not explain why the task is unhealthy today.
         let is_old = self.phase() == Some(&TaskPhase::Running)
@@ -355,12 +376,15 @@ impl KnownTask {
         !is_old && self.last_exit.as_ref().is_some_and(|exit| exit.is_out_of_memory)
     }
 
-    /// See [`TaskReport::note`].
+    /// Returns a remark about failed stops or recent restarts, with its severity; see [`TaskReport::note`].
     fn note(&self, now: Moment) -> (Option<Severity>, String) {
-        let (stops, why) = &self.failed_stops;
-        if *stops >= FAILING_STOPS {
-            return (Some(Severity::Problem), format!("it cannot be stopped: {why}"));
+        if self.failed_stops >= FAILING_STOPS {
+            return (
+                Some(Severity::Problem),
+                format!("it cannot be stopped: {}", self.last_stop_error),
+            );
         }
+
         let has_restarted = self.status.as_ref().is_some_and(|status| status.restarts > 0);
         match self.recent_restarts.summary(now) {
             Some((severity, text)) => {
@@ -373,30 +397,35 @@ impl KnownTask {
         }
     }
 
+    /// Returns the state of the task as the planner sees it.
     pub(crate) fn state(&self, now: Moment) -> TaskState {
         let lasted = if self.is_ready { now.since(self.since) } else { self.unready_for };
         let phase = self.phase();
         if self.is_stopping {
             return TaskState::Stopping;
         }
+
         if let Some(TaskPhase::Exited { exit }) = phase {
-            return if self.has_ended_for_good(exit) {
-                let code = exit.code.filter(|_| !exit.is_stopped);
+            return if self.is_final_exit(exit) {
+                let code = if exit.is_stopped { None } else { exit.code };
                 TaskState::Ended { exit_code: code.unwrap_or(EXIT_UNKNOWN) }
             } else if self.runtime == RuntimeKind::Docker && self.may_resume {
-                // The same container goes on, with the files that it has outside of volumes.
+                // Resuming the same container keeps the files that it has written outside its volumes.
                 TaskState::Held
             } else {
                 TaskState::Unready { lasted, was_ready: true, has_failed: true }
             };
         }
+
         if self.is_ready {
             return TaskState::Ready { lasted };
         }
+
         let is_created = self.is_starting && phase == Some(&TaskPhase::Starting);
         if is_created || (self.status.is_none() && self.start_error.is_none()) {
             return TaskState::Starting;
         }
+
         let is_unhealthy =
             self.status.as_ref().is_some_and(|status| status.health == Health::Unhealthy);
         let cannot_start = match phase {
@@ -407,11 +436,14 @@ impl KnownTask {
         TaskState::Unready { lasted, was_ready: self.was_ready, has_failed }
     }
 
-    fn has_ended_for_good(&self, exit: &TaskExit) -> bool {
-        // A boot is none of its attempts.
+    /// Returns whether the task's restart policy lets it stay stopped after `exit`.
+    fn is_final_exit(&self, exit: &TaskExit) -> bool {
+        // A reboot does not use up one of the service's restart attempts.
         let has_attempts = !self.is_job
-            && self.service().is_some_and(|it| it.restart.condition != RestartCondition::Never);
-        match self.comes_back {
+            && self
+                .service()
+                .is_some_and(|service| service.restart.condition != RestartCondition::Never);
+        match self.unlimited_restart {
             RestartCondition::Never => {
                 let is_shutdown = exit.code.is_none_or(|code| code == 0 && exit.reason.is_some());
                 !is_shutdown || !has_attempts || self.runtime == RuntimeKind::Process
@@ -432,7 +464,8 @@ impl KnownTask {
     }
 
     fn report(&self, now: Moment) -> MemberTask {
-        let (status, state) = (self.status.as_ref(), self.state(now));
+        let status = self.status.as_ref();
+        let state = self.state(now);
         let (severity, note) = self.note(now);
         let redact = |text| match self.app() {
             Some(app) => app.redact(self.id.service(), text),
@@ -451,7 +484,7 @@ impl KnownTask {
                 notices: self.notices.clone(),
                 note: redact(note),
                 severity,
-                is_unstoppable: self.failed_stops.0 >= FAILING_STOPS,
+                is_unstoppable: self.failed_stops >= FAILING_STOPS,
                 is_out_of_memory: self.is_out_of_memory(now),
                 is_in_start_period: false,
             },
@@ -469,32 +502,34 @@ impl KnownTask {
         }
     }
 
+    /// Returns a message that says why the task is not ready, or an empty string if it is ready.
     pub(crate) fn problem(&self) -> String {
         if let Some(error) = &self.start_error {
             return error.clone();
         }
         let Some(status) = &self.status else { return self.stage.clone() };
         match &status.phase {
-            TaskPhase::Restarting { exit } | TaskPhase::Exited { exit } => explain(exit),
+            TaskPhase::Restarting { exit } | TaskPhase::Exited { exit } => describe_exit(exit),
             TaskPhase::Running if self.is_ready => String::new(),
             _ if self.failures() > 0 && self.last_exit.is_some() => {
-                self.last_exit.as_ref().map(explain).unwrap_or_default()
+                self.last_exit.as_ref().map(describe_exit).unwrap_or_default()
             }
             TaskPhase::Starting => "starts".to_owned(),
             TaskPhase::Running if status.health == Health::Unhealthy => {
                 "its health check fails".to_owned()
             }
-            TaskPhase::Running => self.awaited_answer(),
+            TaskPhase::Running => self.describe_pending_check(),
         }
     }
 
-    fn awaited_answer(&self) -> String {
+    /// Returns a message that names the health check or port that a running task has not passed yet.
+    fn describe_pending_check(&self) -> String {
         let ports: Vec<String> = self.readiness_ports.iter().map(u16::to_string).collect();
         let ports = ports.join(" or ");
         let test =
             self.service().map(|service| service.healthcheck.test.clone()).unwrap_or_default();
         match test {
-            // The image may have a check.
+            // The image may define a health check.
             HealthTest::Default if !ports.is_empty() && self.runtime == RuntimeKind::Docker => {
                 format!("its health check or port {ports} does not answer")
             }
@@ -507,7 +542,7 @@ impl KnownTask {
     }
 }
 
-fn explain(exit: &TaskExit) -> String {
+fn describe_exit(exit: &TaskExit) -> String {
     match (&exit.reason, exit.code) {
         (Some(reason), _) => reason.clone(),
         (None, Some(code)) => format!("exited {code}"),
@@ -515,12 +550,13 @@ fn explain(exit: &TaskExit) -> String {
     }
 }
 
+/// The state of this member's tasks, runtimes and gateway, from which its [`MemberReport`] is built.
 #[derive(Debug, Clone, PartialEq, Default)]
 #[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct OwnTasks {
-    /// See [`MemberReport::instance`].
+    /// A random number that identifies this run of the agent; see [`MemberReport::instance`].
     pub(crate) instance: u32,
-    /// Zero until the first report.
+    /// A number that increases with every change. It is zero until the first report.
     pub(crate) version: u64,
     pub(crate) has_docker: bool,
     pub(crate) plugins: BTreeSet<Name>,
@@ -540,12 +576,12 @@ pub(crate) struct OwnTasks {
 }
 
 impl OwnTasks {
-    /// Replaces everything. False if nothing differs.
+    /// Replaces the state with `next`, and increases the version. Returns `false` if nothing has changed.
     pub(crate) fn replace(&mut self, next: Self) -> bool {
         let next = Self { version: self.version, ..next };
         let is_new = self.version == 0 || *self != next;
         if is_new {
-            // Each agent counts from another number, because a caller may still wait with the last agent's version.
+            // Each agent starts at a different version, because a caller may still wait with the previous agent's.
             let version = self.version.max(next.instance.into()) + 1;
             *self = Self { version, ..next };
         }
@@ -584,7 +620,7 @@ impl OwnTasks {
     }
 }
 
-/// The architecture, as Docker names it.
+/// Returns this machine's CPU architecture as Docker names it, such as `amd64`.
 pub(crate) fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -593,7 +629,7 @@ pub(crate) fn architecture() -> &'static str {
     }
 }
 
-/// The machine's memory; 0 if unknown. It is read until it is known.
+/// Returns the machine's total memory in bytes, or 0 if it cannot be read. The first successful read is cached.
 fn memory_bytes() -> u64 {
     static KNOWN: OnceLock<u64> = OnceLock::new();
     if let Some(bytes) = KNOWN.get() {
@@ -602,7 +638,7 @@ fn memory_bytes() -> u64 {
     total_memory().map_or(0, |bytes| *KNOWN.get_or_init(|| bytes))
 }
 
-/// The highest serial of each slot, by app, service and slot, so that no id is used twice.
+/// The highest serial number used in each slot, keyed by app, service and slot, so that no task id is used twice.
 #[derive(Debug, Default)]
 pub(crate) struct Serials(BTreeMap<(String, String, u32), u64>);
 
@@ -621,7 +657,8 @@ impl Serials {
         self.0.retain(|(app, ..), _| is_kept(app));
     }
 
-    /// A new id for a task in a slot. `last_serial` is the highest on any member.
+    /// Allocates the id for a new task in a slot. `last_serial` is the slot's highest serial number on any member.
+    /// Returns `None` if the names do not form a valid id.
     pub(crate) fn next_id(
         &mut self,
         app: &str,
@@ -705,7 +742,8 @@ pub(crate) mod tests {
     fn task_that_is_killed_every_half_minute_says_why_while_it_is_up_and_fails_once() {
         let reason = Some("it ran out of memory".to_owned());
         let at = |seconds| Moment::at(Duration::from_secs(seconds));
-        let (mut task, mut hooks) = (new_task(at(0)), Vec::new());
+        let mut task = new_task(at(0));
+        let mut hooks = Vec::new();
         for restarts in 0..=7 {
             for seconds in [0, 25] {
                 let now = at(u64::from(restarts) * 30 + seconds);
@@ -715,7 +753,9 @@ pub(crate) mod tests {
                     is_out_of_memory: true,
                     ..TaskExit::default()
                 }));
-                hooks.extend(task.begins_to_fail().then_some(restarts));
+                if task.begins_to_fail() {
+                    hooks.push(restarts);
+                }
             }
         }
         let report = task.report(at(235)).report;
@@ -759,7 +799,7 @@ pub(crate) mod tests {
         let mut task = new_task(now);
         task.observe(now, status(0, TaskPhase::Exited { exit }), Duration::ZERO);
         assert_eq!(task.state(now), TaskState::Ended { exit_code: 128 });
-        task.comes_back = RestartCondition::OnFailure;
+        task.unlimited_restart = RestartCondition::OnFailure;
         assert!(matches!(task.state(now), TaskState::Unready { has_failed: true, .. }));
         task.may_resume = true;
         assert_eq!(task.state(now), TaskState::Held);

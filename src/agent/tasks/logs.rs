@@ -1,5 +1,5 @@
-//! The logs of an app on this member: the lines of all its tasks in the order of time, and for a day the last
-//! lines of tasks that were replaced, moved or removed.
+//! Reads the logs of an app on this member, merged by timestamp. Also keeps the last lines of replaced, moved and
+//! removed tasks for a day.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,38 +22,41 @@ use tokio::time::timeout;
 
 use crate::tasks::handle::{LocalTasks, TasksHandle};
 
-/// Lines that wait for a slow reader.
-const QUEUE: usize = 256;
+/// The number of log lines that are buffered for a slow reader.
+const QUEUE_CAPACITY: usize = 256;
 
+/// An item in the stream of an app's logs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogEvent {
+    /// One line of a task's output.
     Line(LogRecord),
-    /// All lines before this one were there when the log was asked for, and are sorted.
+    /// Marks the end of the lines that existed when the logs were requested. Those lines are sorted by time.
     Past,
 }
 
-/// Where the gateway keeps access logs for this member.
+/// The location of the access logs that the gateway writes for this member.
 #[derive(Debug, Default)]
 pub(crate) struct AccessLogs {
-    /// The gateway's folder.
+    /// The gateway's directory.
     pub(crate) gateway: PathBuf,
     pub(crate) owner: String,
 }
 
-/// Who has a log.
+/// The place from which a log is read: the runtime of a task, or the gateway's access logs.
 #[derive(Clone, Copy)]
-enum Source<'a> {
+enum LogSource<'a> {
     Task(&'a dyn TaskRuntime),
     Gateway(&'a AccessLogs),
 }
 
+/// Merges several logs, each sorted by time, into one sorted sequence.
 pub struct MergedLogs<'a> {
     /// The next line of each log, and the rest of it.
     logs: Vec<(LogRecord, BoxStream<'a, LogRecord>)>,
 }
 
 impl<'a> MergedLogs<'a> {
-    /// Waits for the first line of each.
+    /// Creates a merger of `sources`. This waits for the first line of each source.
     pub async fn new(sources: impl IntoIterator<Item = BoxStream<'a, LogRecord>>) -> Self {
         let mut logs = Vec::new();
         for mut source in sources {
@@ -64,7 +67,7 @@ impl<'a> MergedLogs<'a> {
         Self { logs }
     }
 
-    /// The next line; none at the end of all logs.
+    /// Returns the oldest line that has not been returned yet, or `None` when all logs are exhausted.
     pub async fn next(&mut self) -> Option<LogRecord> {
         let logs = self.logs.iter().enumerate();
         let (index, _) = logs.min_by_key(|(_, (line, _))| line.at)?;
@@ -77,44 +80,48 @@ impl<'a> MergedLogs<'a> {
 }
 
 impl TasksHandle {
-    /// The lines of an app's tasks on this member, and [`LogEvent::Past`] after those that were there. With
-    /// `follow` it goes on with the tasks that replace them, until the receiver is dropped.
+    /// Streams the existing log lines of an app's tasks on this member, followed by [`LogEvent::Past`].
+    ///
+    /// With `follow`, the stream continues with new lines, including those of new tasks, until the receiver is dropped.
     pub fn logs(&self, app: &str, request: &LogsRequest) -> mpsc::Receiver<LogEvent> {
-        let (sender, receiver) = mpsc::channel(QUEUE);
-        let (apps, app, request) = (self.clone(), app.to_owned(), request.clone());
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let handle = self.clone();
+        let app = app.to_owned();
+        let request = request.clone();
         spawn(async move {
-            // The receiver owns this future: a runtime that hangs must not keep it alive.
+            // Exit when the receiver is dropped, even if a runtime hangs.
             tokio::select! {
                 () = sender.closed() => {}
-                () = apps.send_logs(&app, &request, &sender) => {}
+                () = handle.send_logs(&app, &request, &sender) => {}
             }
         });
         receiver
     }
 
-    /// The tasks that a runtime knows: one that is about to start has no log yet. Or the access logs.
+    /// Returns the logs that match `request`, keyed by task id. A task that its runtime does not know yet has no log.
+    /// The access log of a service gets an id with slot and serial 0.
     fn sources<'a>(
         &self,
         local: &'a LocalTasks,
         app: &str,
         request: &LogsRequest,
-    ) -> BTreeMap<TaskId, Source<'a>> {
+    ) -> BTreeMap<TaskId, LogSource<'a>> {
         let mut sources = BTreeMap::new();
         if request.access {
             let records = self.view.apps();
             let specs = records.get(app).into_iter().flat_map(|app| app.current_specs());
             let names = specs.flat_map(|spec| spec.services.keys());
             let ids = names.filter_map(|service| TaskId::new(app, service, 0, 0).ok());
-            sources.extend(ids.map(|id| (id, Source::Gateway(&local.access_logs))));
+            sources.extend(ids.map(|id| (id, LogSource::Gateway(&local.access_logs))));
         } else {
             for task in self.own.borrow().tasks.values().filter(|task| task.status.is_some()) {
                 sources.insert(
                     task.id.clone(),
-                    Source::Task(local.runtimes.get(task.runtime).as_ref()),
+                    LogSource::Task(local.runtimes.get(task.runtime).as_ref()),
                 );
             }
         }
-        sources.retain(|id, _| is_meant(id, app, request.service.as_ref()));
+        sources.retain(|id, _| is_selected(id, app, request.service.as_ref()));
         sources
     }
 
@@ -125,10 +132,11 @@ impl TasksHandle {
         let since = request
             .since_ms
             .map(|since| Timestamp::from_millis(now.as_millis().saturating_sub(since)));
+
         let mut known = BTreeMap::new();
         let mut sources = Vec::new();
-        // What is written from now on comes from the followers; they begin after the last line.
-        let mut last: BTreeMap<TaskId, Sent> = BTreeMap::new();
+        // Remember how far each log has been sent, so that following it continues after that line.
+        let mut cursors: BTreeMap<TaskId, LogCursor> = BTreeMap::new();
         if request.previous {
             sources = self.previous_lines(app, request, since).await;
         } else {
@@ -137,17 +145,18 @@ impl TasksHandle {
         for (id, &source) in &known {
             if let Some(tail) = request.tail {
                 let (skipped, rest) = last_lines(source, id, since, tail).await;
-                last.insert(id.clone(), skipped);
+                cursors.insert(id.clone(), skipped);
                 sources.push(stream::iter(rest).boxed());
             } else {
                 let query = LogQuery { since, ..LogQuery::default() };
                 sources.push(read(source, id, query));
             }
         }
+
         let mut past = MergedLogs::new(sources).await;
         while let Some(line) = past.next().await {
             if request.follow {
-                last.entry(line.task.clone()).or_default().add(line.at);
+                cursors.entry(line.task.clone()).or_default().add(line.at);
             }
             if lines.send(LogEvent::Line(line)).await.is_err() {
                 return;
@@ -156,10 +165,11 @@ impl TasksHandle {
         if lines.send(LogEvent::Past).await.is_err() || !request.follow {
             return;
         }
+
         let mut followed = SelectAll::new();
         for (id, &source) in &known {
-            let start = Sent { at: since.unwrap_or_default(), count: 0 };
-            let sent = last.get(id).copied().filter(|sent| sent.count > 0).unwrap_or(start);
+            let start = LogCursor { at: since.unwrap_or_default(), count: 0 };
+            let sent = cursors.get(id).copied().filter(|sent| sent.count > 0).unwrap_or(start);
             followed.push(follow(source, id, sent));
         }
         own.mark_changed();
@@ -173,7 +183,7 @@ impl TasksHandle {
                 Ok(()) = own.changed() => {
                     for (id, source) in self.sources(local, app, request) {
                         if known.insert(id.clone(), source).is_none() {
-                            followed.push(follow(source, &id, Sent::default()));
+                            followed.push(follow(source, &id, LogCursor::default()));
                         }
                     }
                 }
@@ -182,6 +192,7 @@ impl TasksHandle {
         }
     }
 
+    /// Returns the saved logs of the removed tasks that match `request`, as one stream for each task.
     async fn previous_lines(
         &self,
         app: &str,
@@ -191,8 +202,10 @@ impl TasksHandle {
         let Some(logs) = self.local.get().map(|local| local.previous_logs.clone()) else {
             return Vec::new();
         };
-        let (app, service, tail) = (app.to_owned(), request.service.clone(), request.tail);
-        let read = move || logs.read(|id| is_meant(id, &app, service.as_ref()));
+        let app = app.to_owned();
+        let service = request.service.clone();
+        let tail = request.tail;
+        let read = move || logs.read(|id| is_selected(id, &app, service.as_ref()));
         let logs = spawn_blocking(read).await.unwrap_or_default();
         let wanted = |mut log: Vec<LogRecord>| {
             log.retain(|line| since.is_none_or(|since| line.at >= since));
@@ -203,37 +216,37 @@ impl TasksHandle {
     }
 }
 
-fn is_meant(id: &TaskId, app: &str, service: Option<&String>) -> bool {
+fn is_selected(id: &TaskId, app: &str, service: Option<&String>) -> bool {
     id.app() == app && service.is_none_or(|service| id.service() == service.as_str())
 }
 
-/// The last lines of a task, and those of the same time as the first of them that are left out.
+/// Returns the last `tail` lines of a log, and a cursor for the skipped lines that directly precede them.
 async fn last_lines(
-    source: Source<'_>,
+    source: LogSource<'_>,
     id: &TaskId,
     since: Option<Timestamp>,
     tail: usize,
-) -> (Sent, Vec<LogRecord>) {
+) -> (LogCursor, Vec<LogRecord>) {
     let query = LogQuery { since, tail: Some(tail.max(1)), follow: false };
     let mut lines: Vec<LogRecord> = read(source, id, query).collect().await;
     if let Some(at) = lines.last().map(|line| line.at) {
-        // A follower must know how many lines have the last time. Some may be older than these.
+        // The cursor must count all lines with the last timestamp, and the tail may have cut some of them off.
         let query = LogQuery { since: Some(at), ..LogQuery::default() };
         lines.retain(|line| line.at < at);
         lines.extend(read(source, id, query).collect::<Vec<_>>().await);
     }
     let rest = lines.split_off(lines.len().saturating_sub(tail));
-    let mut skipped = Sent::default();
+    let mut skipped = LogCursor::default();
     for line in &lines {
         skipped.add(line.at);
     }
     (skipped, rest)
 }
 
-fn read(source: Source<'_>, id: &TaskId, query: LogQuery) -> BoxStream<'static, LogRecord> {
+fn read(source: LogSource<'_>, id: &TaskId, query: LogQuery) -> BoxStream<'static, LogRecord> {
     let mut lines = match source {
-        Source::Task(runtime) => runtime.logs(id, query),
-        Source::Gateway(AccessLogs { gateway, owner }) => {
+        LogSource::Task(runtime) => runtime.logs(id, query),
+        LogSource::Gateway(AccessLogs { gateway, owner }) => {
             let service = format!("{}/{}", id.app(), id.service());
             read_log(access_log::folder(gateway, owner, &service), query)
         }
@@ -244,22 +257,26 @@ fn read(source: Source<'_>, id: &TaskId, query: LogQuery) -> BoxStream<'static, 
         .boxed()
 }
 
-/// The last lines of a task that a follower leaves out: so many with this time.
+/// A position in a log: after the first `count` lines that have the timestamp `at`.
 #[derive(Debug, Clone, Copy, Default)]
-struct Sent {
+struct LogCursor {
     at: Timestamp,
     count: usize,
 }
 
-impl Sent {
+impl LogCursor {
     fn add(&mut self, at: Timestamp) {
         self.count = if self.at == at { self.count + 1 } else { 1 };
         self.at = at;
     }
 }
 
-/// The new lines of a task, beginning after those that were sent.
-fn follow(source: Source<'_>, id: &TaskId, mut sent: Sent) -> BoxStream<'static, LogRecord> {
+/// Returns a stream that follows a log, starting after the position `sent`.
+fn follow(
+    source: LogSource<'_>,
+    id: &TaskId,
+    mut sent: LogCursor,
+) -> BoxStream<'static, LogRecord> {
     let query = LogQuery { since: Some(sent.at), tail: None, follow: true };
     let is_new = move |line: &LogRecord| {
         let is_repeated = sent.count > 0 && line.at == sent.at;
@@ -269,38 +286,43 @@ fn follow(source: Source<'_>, id: &TaskId, mut sent: Sent) -> BoxStream<'static,
     read(source, id, query).filter(is_new).boxed()
 }
 
+/// How long the log of a removed task is kept.
 const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// What is kept of one task.
+/// The most lines and bytes that are kept from the log of one removed task.
 const LINES_MAX: usize = 10_000;
 const SIZE_MAX: usize = 1024 * 1024;
 
-/// What is kept of all tasks: programs that fail at once are replaced again and again.
+/// The most removed tasks whose logs are kept. A task that fails immediately is replaced again and again.
 const TASKS_MAX: usize = 100;
 
-/// Longest time for which a task waits for its removal.
+/// The longest time for which saving a task's log may delay the task's removal.
 const KEEP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A folder with a file for each task: `MILLISECONDS-ID`, with a line of JSON for each line.
+/// The saved logs of removed tasks. Each task has a file called `MILLISECONDS-ID`, with one JSON record per line.
 #[derive(Debug, Clone)]
 pub(crate) struct PreviousLogs {
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl PreviousLogs {
-    pub(crate) fn new(folder: PathBuf) -> Self {
-        Self { folder }
+    pub(crate) fn new(directory: PathBuf) -> Self {
+        Self { directory }
     }
 
-    /// Keeps the last lines of a task that has ended and will be removed.
+    /// Saves the last log lines of a task that has exited and is about to be removed.
     pub(crate) async fn keep(&self, runtime: &dyn TaskRuntime, id: &TaskId) {
         let query = LogQuery { tail: Some(LINES_MAX), ..LogQuery::default() };
         let mut lines = runtime.logs(id, query);
         let mut text = Vec::new();
         let read = async {
             while let Some(line) = lines.recv().await {
-                let (task, at) = (id.clone(), line.at);
-                let record = LogRecord { task, at, stream: line.stream, text: line.text };
+                let record = LogRecord {
+                    task: id.clone(),
+                    at: line.at,
+                    stream: line.stream,
+                    text: line.text,
+                };
                 text.extend(serde_json::to_vec(&record).unwrap_or_default());
                 text.push(b'\n');
                 if text.len() > 2 * SIZE_MAX {
@@ -308,12 +330,14 @@ impl PreviousLogs {
                 }
             }
         };
-        // The engine may hang. What has arrived is kept.
+        // Docker may hang. In that case, save the lines that have been read so far.
         let _ = timeout(KEEP_TIMEOUT, read).await;
         if text.is_empty() {
             return;
         }
-        let (logs, id) = (self.clone(), id.clone());
+
+        let logs = self.clone();
+        let id = id.clone();
         let written = spawn_blocking(move || logs.write(&id, &text, wall_clock()));
         if let Ok(Err(error)) = written.await {
             tracing::warn!(error = %chain(&error), "the log of a removed task is lost");
@@ -321,46 +345,60 @@ impl PreviousLogs {
     }
 
     fn write(&self, id: &TaskId, text: &[u8], now: Timestamp) -> io::Result<()> {
-        create_folder(&self.folder).map_err(|error| error.source)?;
+        create_folder(&self.directory).map_err(|error| error.source)?;
         let start = text.len().saturating_sub(SIZE_MAX);
-        // The first line may be cut. The reader leaves it out.
-        let path = self.folder.join(format!("{}-{id}", now.as_millis()));
+        // This may cut the first line, which the reader then skips.
+        let path = self.directory.join(format!("{}-{id}", now.as_millis()));
         write_atomic(&path, &text[start..]).map_err(|error| error.source)?;
         self.clean(now)
     }
 
-    /// Deletes what is too old or too much.
+    /// Deletes the logs that are older than [`KEPT_FOR`], and the oldest logs beyond [`TASKS_MAX`].
     pub(crate) fn clean(&self, now: Timestamp) -> io::Result<()> {
         let files = self.files();
         let surplus = files.len().saturating_sub(TASKS_MAX);
-        for (index, (ended_at, _, path)) in files.iter().enumerate() {
-            if index < surplus || now.since(*ended_at) >= KEPT_FOR {
-                fs::remove_file(path)?;
+        for (index, file) in files.iter().enumerate() {
+            if index < surplus || now.since(file.saved_at) >= KEPT_FOR {
+                fs::remove_file(&file.path)?;
             }
         }
         Ok(())
     }
 
-    /// When each task ended, its id, and its file. The oldest comes first.
-    fn files(&self) -> Vec<(Timestamp, TaskId, PathBuf)> {
-        let parse = |path: PathBuf| {
-            let (ended_at, id) = path.file_name()?.to_str()?.split_once('-')?;
-            let ended_at = Timestamp::from_millis(ended_at.parse().ok()?);
-            Some((ended_at, id.parse().ok()?, path))
-        };
-        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
-        let mut files: Vec<_> = entries.filter_map(|entry| parse(entry.path())).collect();
+    /// Lists the saved logs, oldest first.
+    fn files(&self) -> Vec<SavedLog> {
+        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let mut files: Vec<_> =
+            entries.filter_map(|entry| SavedLog::from_path(entry.path())).collect();
         files.sort_unstable();
         files
     }
 
-    /// The lines of the tasks that `is_meant` selects: each task's in the order of time.
-    pub(crate) fn read(&self, is_meant: impl Fn(&TaskId) -> bool) -> Vec<Vec<LogRecord>> {
+    /// Returns the saved lines of each task that `is_selected` accepts. Each task's lines are sorted by time.
+    pub(crate) fn read(&self, is_selected: impl Fn(&TaskId) -> bool) -> Vec<Vec<LogRecord>> {
         let now = wall_clock();
-        let is_kept = |(ended_at, id, _): &(Timestamp, TaskId, PathBuf)| {
-            now.since(*ended_at) < KEPT_FOR && is_meant(id)
-        };
-        self.files().iter().filter(|file| is_kept(file)).map(|(.., path)| read_file(path)).collect()
+        self.files()
+            .iter()
+            .filter(|file| now.since(file.saved_at) < KEPT_FOR && is_selected(&file.task))
+            .map(|file| read_file(&file.path))
+            .collect()
+    }
+}
+
+/// The file that holds the log of one removed task. Files are ordered by age, oldest first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SavedLog {
+    saved_at: Timestamp,
+    task: TaskId,
+    path: PathBuf,
+}
+
+impl SavedLog {
+    /// Parses the file name of `path`. Returns `None` if it is not of the form `MILLISECONDS-ID`.
+    fn from_path(path: PathBuf) -> Option<Self> {
+        let (millis, task) = path.file_name()?.to_str()?.split_once('-')?;
+        let saved_at = Timestamp::from_millis(millis.parse().ok()?);
+        Some(Self { saved_at, task: task.parse().ok()?, path })
     }
 }
 
@@ -380,12 +418,13 @@ mod tests {
 
     #[test]
     fn last_lines_are_kept_for_a_day_and_not_of_too_many_tasks() {
-        let folder = tempfile::tempdir().unwrap();
-        let logs = PreviousLogs::new(folder.path().join("previous"));
+        let directory = tempfile::tempdir().unwrap();
+        let logs = PreviousLogs::new(directory.path().join("previous"));
         let now = wall_clock();
         let ago = |seconds: u64| Timestamp::from_millis(now.as_millis() - seconds * 1000);
         let line = |id: &str, length: usize| {
-            let (task, text) = (id.parse().unwrap(), "x".repeat(length));
+            let task = id.parse().unwrap();
+            let text = "x".repeat(length);
             let record = LogRecord { task, at: now, stream: LogStream::Stdout, text };
             serde_json::to_string(&record).unwrap() + "\n"
         };
@@ -395,7 +434,7 @@ mod tests {
         let count = || logs.read(|_| true).len();
         write("shop.web.1.1", &line("shop.web.1.1", 3), ago(24 * 60 * 60));
         assert_eq!(count(), 0);
-        // Of a longer log, the whole lines at the end.
+        // Only the complete lines at the end of a long log are kept.
         let long = line("shop.web.1.2", SIZE_MAX / 4).repeat(6);
         write("shop.web.1.2", &long, ago(1000));
         assert_eq!(logs.read(|id| id.serial() == 2).concat().len(), 3);

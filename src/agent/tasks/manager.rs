@@ -1,8 +1,8 @@
-//! The tasks of this member: gives each a runner, passes the coordinator's orders on, and merges what is
-//! known about them into the gateway's table and the member's report.
+//! Manages the tasks of this member. The manager starts a runner for each task, passes on the coordinator's orders,
+//! and builds the gateway's routing table and the member's report from the state of the tasks.
 //!
-//! The loop waits only for news. Whatever calls a runtime or the gateway is a future of its own in one of its
-//! `JoinSet`s, and ends with it.
+//! The manager's loop only waits for events. Every call to a runtime or the gateway runs in a separate future in one
+//! of the manager's `JoinSet`s, and is cancelled when the manager is dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -60,16 +60,17 @@ use crate::tasks::runtime_watch::{
 use crate::tasks::takeover::Takeovers;
 use crate::tasks::task_spec::TaskPreparer;
 
-/// How often a runtime that does not answer is asked, if an app needs it.
+/// How often an unavailable runtime is polled if an app needs it.
 const FAILED_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a new agent waits for the networks of its tasks and for the gateway. Its first table and its
-/// first report replace those of the agent before, and should lack nothing.
+/// How long a new agent waits for the networks of its tasks and for the gateway. Its first routing table and its
+/// first report replace those of the previous agent, so they should be complete.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often to check whether a container that a boot has left stopped may start.
 const HELD_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The dependencies from which a [`TaskManager`] is built.
 pub(crate) struct ManagerParts {
     pub(crate) me: NodeId,
     /// The socket of the agent's API. The gateway reaches other members through it.
@@ -82,11 +83,11 @@ pub(crate) struct ManagerParts {
     pub(crate) takeovers: Arc<Takeovers>,
 }
 
-/// The part of the view that decides about this member's tasks and its gateway.
+/// The part of the cluster view on which this member's tasks and its gateway depend.
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct ManagerInput {
     apps: Arc<AppRecords>,
-    /// The stamp also changes with the secrets.
+    /// The stamp of the document, which also changes when a secret changes.
     stamp: Stamp,
     grants: Arc<Grants>,
     gateway: GatewayConfig,
@@ -95,7 +96,7 @@ pub(crate) struct ManagerInput {
     machine: GatewayMachine,
 }
 
-/// Dropping the manager leaves the tasks as they are, for the next agent.
+/// The controller that runs this member's tasks. Dropping it leaves the tasks running for the next agent.
 pub(crate) struct TaskManager {
     me: NodeId,
     socket: PathBuf,
@@ -110,24 +111,24 @@ pub(crate) struct TaskManager {
     input: ManagerInput,
     orders: mpsc::Receiver<Orders>,
     copies: watch::Receiver<CopyReport>,
-    /// The futures that watch the runtimes, the gateway and the firewall. The first run starts them.
+    /// The futures that watch the runtimes, the gateway and the firewall. The first reconciliation starts them.
     watchers: JoinSet<()>,
-    /// See [`raptor_api::MemberReport::instance`].
+    /// A random number that identifies this run of the agent; see [`raptor_api::MemberReport::instance`].
     instance: u32,
     tasks: BTreeMap<TaskId, ManagedTask>,
     serials: Serials,
     runners: JoinSet<()>,
     fetches: Fetches,
-    /// Apps that are not in the document, and whose last tasks are still here.
+    /// The names of removed apps that still have tasks or networks on this member.
     removed: BTreeSet<String>,
-    /// Set when all runtimes have given a first listing. See [`STARTUP_TIMEOUT`].
+    /// When [`STARTUP_TIMEOUT`] expires. This is `None` until every runtime has a first listing.
     startup_deadline: Option<Instant>,
     firewall: Firewall,
 }
 
 struct RuntimeState {
     watch: RuntimeWatch,
-    /// The last listing that the tasks have got.
+    /// The last listing that has been applied to the tasks.
     seen: Arc<Listing>,
     /// Whether the runtime itself has listed its tasks since the agent started.
     has_listed: bool,
@@ -140,18 +141,19 @@ impl RuntimeState {
 }
 
 struct ManagedTask {
-    /// Shared with its runner.
+    /// The state of the task, shared with its runner.
     known: watch::Sender<KnownTask>,
     runner: task::Id,
-    /// The first table in which it is ready, while it is.
+    /// The number of the first routing table in which the task is ready, or `None` while it is not ready.
     ready_table: Option<u64>,
-    /// See [`TaskRunner::run_premature`].
+    /// Whether the task was ordered before its runtime's first listing; see [`TaskRunner::run_premature`].
     is_premature: bool,
-    hosts: Option<GivenHosts>,
+    hosts: Option<AssignedHosts>,
 }
 
 impl ManagedTask {
-    /// None unless it is a running container that finds services at the gateway.
+    /// Returns the service names that this container resolves to the gateway. Returns `None` if the task is not a
+    /// running container, or has no such names.
     fn names(&self) -> Option<ContainerNames> {
         let known = self.known.borrow();
         let status = known.status.as_ref().filter(|status| status.phase == TaskPhase::Running)?;
@@ -162,12 +164,12 @@ impl ManagedTask {
         });
         let names =
             ContainerNames { namespace: status.namespace.clone()?, addresses: addresses.collect() };
-        Some(names).filter(|names| !names.addresses.is_empty())
+        if names.addresses.is_empty() { None } else { Some(names) }
     }
 }
 
-/// The names that a container has since it was started last, as of a table.
-struct GivenHosts {
+/// The host names that a container has been given, with the routing table and the container start that they are for.
+struct AssignedHosts {
     table: u64,
     started_at: Option<Timestamp>,
     hosts: Hosts,
@@ -215,7 +217,7 @@ impl Controller for TaskManager {
             Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
             () = self.fetches.forget_next() => {}
             () = self.names.next_result() => {}
-            Some(orders) = self.orders.recv(), if has_reported => self.take_orders(orders),
+            Some(orders) = self.orders.recv(), if has_reported => self.perform_orders(orders),
         }
     }
 
@@ -267,7 +269,7 @@ impl TaskManager {
             input: ManagerInput::default(),
             orders,
             watchers: JoinSet::new(),
-            // The agent would not have started without randomness.
+            // This cannot fail in practice, because the agent does not start without a source of randomness.
             instance: random().map_or(0, u32::from_le_bytes),
             tasks: BTreeMap::new(),
             serials: Serials::default(),
@@ -298,7 +300,7 @@ impl TaskManager {
         watchers.spawn(gateway.clone().ping(Arc::clone(wake)).boxed());
         watchers.spawn(self.firewall.clone().follow(Arc::clone(wake)).boxed());
 
-        // The first report must have them, or the planner would move their tasks away after each restart.
+        // The first report must list the plug-ins, or the planner would move their tasks away after each restart.
         let home = preparer.home.root().to_owned();
         self.plugins.send_replace(enabled_plugins(&home));
         watchers.spawn(watch_plugins(home, self.plugins.clone(), Arc::clone(wake)).boxed());
@@ -310,7 +312,7 @@ impl TaskManager {
             && self.startup_deadline.is_none_or(|deadline| Instant::now() < deadline)
     }
 
-    /// Takes in the latest listings, then updates the gateway's table and the report.
+    /// Applies the latest listings of the runtimes, and then updates the gateway's routing table and the report.
     fn update_tasks(&mut self) {
         for kind in RuntimeKind::ALL {
             self.observe(kind);
@@ -319,22 +321,25 @@ impl TaskManager {
             return;
         }
         self.startup_deadline.get_or_insert_with(|| Instant::now() + STARTUP_TIMEOUT);
-        self.end_removed_apps();
+
+        self.stop_removed_apps();
         self.set_poll_intervals();
-        let here = self.known.iter().filter(|(name, _)| has_tasks(&self.tasks, name));
-        self.names.find_networks(here.filter_map(|(_, app)| app.target_spec()));
+        let local_apps = self.known.iter().filter(|(name, _)| has_tasks(&self.tasks, name));
+        self.names.find_networks(local_apps.filter_map(|(_, app)| app.target_spec()));
         if self.is_starting_up() && self.names.is_busy() {
             return;
         }
+
         let table = self.publish();
-        self.note_table(table);
+        self.notify_tasks_of_table(table);
         self.update_hosts(table);
         if !self.is_starting_up() || self.context.gateway.published().table >= table {
             self.report();
         }
     }
 
-    /// Returns whether a boot has left containers stopped.
+    /// Resumes those containers that a reboot has left stopped and that may start now. Returns whether any container
+    /// was held.
     fn resume_held(&self) -> bool {
         let now = self.apps.clock.now();
         let known = || self.tasks.values().map(|task| task.known.borrow());
@@ -343,7 +348,7 @@ impl TaskManager {
         }
         let tasks: Vec<KnownTask> = known().map(|task| task.clone()).collect();
         for id in held_tasks::to_resume(&tasks, now, *self.apps.asked_at.borrow()) {
-            self.change(&id, KnownTask::resume);
+            self.update_task(&id, KnownTask::resume);
         }
         true
     }
@@ -357,20 +362,21 @@ impl TaskManager {
 
     fn read_apps(&mut self) {
         let known = KnownApp::read_all(&self.input.apps, &self.context.preparer.vault, &self.known);
-        // An app that was stopped, or has moved away, has networks here but no task.
+        // An app that was stopped or has moved away still has networks on this member, but no task.
         for (name, app) in std::mem::replace(&mut self.known, known) {
-            if !self.known.contains_key(&name) && uses(&app, RuntimeKind::Docker) {
+            if !self.known.contains_key(&name) && uses_runtime(&app, RuntimeKind::Docker) {
                 self.removed.insert(name);
             }
         }
         for task in self.tasks.values() {
             task.known
-                .send_modify(|task| describe(task, &self.known, &self.context.preparer.vault));
+                .send_modify(|task| attach_app(task, &self.known, &self.context.preparer.vault));
         }
+
         self.fetches.cancel_if(|order| !self.is_wanted(order));
         self.names.check_networks();
         for (kind, runtime) in &self.runtimes {
-            // It may have been installed for this deploy.
+            // The runtime may have been installed for this deploy.
             if runtime.has_failed() && self.is_needed(*kind) {
                 runtime.watch.refresh();
             }
@@ -378,12 +384,12 @@ impl TaskManager {
     }
 
     fn is_needed(&self, kind: RuntimeKind) -> bool {
-        self.known.values().any(|app| uses(app, kind))
+        self.known.values().any(|app| uses_runtime(app, kind))
             || self.tasks.values().any(|task| task.known.borrow().runtime == kind)
     }
 
-    /// Gives the tasks their status from a new listing, and adopts unknown ones. A task that is missing there
-    /// is left to its runner, which knows whether the listing is recent enough.
+    /// Updates the tasks from the latest listing of a runtime, and adopts unknown tasks. A task that is missing from
+    /// the listing is left to its runner, which knows whether the listing is recent enough.
     fn observe(&mut self, kind: RuntimeKind) {
         let Some(runtime) = self.runtimes.get_mut(&kind) else { return };
         let listing = runtime.watch.listing();
@@ -393,14 +399,15 @@ impl TaskManager {
         let before = std::mem::replace(&mut runtime.seen, Arc::clone(&listing));
         let is_first_listing = !runtime.has_listed && matches!(*listing, Listing::Listed { .. });
         runtime.has_listed |= is_first_listing;
-        let (now, runtime) = (self.apps.clock.now(), Arc::clone(&runtime.watch.runtime));
+        let now = self.apps.clock.now();
+        let runtime = Arc::clone(&runtime.watch.runtime);
         let statuses = match &*listing {
             Listing::Listed { tasks, .. } | Listing::Remembered(tasks) => tasks,
             Listing::Failed { reason, .. } => {
                 if !matches!(*before, Listing::Failed { .. }) && self.is_needed(kind) {
                     tracing::warn!(error = %reason, "a runtime does not answer");
                 }
-                // Otherwise an update would wait for ever on a member whose engine has died.
+                // Otherwise a rolling update would wait forever for a member whose Docker engine has died.
                 for task in self.tasks.values().filter(|task| task.known.borrow().runtime == kind) {
                     task.known.send_modify(|task| task.count_unready_time(now));
                 }
@@ -408,6 +415,7 @@ impl TaskManager {
             }
             Listing::Pending => return,
         };
+
         for status in statuses {
             // A premature task got its id before the runtime's ids were known. The real task takes it back.
             let Some(task) = self.tasks.get(&status.id).filter(|task| !task.is_premature) else {
@@ -418,10 +426,10 @@ impl TaskManager {
                 task.observe(now, status.clone(), listing.age());
                 task.note_exit(runtime.last_exit(&status.id));
                 if task.begins_to_fail() {
-                    let (id, reason) = (&task.id, task.last_reason());
-                    let (app, service) = (id.app(), id.service());
+                    let id = &task.id;
+                    let reason = task.last_reason();
                     let details =
-                        json!({"app": app, "service": service, "task": id, "reason": reason});
+                        json!({"app": id.app(), "service": id.service(), "task": id, "reason": reason});
                     self.hooks.notify(HookEvent::TaskFailing, details);
                 }
             });
@@ -435,10 +443,11 @@ impl TaskManager {
         }
     }
 
+    /// Starts managing a task that an earlier agent has created.
     fn adopt(&mut self, kind: RuntimeKind, status: &TaskStatus) {
         let mut task = KnownTask::adopted(self.apps.clock.now(), kind, status.clone());
-        describe(&mut task, &self.known, &self.context.preparer.vault);
-        // The client of a one-off task was connected to the agent before.
+        attach_app(&mut task, &self.known, &self.context.preparer.vault);
+        // The client of a one-off task was connected to the previous agent, so it is gone.
         if task.id.is_one_off() || self.context.preparer.was_stopping(&task.id) {
             task.stop();
         }
@@ -450,8 +459,10 @@ impl TaskManager {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (id, watch) = (task.id.clone(), self.runtimes[&task.runtime].watch.clone());
-        let (known, context) = (watch::Sender::new(task), Arc::clone(&self.context));
+        let id = task.id.clone();
+        let watch = self.runtimes[&task.runtime].watch.clone();
+        let known = watch::Sender::new(task);
+        let context = Arc::clone(&self.context);
         let runner = TaskRunner { id: id.clone(), task: known.clone(), watch, context };
         let runner = self.runners.spawn(run(runner)).id();
         self.tasks.insert(
@@ -461,7 +472,7 @@ impl TaskManager {
         self.names.check_networks();
     }
 
-    /// The only place where a task is forgotten.
+    /// Removes the task whose runner has exited. No other code removes a task from the manager.
     fn forget(&mut self, ended: Result<(task::Id, ()), JoinError>) {
         let runner = match ended {
             Ok((runner, ())) => runner,
@@ -476,8 +487,8 @@ impl TaskManager {
         self.tasks.retain(|_, task| task.runner != runner);
     }
 
-    /// The answer comes when the report shows the effect.
-    fn take_orders(&mut self, Orders { mut actions, stamps, one_off, done }: Orders) {
+    /// Performs a batch of orders, and signals `done` once the report shows their effect.
+    fn perform_orders(&mut self, Orders { mut actions, stamps, one_off, done }: Orders) {
         if done.is_closed() {
             // The coordinator has given up, and may have started the task elsewhere.
             return;
@@ -495,7 +506,8 @@ impl TaskManager {
             match action {
                 TaskAction::Fetch(order) => self.fetch(order),
                 TaskAction::Start { app, service, slot, last_serial, revision, fingerprint } => {
-                    let spec = self.startable(&app, &service, slot, &revision, &fingerprint);
+                    let spec =
+                        self.revision_to_start(&app, &service, slot, &revision, &fingerprint);
                     if let Some(spec) = spec
                         && let Some(id) = self.serials.next_id(&app, &service, slot, last_serial)
                     {
@@ -505,10 +517,10 @@ impl TaskManager {
                         self.start(id, spec, revision, fingerprint);
                     }
                 }
-                TaskAction::Resume { task } => self.change(&task, KnownTask::resume),
-                TaskAction::Drain { task } => self.change(&task, KnownTask::drain),
-                TaskAction::Stop { task } => self.change(&task, KnownTask::stop),
-                TaskAction::Cancel { task } => self.change(&task, KnownTask::cancel),
+                TaskAction::Resume { task } => self.update_task(&task, KnownTask::resume),
+                TaskAction::Drain { task } => self.update_task(&task, KnownTask::drain),
+                TaskAction::Stop { task } => self.update_task(&task, KnownTask::stop),
+                TaskAction::Cancel { task } => self.update_task(&task, KnownTask::cancel),
             }
         }
         self.update_tasks();
@@ -548,7 +560,7 @@ impl TaskManager {
         self.fetches.begin(order, app, runner);
     }
 
-    /// Returns false if a later deploy, a rollback or a removal has made a fetch useless.
+    /// Returns whether a fetch is still needed. A later deploy, a rollback or a removal can make it obsolete.
     fn is_wanted(&self, order: &FetchOrder) -> bool {
         let Some(app) = self.known.get(&order.app) else { return false };
         app.target_revision()
@@ -557,26 +569,30 @@ impl TaskManager {
 
     fn start_one_off(&mut self, mut order: OneOff) {
         order.app = self.context.preparer.vault.open_service(&order.app, &order.service);
-        // No coordinator counts these tasks. The time keeps them apart over restarts of the agent.
+        // No coordinator numbers one-off tasks. Using the time keeps their ids unique across restarts of the agent.
         let id = self.serials.next_id(&order.app.name, &order.service, 0, wall_clock().as_millis());
         let kind = order.app.services.get(&order.service).map(RuntimeKind::of);
         let (Some(id), Some(kind)) = (id, kind) else { return };
-        let (now, revision) = (self.apps.clock.now(), order.revision.clone());
+
+        let now = self.apps.clock.now();
+        let revision = order.revision.clone();
         let mut task = KnownTask::new(now, id, kind, revision, Fingerprint::default());
         task.set_app(&order.app, true);
-        task.hosts = (kind == RuntimeKind::Process).then(BTreeMap::new);
+        if kind == RuntimeKind::Process {
+            task.hosts = Some(BTreeMap::new());
+        }
         self.spawn_runner(task, |runner| runner.run_one_off(order));
     }
 
-    fn change(&self, id: &TaskId, change: fn(&mut KnownTask)) {
+    fn update_task(&self, id: &TaskId, change: fn(&mut KnownTask)) {
         if let Some(task) = self.tasks.get(id) {
             task.known.send_modify(change);
         }
     }
 
-    /// The revision for a new task. None if the order is repeated, or if the document or a secret is still on
-    /// its way to this member; the coordinator will ask again.
-    fn startable(
+    /// Returns the app definition from which to start an ordered task. Returns `None` if the task already exists, or
+    /// if the revision or a secret has not reached this member yet. The coordinator then repeats the order.
+    fn revision_to_start(
         &self,
         app: &str,
         service: &str,
@@ -597,7 +613,8 @@ impl TaskManager {
         self.open_revision(app, service, revision, fingerprint)
     }
 
-    /// The revision with the sealed values of `service`. None until this member has the revision and its secrets.
+    /// Returns a revision of `app` with the sealed values of `service` decrypted. Returns `None` until this member
+    /// has the revision and its secrets, or if this member does not accept tasks.
     fn open_revision(
         &self,
         app: &str,
@@ -609,16 +626,24 @@ impl TaskManager {
         if known.fingerprint(revision, service) != *fingerprint {
             return None;
         }
-        let spec = known.specs.get(revision).filter(|_| self.apps.accept.tasks)?;
-        let (name, vault) = (service, &self.context.preparer.vault);
-        let service = spec.services.get(name)?;
-        let files_key =
-            spec.files_key.as_deref().filter(|_| service.mounts.iter().any(Mount::is_of_project));
-        let mut logins = service.images().map(|image| ImageReference::parse(image).login_secret());
+        if !self.apps.accept.tasks {
+            return None;
+        }
+
+        let spec = known.specs.get(revision)?;
+        let service_spec = spec.services.get(service)?;
+        let vault = &self.context.preparer.vault;
+        let mounts_project = service_spec.mounts.iter().any(Mount::is_of_project);
+        let files_key = if mounts_project { spec.files_key.as_deref() } else { None };
+        let mut logins =
+            service_spec.images().map(|image| ImageReference::parse(image).login_secret());
         let is_awaited =
-            service.task_secrets().chain(files_key).any(|name| vault.is_awaited(app, name))
+            service_spec.task_secrets().chain(files_key).any(|name| vault.is_awaited(app, name))
                 || logins.any(|name| vault.is_awaited(app, &name));
-        (!is_awaited).then(|| vault.open_service(spec, name))
+        if is_awaited {
+            return None;
+        }
+        Some(vault.open_service(spec, service))
     }
 
     fn start(
@@ -629,11 +654,12 @@ impl TaskManager {
         fingerprint: Fingerprint,
     ) {
         let Some(kind) = app.services.get(id.service()).map(RuntimeKind::of) else { return };
-        let is_job = self.known.get(id.app()).is_some_and(|it| it.is_job(&revision, id.service()));
+        let is_job =
+            self.known.get(id.app()).is_some_and(|known| known.is_job(&revision, id.service()));
         let mut task = KnownTask::new(self.apps.clock.now(), id, kind, revision, fingerprint);
         task.set_app(&app, is_job);
         if kind == RuntimeKind::Process {
-            // It is in no network, and so waits for neither Docker nor the gateway.
+            // A process joins no network, so it waits for neither Docker nor the gateway.
             task.hosts = Some(BTreeMap::new());
         }
         if self.runtimes[&kind].has_listed {
@@ -645,8 +671,9 @@ impl TaskManager {
         }
     }
 
-    /// Each member ends the tasks of removed apps by itself: the coordinator has no plan for them.
-    fn end_removed_apps(&mut self) {
+    /// Drains and stops the tasks of removed apps, and then removes their networks. Each member does this by itself,
+    /// because the coordinator has no plan for a removed app.
+    fn stop_removed_apps(&mut self) {
         let now = self.apps.clock.now();
         for (id, task) in self.tasks.iter().filter(|(id, _)| !self.known.contains_key(id.app())) {
             self.removed.insert(id.app().to_owned());
@@ -668,7 +695,7 @@ impl TaskManager {
         let now = self.apps.clock.now();
         for (kind, runtime) in &self.runtimes {
             let interval = if runtime.has_failed() {
-                self.is_needed(*kind).then_some(FAILED_POLL_INTERVAL)
+                if self.is_needed(*kind) { Some(FAILED_POLL_INTERVAL) } else { None }
             } else {
                 let tasks = self.tasks.values().map(|task| task.known.borrow());
                 tasks
@@ -680,14 +707,15 @@ impl TaskManager {
         }
     }
 
-    /// Hands the table to the gateway's future, and returns its number.
+    /// Builds the routing table, queues it for the gateway, and returns the table's number.
     fn publish(&mut self) -> u64 {
         let now = self.apps.clock.now();
         let mut by_app: BTreeMap<&str, Vec<RoutedTask>> = BTreeMap::new();
-        // A one-off task finds the services and takes no requests.
+        // A one-off task can reach services, but receives no requests.
         for (id, task) in self.tasks.iter().filter(|(id, _)| !id.is_one_off()) {
             by_app.entry(id.app()).or_default().push(task.known.borrow().routed(now));
         }
+
         let mut table = Vec::new();
         let network = &self.input.network;
         // If two apps want one port, every gateway must give it to the same one: the first in the table.
@@ -696,8 +724,14 @@ impl TaskManager {
         for (name, known) in by_age {
             let Some(app) = known.target_spec() else { continue };
             let tasks = by_app.get(name.as_str()).map_or(&[][..], Vec::as_slice);
-            let (record, me, socket) = (&known.record, self.me, &self.socket);
-            let publisher = Publisher { app, tasks, record, me, network, socket };
+            let publisher = Publisher {
+                app,
+                tasks,
+                record: &known.record,
+                me: self.me,
+                network,
+                socket: &self.socket,
+            };
             let mut listeners_of = |publisher: &Publisher<'_>| {
                 let mut found = listeners(publisher);
                 found.extend(self.names.listeners(publisher, has_tasks(&self.tasks, name)));
@@ -712,6 +746,7 @@ impl TaskManager {
             table.extend(merge_listeners(old.unwrap_or_default(), new));
         }
         add_logins(&mut table, &self.context.preparer.vault);
+
         let owns_ports = |task: &ManagedTask| {
             task.known.borrow().service().is_some_and(ServiceSpec::may_open_host_ports)
         };
@@ -723,7 +758,7 @@ impl TaskManager {
                 .input
                 .grants
                 .iter()
-                .map(|(node, it)| (*node, it.access.clone()))
+                .map(|(node, grant)| (*node, grant.access.clone()))
                 .collect(),
             dead: self.input.dead_members.clone(),
             machine: self.input.machine.clone(),
@@ -732,9 +767,10 @@ impl TaskManager {
         })
     }
 
-    /// Lets the tasks go on that depend on the gateway's table.
-    fn note_table(&mut self, table: u64) {
-        let (now, published) = (self.apps.clock.now(), self.context.gateway.published());
+    /// Unblocks the tasks that wait for the routing table with the number `table` in order to start or drain.
+    fn notify_tasks_of_table(&mut self, table: u64) {
+        let now = self.apps.clock.now();
+        let published = self.context.gateway.published();
         let apps: Vec<&AppSpec> =
             self.known.values().filter_map(|app| app.target_spec().map(|spec| &**spec)).collect();
         if published.reports.is_some() {
@@ -745,15 +781,17 @@ impl TaskManager {
             let ports = PublishedPorts::new(published.outcomes(), running);
             send_if_changed(&self.apps.published_ports, &ports);
         }
+
         for (id, task) in &mut self.tasks {
             let is_ready = matches!(task.known.borrow().state(now), TaskState::Ready { .. });
-            task.ready_table = is_ready.then(|| task.ready_table.unwrap_or(table));
+            task.ready_table =
+                if is_ready { Some(task.ready_table.unwrap_or(table)) } else { None };
             task.known.send_if_modified(|task| {
                 if task.traffic == Traffic::Draining && task.drain_table.is_none() {
                     task.drain_table = Some(table);
                     return true;
                 }
-                // The gateway must answer under the names that a container gets.
+                // The gateway must already listen on the addresses of the names that a container gets.
                 let are_names_open = published.table >= table && !self.names.is_busy_with(id.app());
                 if task.is_starting && task.hosts.is_none() && are_names_open {
                     task.hosts = task
@@ -766,7 +804,7 @@ impl TaskManager {
         }
     }
 
-    /// Gives running containers the names of services that are newer than they are.
+    /// Adds the names of services that were deployed after a container started to that container's hosts.
     fn update_hosts(&mut self, table: u64) {
         let published = self.context.gateway.published();
         if published.table < table || self.names.is_busy() {
@@ -779,8 +817,11 @@ impl TaskManager {
             let is_running = known.runtime == RuntimeKind::Docker
                 && known.phase() == Some(&TaskPhase::Running)
                 && known.service().is_some_and(|service| service.network_of.is_none());
-            let app = apps.iter().find(|app| app.name == id.app()).filter(|_| is_running);
-            let Some(app) = app else { continue };
+            if !is_running {
+                continue;
+            }
+            let Some(app) = apps.iter().find(|app| app.name == id.app()) else { continue };
+
             let started_at = known.status.as_ref().and_then(|status| status.started_at);
             let last = task.hosts.as_ref().filter(|last| last.started_at == started_at);
             if last.is_some_and(|last| last.table == table) {
@@ -791,15 +832,15 @@ impl TaskManager {
                 && last.map(|last| &last.hosts).or(known.hosts.as_ref()) != Some(&hosts)
             {
                 self.names.update_hosts(id.clone(), hosts.clone());
-                // The gateway's table has them, too.
+                // The gateway's routing table contains these names too, so it must be rebuilt.
                 self.context.wake.notify_one();
             }
-            task.hosts = Some(GivenHosts { table, started_at, hosts });
+            task.hosts = Some(AssignedHosts { table, started_at, hosts });
         }
     }
 
-    /// `service rm` ends when no task of its app is reported. So its containers stay in the report until
-    /// the app's networks are gone, too.
+    /// Returns whether a container of a removed app must stay in the report until the app's networks are gone.
+    /// `service rm` finishes as soon as no task of the app is reported.
     fn awaits_network_removal(&self, task: &KnownTask) -> bool {
         let app = task.id.app();
         task.runtime == RuntimeKind::Docker
@@ -822,11 +863,13 @@ impl TaskManager {
         if is_being_deployed { task.before_ready() } else { task.clone() }
     }
 
-    /// Shows the tasks to the coordinator and to this member's API.
+    /// Publishes the state of the tasks for the coordinator and for this member's API.
     fn report(&self) {
-        let (now, published) = (self.apps.clock.now(), self.context.gateway.published());
+        let now = self.apps.clock.now();
+        let published = self.context.gateway.published();
         self.apps.own.send_if_modified(|own| {
-            // A deploy waits for the end of a task that may have its port, and then asks for that port.
+            // Keep reporting a removed task that may still hold a host port. A deploy waits for such a task to
+            // disappear, and then asks for that port.
             let awaited = own.tasks.iter().filter(|(id, task)| {
                 published.port_owners.contains(id) || self.awaits_network_removal(task)
             });
@@ -834,7 +877,7 @@ impl TaskManager {
                 awaited.map(|(id, task)| (id.clone(), task.clone())).collect();
             for (id, task) in &self.tasks {
                 if id.is_one_off() && self.known.contains_key(id.app()) {
-                    // Only its client knows of it, until `service rm` must wait for its end.
+                    // A one-off task is reported only once its app is removed, so that `service rm` waits for it.
                     continue;
                 }
 
@@ -847,7 +890,7 @@ impl TaskManager {
                     }
                 }
 
-                // A deploy ends when its old tasks get no new requests.
+                // A deploy finishes once its old tasks are draining, so the gateway must have stopped routing to them.
                 if known.traffic == Traffic::Draining
                     && known.drain_table.is_none_or(|table| table > published.table)
                 {
@@ -879,7 +922,7 @@ impl TaskManager {
     }
 }
 
-fn uses(app: &KnownApp, kind: RuntimeKind) -> bool {
+fn uses_runtime(app: &KnownApp, kind: RuntimeKind) -> bool {
     let mut services = app.specs.values().flat_map(|spec| spec.services.values());
     services.any(|service| RuntimeKind::of(service) == kind)
 }
@@ -888,8 +931,8 @@ fn has_tasks(tasks: &BTreeMap<TaskId, ManagedTask>, app: &str) -> bool {
     tasks.keys().any(|id| id.app() == app)
 }
 
-/// Gives an adopted task its app, as soon as the document has it.
-fn describe(task: &mut KnownTask, known: &KnownApps, vault: &Vault) {
+/// Gives an adopted task the definition of its app, as soon as the document contains it.
+fn attach_app(task: &mut KnownTask, known: &KnownApps, vault: &Vault) {
     if task.service().is_none_or(|service| service.sealed.is_some())
         && let Some(app) = known.get(task.id.app())
         && let Some(spec) = app.specs.get(app.revision_of_task(&task.revision))

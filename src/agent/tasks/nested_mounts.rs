@@ -1,4 +1,4 @@
-//! Keeps the engine from following a link that a task has planted at the source of a mount (decision 52).
+//! Keeps Docker from following a symbolic link that a task has planted at the source of a mount (decision 52).
 //!
 //! Before a task is created, it claims the directories that it writes, and the directories through which the engine
 //! finds its mounts. No directory may be claimed in both ways. A mount that [`raptor_sys::pinned_mounts`] has pinned
@@ -30,8 +30,8 @@ pub(crate) enum PinError {
     Mount(#[source] FileJobError),
 }
 
-/// Creates the pins that the claim of a task names. The task must not be running. Returns the path of each pin by
-/// the target of its mount.
+/// Bind-mounts each source that the task's claim lists as pinned at a path that no task can replace. The task must
+/// not be running. Returns the path of each pin, keyed by the target of its mount.
 pub(super) async fn pin(home: &Home, task: &TaskId) -> Result<BTreeMap<String, PathBuf>, PinError> {
     let pinned = match MountClaims::of(home).get(task).map_err(PinError::UnreadableClaim)? {
         Some(claim) if !claim.pinned.is_empty() => claim.pinned,
@@ -46,7 +46,7 @@ pub(super) async fn pin(home: &Home, task: &TaskId) -> Result<BTreeMap<String, P
     Ok(pinned.into_keys().enumerate().map(|(index, target)| (target, pins.path(index))).collect())
 }
 
-/// The part of [`pin`] that runs outside the agent's sandbox.
+/// Resolves `sources` and bind-mounts them as `pins`. This must run outside the agent's sandbox.
 fn create_pins(home: &Path, pins: &MountPins, sources: &[PathBuf]) -> io::Result<()> {
     let known = TaskDirectories::load(home)?;
     let mut real_paths = Vec::new();
@@ -56,7 +56,7 @@ fn create_pins(home: &Path, pins: &MountPins, sources: &[PathBuf]) -> io::Result
     pins.create(&real_paths)
 }
 
-/// Removes the claim and the pins of a task that is gone.
+/// Removes the mount claim and the pinned mounts of a task that no longer exists.
 pub(super) async fn release(home: &Home, task: &TaskId) {
     MountClaims::of(home).remove(task);
     unpin(MountPins::of_task(home.root(), &task.to_string())).await;
@@ -88,7 +88,7 @@ impl FileJob for PinMounts {
     }
 }
 
-/// Undoes [`PinMounts`].
+/// Unmounts the paths that [`PinMounts`] has mounted for a task.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct UnpinMounts(MountPins);
 

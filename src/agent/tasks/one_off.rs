@@ -1,4 +1,4 @@
-//! What people run by hand: one-off tasks, and programs in tasks that are there.
+//! Handles `service run`, which starts a one-off task, and `service exec`, which runs a command in an existing task.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,21 +15,26 @@ use tokio::time::timeout;
 use crate::peers::caller::REFUSES_TASKS;
 use crate::tasks::handle::{Orders, TasksHandle};
 
-/// How long the coordinator's change of the document may take to this member.
+/// How long to wait for the coordinator's change of the document to reach this member.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The order for a one-off task.
+/// An order to start a one-off task.
 pub(crate) struct OneOff {
-    /// The revision, in which the service is as this task runs it.
+    /// The app's definition, with the service modified for this run.
     pub(crate) app: Arc<AppSpec>,
     pub(crate) service: String,
     pub(crate) revision: Revision,
-    /// The task ends when nobody receives them.
+    /// Sends the task's progress to the client. The task is stopped when the last receiver is dropped.
     pub(crate) updates: watch::Sender<RunProgress>,
 }
 
 impl TasksHandle {
-    /// The task is stopped and removed when the receiver is dropped.
+    /// Starts a one-off task, and returns a receiver of its progress. Dropping the receiver removes the task.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this member does not accept tasks or does not receive the revision in time, if the service does not
+    /// exist or does not support the options, or if the agent is stopping.
     pub async fn start_run(
         &self,
         StartRun { run, place }: StartRun,
@@ -37,26 +42,34 @@ impl TasksHandle {
         if !self.accept.tasks {
             return Err(AgentError::Forbidden(REFUSES_TASKS.to_owned()));
         }
+
         let RunPlace { node, name, revision, volumes } = place;
         let CommandRequest { app, target, .. } = &run.command;
-        let find = |records: &AppRecords| {
+        let find_spec = |records: &AppRecords| {
             let record = records.get(app)?;
             let has_data =
                 volumes.iter().all(|key| record.ownership.volumes.get(key) == Some(&node));
-            record.spec(&revision).filter(|_| has_data).map(desired::with_jobs)
+            if !has_data {
+                return None;
+            }
+            record.spec(&revision).map(desired::with_jobs)
         };
-        let _ =
-            timeout(ARRIVAL_TIMEOUT, self.view.wait_for_apps(|records| find(records).is_some()))
-                .await;
-        let found = find(&self.view.apps());
+        let _ = timeout(
+            ARRIVAL_TIMEOUT,
+            self.view.wait_for_apps(|records| find_spec(records).is_some()),
+        )
+        .await;
+        let found = find_spec(&self.view.apps());
         let (Some(mut spec), Some(local)) = (found, self.local.get()) else {
-            let why = format!("{name} has not got the latest changes of {app}");
-            return Err(AgentError::Unavailable(why));
+            let message = format!("{name} has not got the latest changes of {app}");
+            return Err(AgentError::Unavailable(message));
         };
+
         let unknown = || AgentError::NotFound(format!("{app} has no service {target:?}"));
         make_one_off(spec.services.get_mut(target).ok_or_else(unknown)?, &run)?;
-        let first = RunProgress::default();
-        let ((updates, receiver), (done, is_done)) = (watch::channel(first), oneshot::channel());
+
+        let (updates, receiver) = watch::channel(RunProgress::default());
+        let (done, is_done) = oneshot::channel();
         let one_off = OneOff { app: Arc::new(spec), service: target.clone(), revision, updates };
         let orders = Orders { stamps: None, actions: Vec::new(), one_off: Some(one_off), done };
         local.orders.send(orders).await.map_err(|_| AgentError::stopping())?;
@@ -65,7 +78,7 @@ impl TasksHandle {
     }
 }
 
-/// Changes a service as `docker compose run` does.
+/// Modifies `service` for a one-off task, in the same way as `docker compose run`.
 fn make_one_off(service: &mut ServiceSpec, run: &RunRequest) -> Result<(), AgentError> {
     let CommandRequest { argv, has_terminal, options, .. } = &run.command;
     let kind = RuntimeKind::of(service);
@@ -76,11 +89,13 @@ fn make_one_off(service: &mut ServiceSpec, run: &RunRequest) -> Result<(), Agent
             .extend(["--interactive".to_owned(), format!("--tty={has_terminal}")]);
     }
     if run.entrypoint.is_some() {
-        (service.entrypoint, service.command) = (run.entrypoint.clone(), None);
+        service.entrypoint.clone_from(&run.entrypoint);
+        service.command = None;
     }
     if !argv.is_empty() {
         service.command = Some(argv.clone());
     }
+
     service.environment.extend(options.environment.clone());
     service.ports.clear();
     service.expose.clear();
@@ -92,22 +107,28 @@ fn make_one_off(service: &mut ServiceSpec, run: &RunRequest) -> Result<(), Agent
     Ok(())
 }
 
-/// The flags that `docker create` and `docker exec` have in common.
+/// Returns the `--user` and `--workdir` flags for `docker create` or `docker exec`. Fails if they are set for a
+/// process.
 fn engine_options(
     kind: RuntimeKind,
     CommandOptions { user, workdir, .. }: &CommandOptions,
 ) -> Result<Vec<String>, AgentError> {
-    let user = user.iter().map(|user| format!("--user={user}"));
-    let flags: Vec<String> =
-        user.chain(workdir.iter().map(|it| format!("--workdir={it}"))).collect();
+    let mut flags = Vec::new();
+    if let Some(user) = user {
+        flags.push(format!("--user={user}"));
+    }
+    if let Some(workdir) = workdir {
+        flags.push(format!("--workdir={workdir}"));
+    }
+
     if kind == RuntimeKind::Process && !flags.is_empty() {
-        let why = "the service is a process: --user and --workdir are for containers";
-        return Err(AgentError::Conflict(why.to_owned()));
+        let message = "the service is a process: --user and --workdir are for containers";
+        return Err(AgentError::Conflict(message.to_owned()));
     }
     Ok(flags)
 }
 
-/// The command for `service exec`. `exec` makes the one without options.
+/// Returns the command line for `service exec`, including its options. `exec` builds the runtime's plain command line.
 pub(super) fn exec_with_options(
     kind: RuntimeKind,
     CommandRequest { argv, options, .. }: &CommandRequest,
@@ -116,9 +137,15 @@ pub(super) fn exec_with_options(
     let mut flags = engine_options(kind, options)?;
     let pairs = options.environment.iter().map(|(name, value)| format!("{name}={value}"));
     if kind == RuntimeKind::Process {
-        let env = (!options.environment.is_empty()).then(|| "env".to_owned());
-        return Ok(exec(&env.into_iter().chain(pairs).chain(argv.clone()).collect::<Vec<_>>()));
+        let mut command = Vec::new();
+        if !options.environment.is_empty() {
+            command.push("env".to_owned());
+            command.extend(pairs);
+        }
+        command.extend_from_slice(argv);
+        return Ok(exec(&command));
     }
+
     flags.extend(pairs.map(|pair| format!("--env={pair}")));
     let mut words = exec(argv);
     let rest = words.split_off(words.len().min(["docker", "exec"].len()));

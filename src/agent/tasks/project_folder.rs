@@ -1,7 +1,7 @@
-//! The project folders of the apps on this member.
+//! Provides the files that tasks mount from their Compose project directory.
 //!
-//! A path that nobody writes is a copy that never changes, so an old task keeps its files during an update.
-//! The written paths of an app are in the volume `APP.project`, into which each start merges the manifest.
+//! A path that no service writes is an immutable copy, so an old task keeps its files during an update. The paths
+//! that services write are in the volume `APP.project`. Each start of a task merges the deployed files into it.
 
 pub(crate) mod parts;
 
@@ -40,17 +40,17 @@ use crate::tasks::handle::TasksHandle;
 use crate::tasks::known_task::OwnTasks;
 use crate::tasks::project_merge::{Changes, Merge, changes, set_attributes};
 
-/// How long a task waits for its files while no byte arrives, and the poll interval.
+/// How long a task waits for its files while the download makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Most files that a task names for one mount.
+/// The most conflicting files that a task's notices list for one mount.
 const NOTICES_MAX: usize = 10;
 
-/// Beside `files`, where no mount reaches it.
+/// The file that stores [`Applied`]. It is next to the directory `files`, where no mount can reach it.
 const STATE_FILE: &str = "applied.json";
 
-/// Why the files of a task are not on this member.
+/// The reason why the project files of a task are not available on this member.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ArrivalError {
     #[error(
@@ -65,7 +65,7 @@ pub(crate) enum ArrivalError {
     Manifest(#[source] Box<dyn Error + Send + Sync>),
 }
 
-/// Why the files for the mount at `target` are not in place.
+/// A failure to prepare the project files for the mount at `target`.
 #[derive(Debug, thiserror::Error)]
 #[error("files for {target}")]
 pub(crate) struct ApplyError {
@@ -73,32 +73,35 @@ pub(crate) struct ApplyError {
     source: io::Error,
 }
 
+/// The project files of all apps on this member.
 #[derive(Clone)]
 pub(crate) struct ProjectFolders {
     home: PathBuf,
     store: ArtefactStore,
-    /// Has `APP/DIGEST/content`.
+    /// The directory of the immutable copies, each at `APP/DIGEST/content`.
     copies: PathBuf,
     volumes: PathBuf,
     locks: Arc<NamedLocks>,
 }
 
+/// The prepared project files of one task.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct TaskFiles {
-    /// By the target of their mount.
+    /// The host path to mount, keyed by the mount's target.
     pub(crate) sources: BTreeMap<String, PathBuf>,
+    /// Messages for the user about files that a deploy did not overwrite.
     pub(crate) notices: Vec<String>,
 }
 
-/// What deploys have brought to the written paths of an app.
+/// The files that deploys have merged into the written paths of an app. This is the base of the next three-way merge.
 #[derive(Default, Serialize, Deserialize)]
 struct Applied {
     entries: Tree,
-    /// The digest with which each location was mounted last.
+    /// The digest with which each path was last mounted, keyed by the path's location in the volume.
     digests: BTreeMap<String, String>,
-    /// What a merge has begun. After a crash, the disk says how far it came.
+    /// The changes of a merge that is in progress. After a crash, the files on disk show which of them were applied.
     pending: Changes,
-    /// The paths that a task has mounted without `:ro`. They outlive the record of the app.
+    /// The paths that a task has mounted without `:ro`. This list outlives the app's record in the document.
     #[serde(default)]
     written: BTreeSet<String>,
 }
@@ -114,7 +117,8 @@ impl ProjectFolders {
         }
     }
 
-    /// Returns the app's manifest when all is here that `service` mounts.
+    /// Waits until this member has all project files that `service` mounts, and returns the app's manifest.
+    /// `stage` receives progress messages.
     pub(crate) async fn wait_for_files(
         &self,
         app: &AppSpec,
@@ -124,10 +128,12 @@ impl ProjectFolders {
     ) -> Result<Manifest, ArrivalError> {
         let mounts: Vec<ProjectPath<'_>> =
             app.services.get(service).into_iter().flat_map(project_paths).collect();
-        let Some(digest) = app.manifest.as_deref().filter(|_| !mounts.is_empty()) else {
+        let Some(digest) = app.manifest.as_deref() else { return Ok(Manifest::default()) };
+        if mounts.is_empty() {
             return Ok(Manifest::default());
-        };
-        let path = self.arrival(digest, "waits for its files", stage).await?;
+        }
+
+        let path = self.wait_for_blob(digest, "waits for its files", stage).await?;
         let key = app.files_key.as_deref().map(|name| vault.open_for(&app.name, name));
         let key = key.transpose().map_err(ArrivalError::Key)?;
 
@@ -144,12 +150,13 @@ impl ProjectFolders {
         let packs = packs_of(&manifest, &mounts);
         for (index, pack) in packs.iter().enumerate() {
             let text = format!("waits for its files, part {} of {}", index + 1, packs.len());
-            self.arrival(pack, &text, stage).await?;
+            self.wait_for_blob(pack, &text, stage).await?;
         }
         Ok(manifest)
     }
 
-    async fn arrival(
+    /// Waits until the blob `digest` is on this member, and returns its path. Shows `text` as the stage meanwhile.
+    async fn wait_for_blob(
         &self,
         digest: &str,
         text: &str,
@@ -158,21 +165,24 @@ impl ProjectFolders {
         if let Some(path) = self.store.find(digest) {
             return Ok(path);
         }
+
         stage(text);
-        let (mut stored, mut since) = (self.store.sizes(), Instant::now());
+        let mut sizes = self.store.sizes();
+        let mut checked_at = Instant::now();
         loop {
             sleep(POLL_INTERVAL).await;
             if let Some(path) = self.store.find(digest) {
                 stage("");
                 return Ok(path);
             }
-            if since.elapsed() < STALL_TIMEOUT {
+            if checked_at.elapsed() < STALL_TIMEOUT {
                 continue;
             }
-            if std::mem::replace(&mut stored, self.store.sizes()) == stored {
+            let previous_sizes = std::mem::replace(&mut sizes, self.store.sizes());
+            if previous_sizes == sizes {
                 return Err(ArrivalError::Stalled);
             }
-            since = Instant::now();
+            checked_at = Instant::now();
         }
     }
 
@@ -180,24 +190,28 @@ impl ProjectFolders {
         self.locks.lock(app).await
     }
 
-    /// Puts the files of a task in place. Needs [`Self::lock`].
+    /// Copies or merges the project files that a task mounts. The caller must hold [`Self::lock`].
     pub(crate) async fn put_in_place(
         &self,
         spec: &TaskSpec,
         manifest: Manifest,
         record: AppRecord,
     ) -> Result<TaskFiles, FileJobError> {
-        let (app, mounts) = (spec.id.app().to_owned(), spec.service.mounts.clone());
+        let app = spec.id.app().to_owned();
+        let mounts = spec.service.mounts.clone();
         let writes = project_paths(&spec.service).any(|mount| mount.is_written)
             || mounts
                 .iter()
                 .filter_map(|mount| copy_name(&mount.source))
                 .any(|name| !self.copies.join(&app).join(name).exists());
-        let (home, record) = (self.home.clone(), Box::new(record));
+        let home = self.home.clone();
+        let record = Box::new(record);
         ApplyProject { home, app, mounts, manifest, record }.run_with_rights(writes).await
     }
 
-    /// Blocks. Each folder is locked, because the process of an earlier agent may not have ended yet.
+    /// Prepares the source of each project mount in `mounts`. This method blocks.
+    ///
+    /// Each directory is locked, because the file job of an earlier agent may still be running.
     pub(crate) fn apply(
         &self,
         app: &str,
@@ -224,6 +238,7 @@ impl ProjectFolders {
         Ok(files)
     }
 
+    /// Creates the immutable copy `name` of a mount's files unless it exists, and returns the path to mount.
     fn copy(
         &self,
         app: &str,
@@ -234,33 +249,40 @@ impl ProjectFolders {
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(io::Error::other(format!("{name:?} is no digest")));
         }
-        let folder = self.copies.join(app);
-        let (new, place) = (folder.join(".new"), folder.join(name));
-        let _alone = wait_for_folder(&folder).map_err(io::Error::other)?;
-        if place.exists() {
-            return Ok(place.join(COPY_ROOT));
+
+        let directory = self.copies.join(app);
+        let staging = directory.join(".new");
+        let destination = directory.join(name);
+        let _lock = wait_for_folder(&directory).map_err(io::Error::other)?;
+        if destination.exists() {
+            return Ok(destination.join(COPY_ROOT));
         }
-        // An agent that died may have left one.
-        let _ = fs::remove_dir_all(&new);
-        create_folder(&new).map_err(io::Error::other)?;
+
+        // An agent that crashed may have left a staging directory.
+        let _ = fs::remove_dir_all(&staging);
+        create_folder(&staging).map_err(io::Error::other)?;
         if let MountSource::Inline { text, mode, uid, gid } = source {
-            let mut file = File::create_new(new.join(COPY_ROOT))?;
+            let mut file = File::create_new(staging.join(COPY_ROOT))?;
             file.write_all(text.as_bytes())?;
-            set_attributes(&new.join(COPY_ROOT), *mode, (uid.unwrap_or(0), gid.unwrap_or(0)))?;
+            set_attributes(&staging.join(COPY_ROOT), *mode, (uid.unwrap_or(0), gid.unwrap_or(0)))?;
             file.sync_all()?;
         } else {
             let tree = manifest.copies.get(name);
             let tree = tree.ok_or_else(|| io::Error::other("the revision does not list them"))?;
-            let (merge, mut none) = (Merge::new(&new, manifest, &self.store), Tree::new());
-            merge.run(&changes(&none, tree, COPY_ROOT), &mut none)?;
+            let merge = Merge::new(&staging, manifest, &self.store);
+            let mut applied = Tree::new();
+            merge.run(&changes(&applied, tree, COPY_ROOT), &mut applied)?;
             merge.make_path(COPY_ROOT)?;
         }
-        sync_folder(&new).map_err(io::Error::other)?;
-        fs::rename(&new, &place)?;
-        sync_folder(&folder).map_err(io::Error::other)?;
-        Ok(place.join(COPY_ROOT))
+
+        sync_folder(&staging).map_err(io::Error::other)?;
+        fs::rename(&staging, &destination)?;
+        sync_folder(&directory).map_err(io::Error::other)?;
+        Ok(destination.join(COPY_ROOT))
     }
 
+    /// Merges the deployed files of a written path into the app's project volume, and returns the path to mount.
+    /// Conflicts are reported in `notices`.
     fn merge(
         &self,
         app: &str,
@@ -269,13 +291,15 @@ impl ProjectFolders {
         record: &AppRecord,
         notices: &mut Vec<String>,
     ) -> io::Result<PathBuf> {
-        let (root, top) = (self.volumes.join(project_volume(app)), location(mount.path));
+        let root = self.volumes.join(project_volume(app));
+        let top = location(mount.path);
         if !is_plain(&top) {
             return Err(io::Error::other(format!("{} leads out of its folder", mount.path)));
         }
-        let _alone = wait_for_folder(&root).map_err(io::Error::other)?;
+        let _lock = wait_for_folder(&root).map_err(io::Error::other)?;
         self.protect_root(&root)?;
         let merge = Merge::new(&root, manifest, &self.store);
+
         let mut applied = Applied::read(&root)?;
         let is_lost = |place: &PathBuf| {
             place.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound)
@@ -289,6 +313,7 @@ impl ProjectFolders {
                 project_volume(app)
             )));
         }
+
         let is_interrupted = !applied.pending.is_empty();
         merge.recover(std::mem::take(&mut applied.pending), &mut applied.entries)?;
         let has_forgotten = applied.forget_unconfirmed(&top, &manifest.written, record);
@@ -296,6 +321,7 @@ impl ProjectFolders {
         if let Some((above, _)) = top.rsplit_once('/') {
             merge.make_path(above)?;
         }
+
         applied.pending = changes(&applied.entries, &manifest.written, &top);
         if !applied.pending.is_empty() {
             applied.write(&root)?;
@@ -304,16 +330,18 @@ impl ProjectFolders {
                 format!("{} was changed on the member, too; that version stays", mount.show(entry))
             }));
             if kept.len() > NOTICES_MAX {
-                let (path, more) = (mount.path, kept.len() - NOTICES_MAX);
+                let path = mount.path;
+                let more = kept.len() - NOTICES_MAX;
                 notices.push(format!(
                     "{path} has {more} more files whose version on the member stays"
                 ));
             }
             is_changed = true;
         }
+
         merge.make_path(&top)?;
         is_changed |= !mount.read_only && applied.written.insert(mount.path.to_owned());
-        // Not before the path exists: it would count as lost.
+        // Record the digest only now that the path exists. A recorded path that is missing counts as lost.
         let digest = applied.digests.insert(top.clone(), mount.digest.to_owned());
         if is_changed || digest.as_deref() != Some(mount.digest) {
             applied.write(&root)?;
@@ -343,10 +371,14 @@ impl ProjectFolders {
     ) -> Result<(), FileJobError> {
         let app = directory.file_name().to_string_lossy().into_owned();
         let _guard = self.lock(&app).await;
-        // A task may have got a new copy while this waited for the lock.
-        let kept = needed_copies(apps)
-            .and_then(|mut needed| needed.remove(&app).unwrap_or_else(|| Some(BTreeSet::new())));
-        let Some(kept) = kept else { return Ok(()) };
+        // Check again, because a task may have received a new copy while this future waited for the lock.
+        let Some(mut needed) = needed_copies(apps) else { return Ok(()) };
+        let kept = match needed.remove(&app) {
+            Some(Some(names)) => names,
+            // The mounts of one of the app's tasks are unknown.
+            Some(None) => return Ok(()),
+            None => BTreeSet::new(),
+        };
 
         let folder = directory.path();
         let mut found = fs::read_dir(&folder).into_iter().flatten().flatten();
@@ -356,9 +388,10 @@ impl ProjectFolders {
 }
 
 impl Applied {
-    /// If the state is lost, all that is there counts as the services' own.
+    /// Reads the state file of the project volume `root`. If the state is lost, an empty state is returned, so that
+    /// all existing files count as written by the services.
     ///
-    /// The file travels in snapshots, so it is untrusted. Anything but a regular file counts as lost.
+    /// The file is part of snapshots, so it is untrusted. Anything but a regular file counts as lost.
     fn read(root: &Path) -> io::Result<Self> {
         let path = root.join(STATE_FILE);
         let failed = |error: io::Error| io::Error::other(FileError::new("read", &path)(error));
@@ -382,9 +415,11 @@ impl Applied {
         write_atomic(&root.join(STATE_FILE), &serde_json::to_vec(self)?).map_err(io::Error::other)
     }
 
-    /// Leaves to the services those files within `top` that `new` lacks, and about which no deploy has asked.
-    /// A deploy asks only if the person has the path, and only about files of kept revisions: so not after
-    /// `service rm`. Returns true if there were any.
+    /// Stops tracking the files within `top` that `new` lacks and whose deletion no deploy has confirmed, so that
+    /// the merge does not delete them. Returns `true` if there were any.
+    ///
+    /// A deploy asks for confirmation only if the user has the path locally, and only for files of revisions that
+    /// the document still has. It therefore does not ask after `service rm`.
     fn forget_unconfirmed(&mut self, top: &str, new: &Tree, record: &AppRecord) -> bool {
         let services = record.all_specs().flat_map(|spec| spec.services.values());
         let known: Vec<String> = services
@@ -404,12 +439,12 @@ impl Applied {
     }
 }
 
-/// The paths in which services have written in the volume `root`.
+/// Returns the project paths that services have mounted writable in the project volume `root`.
 pub(crate) async fn written_paths(root: PathBuf) -> io::Result<BTreeSet<String>> {
     Ok(spawn_blocking(move || Applied::read(&root)).await.map_err(io::Error::other)??.written)
 }
 
-/// Whether the volume `root` is a project directory from which a written path has vanished. If services mount
+/// Returns whether the volume `root` is a project directory from which a written path has vanished. If services mount
 /// the volume, only their paths count, because an operator may delete the others to free space.
 pub(crate) async fn has_lost_path(root: PathBuf, mounted: Option<&AppVolume>) -> bool {
     if root.extension().is_none_or(|suffix| suffix != "project") {
@@ -440,6 +475,7 @@ pub(crate) async fn has_lost_path(root: PathBuf, mounted: Option<&AppVolume>) ->
     check.await.unwrap_or(true)
 }
 
+/// Returns the digests of the packs that contain the files of `mounts`.
 fn packs_of(manifest: &Manifest, mounts: &[ProjectPath<'_>]) -> BTreeSet<String> {
     let mut packs = BTreeSet::new();
     for mount in mounts {
@@ -456,6 +492,7 @@ fn packs_of(manifest: &Manifest, mounts: &[ProjectPath<'_>]) -> BTreeSet<String>
     packs
 }
 
+/// Returns the directory name of the immutable copy that `source` mounts, or `None` if it mounts no copy.
 fn copy_name(source: &MountSource) -> Option<String> {
     match source {
         MountSource::Project { digest, is_written: false, .. } => Some(digest.clone()),
@@ -506,7 +543,7 @@ impl Controller for ProjectCleaner {
     }
 
     async fn next_event(&mut self) {
-        // `self.apps` keeps the sender.
+        // This cannot fail, because `self.apps` keeps the sender alive.
         let _ = self.tasks.changed().await;
     }
 
@@ -520,18 +557,21 @@ impl Controller for ProjectCleaner {
     }
 }
 
-/// The names of the needed copies by app. `None` stands for an app with a task whose mounts are unknown.
+/// The names of the copies that are still needed, keyed by app. `None` means that the app has a task whose mounts
+/// are unknown.
 type NeededCopies = BTreeMap<String, Option<BTreeSet<String>>>;
 
-/// Returns `None` until the tasks of this member are known.
+/// Returns the copies that any stored revision or task needs, or `None` until this member's tasks are known.
 fn needed_copies(apps: &TasksHandle) -> Option<NeededCopies> {
     let records = apps.view.apps();
     let own = apps.own.borrow();
+
     let kept = records.iter().flat_map(|(app, record)| {
         let services = record.all_specs().flat_map(|spec| spec.services.values());
         services.map(move |service| (app.as_str(), Some(service)))
     });
     let running = own.tasks.iter().map(|(id, task)| (id.app(), task.service()));
+
     let mut needed = BTreeMap::new();
     for (app, service) in kept.chain(running) {
         let names = needed.entry(app.to_owned()).or_insert_with(|| Some(BTreeSet::new()));
@@ -543,26 +583,26 @@ fn needed_copies(apps: &TasksHandle) -> Option<NeededCopies> {
             names.extend(service.mounts.iter().filter_map(|mount| copy_name(&mount.source)));
         }
     }
-    (own.version > 0).then_some(needed)
+    if own.version > 0 { Some(needed) } else { None }
 }
 
 fn is_kept(copy: &fs::DirEntry, kept: &BTreeSet<String>) -> bool {
     copy.file_name().to_str().is_some_and(|name| kept.contains(name))
 }
 
-fn remove_copies(folder: &Path, kept: &BTreeSet<String>) -> io::Result<()> {
-    let _alone = wait_for_folder(folder).map_err(io::Error::other)?;
-    let old = folder.join(".old");
-    // An agent that died may have left one.
+fn remove_copies(directory: &Path, kept: &BTreeSet<String>) -> io::Result<()> {
+    let _lock = wait_for_folder(directory).map_err(io::Error::other)?;
+    let old = directory.join(".old");
+    // An agent that crashed may have left this directory.
     let _ = fs::remove_dir_all(&old);
-    for entry in fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()? {
+    for entry in fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()? {
         if !is_kept(&entry, kept) {
-            // Half a copy must not have the name of a whole one.
+            // Rename first, so that a half-deleted copy never has the name of a complete copy.
             fs::rename(entry.path(), &old)?;
             fs::remove_dir_all(&old)?;
         }
     }
-    if kept.is_empty() { fs::remove_dir(folder) } else { Ok(()) }
+    if kept.is_empty() { fs::remove_dir(directory) } else { Ok(()) }
 }
 
 /// Prepares the project files that a task mounts.

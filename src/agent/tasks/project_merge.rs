@@ -1,8 +1,8 @@
-//! Brings the person's changes into a folder in which containers write: a three-way merge of what was
-//! applied before, the new manifest, and the disk.
+//! Merges deployed files into a directory that containers also write. This is a three-way merge of the files that
+//! were applied before, the new manifest, and the files on disk.
 //!
-//! A container may plant a link anywhere at any time. So each name is opened from the descriptor of its
-//! folder, without following a link, and all work goes through such descriptors.
+//! A container may plant a symbolic link anywhere at any time. Each name is therefore opened relative to the
+//! descriptor of its directory, without following links, and all changes go through such descriptors.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata, Permissions};
@@ -20,17 +20,17 @@ use raptor_sys::untrusted_files::{path_of, remove_tree};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, openat, readlinkat, utimensat};
 use rustix::io::Errno;
 
-/// What Docker gives a folder that it makes for a mount.
-const NEW_FOLDER_MODE: u32 = 0o755;
-const NEW_FOLDER_OWNER: (u32, u32) = (0, 0);
+/// The mode and owner that Docker gives to a directory that it creates for a mount.
+const NEW_DIRECTORY_MODE: u32 = 0o755;
+const NEW_DIRECTORY_OWNER: (u32, u32) = (0, 0);
 
-/// Up to so many changes are synced one by one. For more it is quicker to sync the whole file system.
+/// The most changes that are synced to disk individually. For more, it is faster to sync the whole file system.
 const FEW_CHANGES: usize = 64;
 
-/// The new entry for each path; none to delete it.
+/// The new entry for each changed path. `None` means that the path is deleted.
 pub(crate) type Changes = BTreeMap<String, Option<Entry>>;
 
-/// What the person has changed within `top`.
+/// Returns the changes within the path `top` that turn the tree `applied` into `new`.
 pub(super) fn changes(applied: &Tree, new: &Tree, top: &str) -> Changes {
     let gone = subtree(applied, top).filter(|(path, _)| !new.contains_key(*path));
     subtree(new, top)
@@ -40,34 +40,37 @@ pub(super) fn changes(applied: &Tree, new: &Tree, top: &str) -> Changes {
         .collect()
 }
 
+/// Applies changes to the directory `root`, and reads the new files from the packs of a manifest.
 pub(crate) struct Merge<'m> {
     root: &'m Path,
     manifest: &'m Manifest,
     store: &'m ArtefactStore,
 }
 
+/// The action that a merge takes for one path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// The content needs no change; its owner or mode may.
+    /// The content is already correct, but the owner or mode may need to change.
     Keep,
     Replace,
+    /// A service has changed the file too, so the service's version stays.
     Conflict,
 }
 
 impl<'m> Merge<'m> {
-    /// No container may reach `root` itself.
+    /// Creates a merge into `root`. Containers may write below `root`, but must not have access to `root` itself.
     pub(crate) fn new(root: &'m Path, manifest: &'m Manifest, store: &'m ArtefactStore) -> Self {
         Self { root, manifest, store }
     }
 
-    /// Notes in `applied` what a merge had done when it was interrupted.
+    /// Records in `applied` which of the `pending` changes an interrupted merge had completed.
     pub(crate) fn recover(&self, pending: Changes, applied: &mut Tree) -> io::Result<()> {
         for (path, new) in pending {
             let old = applied.get(&path).map(|old| &old.content);
             match (new, self.find(&path)?) {
                 (None, None) => drop(applied.remove(&path)),
                 (Some(new), Some(found))
-                    if old != Some(&new.content) && found.has(&new.content)? =>
+                    if old != Some(&new.content) && found.has_content(&new.content)? =>
                 {
                     applied.insert(path, new);
                 }
@@ -77,15 +80,18 @@ impl<'m> Merge<'m> {
         Ok(())
     }
 
-    /// Returns the paths at which the services' version stays. All new files are on the disk before the first
-    /// takes its place, so a full disk changes nothing, and a crash leaves no half file.
+    /// Applies `changes` to the disk and records them in `applied`. Returns the paths that a service has changed too,
+    /// and that keep the service's version.
+    ///
+    /// All new files are staged on disk before the first is moved into place. A full disk therefore changes nothing,
+    /// and a crash leaves no partial file.
     pub(crate) fn run(&self, changes: &Changes, applied: &mut Tree) -> io::Result<Vec<String>> {
         let staging = self.root.join(".new");
-        // An agent that died may have left one.
+        // An agent that crashed may have left a staging directory.
         let _ = remove_tree(&staging);
         fs::DirBuilder::new().mode(0o700).create(&staging)?;
         let kept = self.run_in(&staging, changes, applied);
-        // The next merge tries again.
+        // If this fails, the next merge removes the directory.
         let _ = remove_tree(&staging);
         kept
     }
@@ -96,54 +102,63 @@ impl<'m> Merge<'m> {
         changes: &Changes,
         applied: &mut Tree,
     ) -> io::Result<Vec<String>> {
-        let is_few = changes.len() <= FEW_CHANGES;
-        let sync_many = || -> io::Result<()> {
-            if is_few { Ok(()) } else { Ok(syncfs(File::open(staging)?)?) }
+        let sync_each = changes.len() <= FEW_CHANGES;
+        let sync_batch = || -> io::Result<()> {
+            if sync_each { Ok(()) } else { Ok(syncfs(File::open(staging)?)?) }
         };
-        let at = |path: &str| {
+        let error_at = |path: &str| {
             let path = self.root.join(path);
             move |source: io::Error| io::Error::other(FileError { action: "update", path, source })
         };
-        let new: Vec<(&String, &Entry, PathBuf)> = changes
-            .iter()
-            .enumerate()
-            .filter_map(|(index, (path, new))| {
-                Some((path, new.as_ref()?, staging.join(index.to_string())))
-            })
-            .collect();
-        for (path, entry, staged) in &new {
-            self.stage(path, applied.get(*path), entry, staged, is_few).map_err(at(path))?;
+
+        let mut new = Vec::new();
+        for (index, (path, change)) in changes.iter().enumerate() {
+            if let Some(entry) = change {
+                new.push((path, entry, staging.join(index.to_string())));
+            }
         }
-        sync_many()?;
-        let (mut kept, mut folders) = (Vec::new(), Vec::new());
+        for (path, entry, staged) in &new {
+            self.stage(path, applied.get(*path), entry, staged, sync_each)
+                .map_err(error_at(path))?;
+        }
+        sync_batch()?;
+
+        let mut kept = Vec::new();
+        let mut new_directories = Vec::new();
         for (path, _) in changes.iter().rev().filter(|(_, new)| new.is_none()) {
             let Some(old) = applied.remove(path) else { continue };
-            if !self.delete(path, &old, is_few).map_err(at(path))? {
+            if !self.delete(path, &old, sync_each).map_err(error_at(path))? {
                 kept.push(path.clone());
             }
         }
+
         for (path, entry, staged) in new {
-            match self.put(path, applied.get(path), entry, &staged, is_few).map_err(at(path))? {
-                // It stays a change, which each start reports until the two versions agree.
+            match self
+                .install(path, applied.get(path), entry, &staged, sync_each)
+                .map_err(error_at(path))?
+            {
+                // The change stays unapplied, so every start reports it until the two versions agree.
                 Step::Conflict => kept.push(path.clone()),
                 step => {
-                    folders.extend(
-                        (step == Step::Replace && entry.is_folder()).then_some((path, entry)),
-                    );
+                    if step == Step::Replace && entry.is_folder() {
+                        new_directories.push((path, entry));
+                    }
                     applied.insert(path.clone(), entry.clone());
                 }
             }
         }
-        // Filling a folder has changed its time.
-        for (path, entry) in folders {
+
+        // Adding files to a directory has changed its modification time.
+        for (path, entry) in new_directories {
             if let Some(found) = self.find(path)?.filter(|found| found.metadata.is_dir()) {
                 set_time(&found.path(), entry, AtFlags::empty())?;
             }
         }
-        sync_many()?;
+        sync_batch()?;
         Ok(kept)
     }
 
+    /// Writes the new version of `path` to `staged`, if it is going to replace the version on disk.
     fn stage(
         &self,
         path: &str,
@@ -165,7 +180,8 @@ impl<'m> Merge<'m> {
                 pack.seek(SeekFrom::Start(piece.offset))?;
                 let mut file = File::create_new(staged)?;
                 let write = |bytes: &[u8]| file.write_all(bytes);
-                if let Some(key) = AppKey::from_text(&self.manifest.key).filter(|_| piece.is_sealed)
+                if piece.is_sealed
+                    && let Some(key) = AppKey::from_text(&self.manifest.key)
                 {
                     let mut opener = key.opener(sha256, write);
                     sha256_of_copy(pack.take(AppKey::sealed_size(*size)), |bytes| {
@@ -183,8 +199,9 @@ impl<'m> Merge<'m> {
         set_time(staged, new, AtFlags::SYMLINK_NOFOLLOW)
     }
 
-    /// Looks at the disk again: staging may have taken minutes.
-    fn put(
+    /// Moves the staged version of `path` into place, unless that conflicts with a service's change. The file on disk
+    /// is checked again, because staging may have taken minutes.
+    fn install(
         &self,
         path: &str,
         old: Option<&Entry>,
@@ -192,29 +209,33 @@ impl<'m> Merge<'m> {
         staged: &Path,
         sync: bool,
     ) -> io::Result<Step> {
-        let Some((folder, name)) = self.folder_of(path)? else { return Ok(Step::Conflict) };
-        let found = folder.child(name)?;
+        let Some((directory, name)) = self.open_parent(path)? else { return Ok(Step::Conflict) };
+        let found = directory.child(name)?;
         let step = decide(old, new, found.as_ref())?;
-        let alike = found.as_ref().filter(|found| found.is_kind_of(&new.content));
-        // Many services give their files to their own user when they start. That stays, too.
-        let (mut mode, mut owner) = (new.mode, new.owner);
-        if let Some((found_mode, found_owner)) = alike.map(Handle::attributes) {
-            if found_mode != old.map_or(NEW_FOLDER_MODE, |old| old.mode) {
+        let same_kind = found.as_ref().filter(|found| found.is_kind_of(&new.content));
+
+        // Many services change the owner or mode of their files when they start. Keep those changes too.
+        let mut mode = new.mode;
+        let mut owner = new.owner;
+        if let Some((found_mode, found_owner)) = same_kind.map(EntryHandle::attributes) {
+            if found_mode != old.map_or(NEW_DIRECTORY_MODE, |old| old.mode) {
                 mode = found_mode;
             }
-            if found_owner != old.map_or(NEW_FOLDER_OWNER, |old| old.owner) {
+            if found_owner != old.map_or(NEW_DIRECTORY_OWNER, |old| old.owner) {
                 owner = found_owner;
             }
         }
-        // A container must not get a setuid program of another user.
+
+        // A container must not obtain a setuid executable of another user.
         let safe_mode = mode & (new.mode | 0o1777);
         let is_link = matches!(new.content, Content::Link(_));
         if step == Step::Keep
             && let Some(found) =
-                alike.filter(|found| !is_link && found.attributes() != (mode, owner))
+                same_kind.filter(|found| !is_link && found.attributes() != (mode, owner))
         {
             set_attributes(&found.path(), safe_mode, owner)?;
         }
+
         if step != Step::Replace {
             return Ok(step);
         }
@@ -222,97 +243,104 @@ impl<'m> Merge<'m> {
             return Ok(Step::Conflict);
         }
         if is_link {
-            // Only root can give a link away, and nothing depends on its owner.
+            // Only root can change the owner of a link, and nothing depends on that owner.
             let _ = lchown(staged, Some(owner.0), Some(owner.1));
         } else {
             set_attributes(staged, safe_mode, owner)?;
         }
-        // A folder and a file cannot replace each other in one step.
+
+        // A directory and a file cannot replace each other with a single rename.
         if let Some(found) = found.filter(|found| found.metadata.is_dir() || new.is_folder())
-            && !folder.remove(name, &found)?
+            && !directory.remove(name, &found)?
         {
             return Ok(Step::Conflict);
         }
-        fs::rename(staged, folder.path().join(name))?;
-        folder.sync_if(sync)?;
+        fs::rename(staged, directory.path().join(name))?;
+        directory.sync_if(sync)?;
         Ok(Step::Replace)
     }
 
-    /// False if a service has changed it. A folder with the services' files stays, which is no conflict.
+    /// Deletes `path`, unless a service has changed it. Returns `false` in that case. A directory that still contains
+    /// files of a service also stays, but does not count as a conflict.
     fn delete(&self, path: &str, old: &Entry, sync: bool) -> io::Result<bool> {
-        let Some((folder, name)) = self.folder_of(path)? else { return Ok(true) };
-        let Some(found) = folder.child(name)? else { return Ok(true) };
-        let is_unchanged = found.has(&old.content)?;
+        let Some((directory, name)) = self.open_parent(path)? else { return Ok(true) };
+        let Some(found) = directory.child(name)? else { return Ok(true) };
+        let is_unchanged = found.has_content(&old.content)?;
         if is_unchanged {
-            folder.remove(name, &found)?;
-            folder.sync_if(sync)?;
+            directory.remove(name, &found)?;
+            directory.sync_if(sync)?;
         }
         Ok(is_unchanged)
     }
 
-    /// Creates the folders that `path` lacks, as Docker would. Refuses a link, which Docker would follow to
-    /// anywhere on the machine.
+    /// Creates the missing directories of `path`, as Docker would. Fails if the path leads through a symbolic link,
+    /// which Docker would follow to anywhere on the host.
     pub(crate) fn make_path(&self, path: &str) -> io::Result<()> {
-        let mut folder = Handle::open(CWD, self.root, OFlags::DIRECTORY)?;
+        let mut directory = EntryHandle::open(CWD, self.root, OFlags::DIRECTORY)?;
         for name in path.split('/') {
-            let is_new = folder.child(name)?.is_none();
+            let is_new = directory.child(name)?.is_none();
             if is_new {
-                fs::create_dir(folder.path().join(name))?;
+                fs::create_dir(directory.path().join(name))?;
             }
-            folder = Handle::open(&folder.file, Path::new(name), OFlags::NOFOLLOW)?;
-            if folder.metadata.is_symlink() {
+            directory = EntryHandle::open(&directory.file, Path::new(name), OFlags::NOFOLLOW)?;
+            if directory.metadata.is_symlink() {
                 let path = self.root.join(path);
                 let reason = format!("{name} in {} is a link; remove it there", path.display());
                 return Err(io::Error::other(reason));
             }
-            if is_new && folder.metadata.is_dir() {
-                fs::set_permissions(folder.path(), Permissions::from_mode(NEW_FOLDER_MODE))?;
+            if is_new && directory.metadata.is_dir() {
+                fs::set_permissions(directory.path(), Permissions::from_mode(NEW_DIRECTORY_MODE))?;
             }
         }
         Ok(())
     }
 
-    /// The folder that has `path`, and its name there. None unless only folders lead there.
-    fn folder_of<'p>(&self, path: &'p str) -> io::Result<Option<(Handle, &'p str)>> {
-        // The list of applied paths travels in snapshots, so a worker may have written it.
+    /// Opens the parent directory of `path`, and returns it with the last name in `path`. Returns `None` if any
+    /// parent is missing or is not a directory.
+    fn open_parent<'p>(&self, path: &'p str) -> io::Result<Option<(EntryHandle, &'p str)>> {
+        // The list of applied paths is part of snapshots, so an untrusted worker may have written it.
         if !is_plain(path) {
             return Ok(None);
         }
 
-        let mut folder = Handle::open(CWD, self.root, OFlags::DIRECTORY)?;
+        let mut directory = EntryHandle::open(CWD, self.root, OFlags::DIRECTORY)?;
         let mut names = path.split('/');
         let last = names.next_back().unwrap_or(path);
         for name in names {
-            match folder.child(name)? {
-                Some(next) if next.metadata.is_dir() => folder = next,
+            match directory.child(name)? {
+                Some(next) if next.metadata.is_dir() => directory = next,
                 _ => return Ok(None),
             }
         }
-        Ok(Some((folder, last)))
+        Ok(Some((directory, last)))
     }
 
-    fn find(&self, path: &str) -> io::Result<Option<Handle>> {
-        self.folder_of(path)?.map_or(Ok(None), |(folder, name)| folder.child(name))
+    fn find(&self, path: &str) -> io::Result<Option<EntryHandle>> {
+        self.open_parent(path)?.map_or(Ok(None), |(directory, name)| directory.child(name))
     }
 }
 
-fn decide(old: Option<&Entry>, new: &Entry, found: Option<&Handle>) -> io::Result<Step> {
+/// Chooses the action for one path from its last applied version, its new version, and the entry on disk.
+fn decide(old: Option<&Entry>, new: &Entry, found: Option<&EntryHandle>) -> io::Result<Step> {
     if old.is_some_and(|old| old.content == new.content) {
         return Ok(Step::Keep);
     }
     let is_as_applied = match found {
-        Some(found) if found.has(&new.content)? => return Ok(Step::Keep),
-        // A folder that no deploy has brought was made for a mount. It gives way only if it is empty.
-        Some(found) => found.has(old.map_or(&Content::Folder, |old| &old.content))?,
-        // A crash may have come between the two steps in which a folder and a file replace each other.
+        Some(found) if found.has_content(&new.content)? => return Ok(Step::Keep),
+        // A directory that no deploy has created was created for a mount. It is replaced only if it is empty.
+        Some(found) => found.has_content(old.map_or(&Content::Folder, |old| &old.content))?,
+        // A crash may have happened between the two steps in which a directory and a file replace each other.
         None => old.is_none_or(|old| old.is_folder() != new.is_folder()),
     };
     Ok(if is_as_applied { Step::Replace } else { Step::Conflict })
 }
 
-/// Only root can give files away. Without that they are the agent's, which must be able to fill its folders.
-pub(super) fn set_attributes(path: &Path, mode: u32, (uid, gid): (u32, u32)) -> io::Result<()> {
-    let mut mode = mode & if chown(path, Some(uid), Some(gid)).is_ok() { 0o7777 } else { 0o1777 };
+/// Sets the owner and mode of `path`. If the agent is not root and cannot change the owner, the setuid and setgid
+/// bits are dropped. Such an agent also keeps full access to directories, because it must fill them.
+pub(super) fn set_attributes(path: &Path, mode: u32, owner: (u32, u32)) -> io::Result<()> {
+    let (uid, gid) = owner;
+    let has_owner = chown(path, Some(uid), Some(gid)).is_ok();
+    let mut mode = mode & if has_owner { 0o7777 } else { 0o1777 };
     if !rustix::process::geteuid().is_root() && path.is_dir() {
         mode |= 0o700;
     }
@@ -328,16 +356,16 @@ fn set_time(path: &Path, entry: &Entry, flags: AtFlags) -> io::Result<()> {
     Ok(utimensat(CWD, path, &Timestamps { last_access: time, last_modification: time }, flags)?)
 }
 
-/// A file, folder or link. It stays the same one whatever happens to its name.
-struct Handle {
+/// An open file, directory or symbolic link. The handle refers to the same inode even if its path is replaced.
+struct EntryHandle {
     file: File,
     metadata: Metadata,
 }
 
-impl Handle {
-    fn open(folder: impl AsFd, name: &Path, flags: OFlags) -> io::Result<Self> {
+impl EntryHandle {
+    fn open(directory: impl AsFd, name: &Path, flags: OFlags) -> io::Result<Self> {
         let flags = flags | O_PATH | OFlags::CLOEXEC;
-        let file = File::from(openat(folder, name, flags, Mode::empty())?);
+        let file = File::from(openat(directory, name, flags, Mode::empty())?);
         Ok(Self { metadata: file.metadata()?, file })
     }
 
@@ -352,6 +380,7 @@ impl Handle {
         path_of(&self.file)
     }
 
+    /// Returns the mode, and the user and group ids of the owner.
     fn attributes(&self) -> (u32, (u32, u32)) {
         (self.metadata.mode() & 0o7777, (self.metadata.uid(), self.metadata.gid()))
     }
@@ -364,7 +393,7 @@ impl Handle {
         }
     }
 
-    fn has(&self, content: &Content) -> io::Result<bool> {
+    fn has_content(&self, content: &Content) -> io::Result<bool> {
         Ok(self.is_kind_of(content)
             && match content {
                 Content::Folder => true,
@@ -377,7 +406,7 @@ impl Handle {
             })
     }
 
-    /// False for a folder that is not empty.
+    /// Removes the entry `name` from this directory. Returns `false` if the entry is a directory that is not empty.
     fn remove(&self, name: &str, found: &Self) -> io::Result<bool> {
         let flags = if found.metadata.is_dir() { AtFlags::REMOVEDIR } else { AtFlags::empty() };
         match rustix::fs::unlinkat(&self.file, name, flags) {

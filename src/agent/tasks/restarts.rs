@@ -1,11 +1,11 @@
-//! When the program of a task was started again, and how bad that is.
+//! Records when a task has restarted, and judges whether it is in a crash loop.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use raptor_model::{Moment, Severity};
 
-/// So many restarts within [`BURST_TIME`] are a problem.
+/// The number of restarts within [`BURST_TIME`] that count as a crash loop.
 const BURST_MIN: usize = 3;
 const BURST_TIME: Duration = Duration::from_secs(10 * 60);
 
@@ -13,12 +13,13 @@ const BURST_TIME: Duration = Duration::from_secs(10 * 60);
 /// after which a problem is sent, so a task that crashes a few times until its database is up wakes nobody.
 const STABLE_TIME_MIN: Duration = Duration::from_secs(30);
 
-/// For so long a restart is a warning.
+/// How long a restart is reported as a warning.
 const WARNING_TIME: Duration = Duration::from_secs(60 * 60);
 
+/// The most restarts that are remembered for one task.
 const KEPT_MAX: usize = 1_000;
 
-/// The restarts that this agent has seen, oldest first.
+/// The times of the restarts of one task that this agent has seen, oldest first.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct Restarts(VecDeque<Moment>);
 
@@ -32,7 +33,7 @@ impl Restarts {
         self.0.iter().copied().filter(move |at| now.since(*at) < time)
     }
 
-    /// How many there were within [`BURST_TIME`] before the last one.
+    /// Returns the number of restarts within [`BURST_TIME`] up to and including the latest restart.
     pub(crate) fn last_burst(&self) -> usize {
         self.0.back().map_or(0, |last| self.within(*last, BURST_TIME).count())
     }
@@ -49,7 +50,7 @@ impl Restarts {
         now.since(latest[BURST_MIN - 1]) < stable_time
     }
 
-    /// `restarted 4 times in 3 minutes`; none if it has been quiet for long.
+    /// Returns a message such as `restarted 4 times in 3 minutes`, or `None` if there was no recent restart.
     pub(crate) fn summary(&self, now: Moment) -> Option<(Severity, String)> {
         let (severity, time) = if self.is_crash_loop(now) {
             (Severity::Problem, BURST_TIME)
@@ -75,15 +76,15 @@ mod tests {
         let at = |minutes: u64| Moment::at(Duration::from_secs(minutes * 60));
         let mut restarts = Restarts::default();
         restarts.add(at(0), 1);
-        let said = |severity, text: &str| Some((severity, text.to_owned()));
-        assert_eq!(restarts.summary(at(0)), said(Severity::Warning, "restarted a minute ago"));
+        let summary = |severity, text: &str| Some((severity, text.to_owned()));
+        assert_eq!(restarts.summary(at(0)), summary(Severity::Warning, "restarted a minute ago"));
         restarts.add(at(2), 2);
         restarts.add(at(3), 1);
         assert_eq!(
             restarts.summary(at(3)),
-            said(Severity::Problem, "restarted 4 times in 3 minutes")
+            summary(Severity::Problem, "restarted 4 times in 3 minutes")
         );
-        let later = said(Severity::Warning, "restarted 4 times in 20 minutes");
+        let later = summary(Severity::Warning, "restarted 4 times in 20 minutes");
         assert_eq!(restarts.summary(at(20)), later);
         assert_eq!((restarts.summary(at(63)), restarts.last_burst()), (None, 4));
         restarts.add(at(63), u32::MAX);

@@ -1,6 +1,6 @@
 //! Removes the tasks of an evicted member. Volumes and snapshots stay.
 //!
-//! This needs only the home. The eviction may arrive before the task manager has started, and the next agent
+//! This needs only the home directory. The eviction may arrive before the task manager has started, and the next agent
 //! must finish the work after a crash or a reboot.
 
 use std::fs;
@@ -24,6 +24,7 @@ use crate::tasks::{docker_settings, nested_mounts};
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The reason why an evicted member could not remove all its tasks.
 #[derive(Debug, thiserror::Error)]
 pub enum RetirementError {
     #[error(transparent)]
@@ -54,8 +55,11 @@ pub(crate) async fn retire_tasks(
 
     let docker = DockerRuntime::new(&docker_settings(host, home, me));
     let (processes, containers) = tokio::join!(
-        async { clear(&*host.open_process_runtime(home)?, RuntimeKind::Process, &services).await },
-        clear(&docker, RuntimeKind::Docker, &services)
+        async {
+            remove_all_tasks(&*host.open_process_runtime(home)?, RuntimeKind::Process, &services)
+                .await
+        },
+        remove_all_tasks(&docker, RuntimeKind::Docker, &services)
     );
     for pins in MountPins::of_home(home.root()) {
         nested_mounts::unpin(pins).await;
@@ -68,7 +72,8 @@ pub(crate) async fn retire_tasks(
     Ok(())
 }
 
-async fn clear(
+/// Stops and removes all tasks of one runtime.
+async fn remove_all_tasks(
     runtime: &dyn TaskRuntime,
     kind: RuntimeKind,
     services: &Path,
@@ -119,7 +124,7 @@ mod tests {
     async fn retirement_fails_until_an_engine_with_tasks_has_removed_them() {
         let services = tempfile::tempdir().unwrap();
         let docker = FakeRuntime::default();
-        let retire = || clear(&docker, RuntimeKind::Docker, services.path());
+        let retire = || remove_all_tasks(&docker, RuntimeKind::Docker, services.path());
 
         docker.set_down(true);
         retire().await.unwrap();

@@ -1,7 +1,7 @@
-//! The owner of one task: a future that prepares, starts, drains, stops and removes it.
+//! Runs one task: a single future prepares, starts, drains, stops and removes it.
 //!
-//! Nobody else calls the runtime to change the task, so these steps cannot overtake each other. The task is
-//! reported for as long as the future lives, and the future ends only when nothing of the task can run any
+//! No other code calls the runtime to change the task, so these steps cannot overtake each other. The task is
+//! reported for as long as the future lives, and the future completes only when no part of the task can run any
 //! more. The planner relies on this when it gives a volume to a successor.
 
 mod error;
@@ -46,13 +46,13 @@ use crate::tasks::takeover::Takeovers;
 use crate::tasks::task_spec::{TaskPreparer, protect_secrets};
 use crate::tasks::{boot_marker, nested_mounts};
 
-/// A task that could not be started shows its error for this long. Then it makes room for another try.
+/// How long a task that could not be started reports its error, before it disappears to allow another attempt.
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// How long a finished fetch is reported if its task does not start. After that, somebody may have pruned the image.
 const FETCH_VALIDITY: Duration = Duration::from_secs(300);
 
-/// How long a task waits for the document to say that its data has come to this member, and for a lease.
+/// How long a task waits for the document to name this member as the owner of its data, and for a volume lease.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(30);
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -65,17 +65,19 @@ const ADOPTED_START_TIMEOUT: Duration = Duration::from_secs(5);
 /// new requests for 10 s, and the restart needs a part of that time.
 pub(crate) const STOP_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// The same for other connections. They are often idle, as in a database's pool, and would only prolong the outage.
+/// How long connections other than HTTP requests may drain if the task's successor waits for it to stop. They are
+/// often idle, as in a database's pool, and would only prolong the outage.
 const STOP_FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long `post_start` and `pre_stop` wait for the program to run. Without it they are left out.
+/// How long the `post_start` and `pre_stop` commands wait for the task to be running. If it is not, they are skipped.
 const POST_START_WAIT: Duration = Duration::from_secs(10);
 const PRE_STOP_WAIT: Duration = Duration::from_secs(1);
 
-/// Limits for one of their commands: its time, and the bytes of its output that are logged.
+/// The timeout of one `post_start` or `pre_stop` command, and the most bytes of its output that are logged.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const COMMAND_OUTPUT_MAX: usize = 4096;
 
+/// The dependencies that all task runners of a member share.
 pub(crate) struct RunnerContext {
     pub(crate) me: NodeId,
     pub(crate) preparer: TaskPreparer,
@@ -87,13 +89,14 @@ pub(crate) struct RunnerContext {
     pub(crate) takeovers: Arc<Takeovers>,
     pub(crate) gates: Gates,
     pub(crate) copies: Arc<watch::Sender<CopyReport>>,
-    /// Makes the manager publish and report again.
+    /// Wakes the task manager, so that it updates the routing table and the report.
     pub(crate) wake: Arc<Notify>,
 }
 
+/// Performs the whole life cycle of one task.
 pub(crate) struct TaskRunner {
     pub(crate) id: TaskId,
-    /// The manager writes its orders and the runtime's status here, and the runner how far it is.
+    /// The shared state of the task. The manager writes orders and the runtime's status, and the runner its progress.
     pub(crate) task: watch::Sender<KnownTask>,
     pub(crate) watch: RuntimeWatch,
     pub(crate) context: Arc<RunnerContext>,
@@ -112,22 +115,24 @@ impl TaskRunner {
         match self.prepare(app).await {
             Ok(spec) => self.run_prepared(&spec).await,
             Err(StepAbort::Stopped) => {}
-            // The runtime has nothing of it, and may be missing. So a stop does not ask it.
-            Err(StepAbort::Failed(error)) => drop(self.show_failure(chain(&error)).await),
+            // The task was never created, and the runtime may not be installed, so a stop must not call the runtime.
+            Err(StepAbort::Failed(error)) => drop(self.report_failure(chain(&error)).await),
         }
         self.context.preparer.forget(&self.id).await;
     }
 
-    /// Stands in for a task that was ordered before the runtime had listed its tasks even once. The
-    /// coordinator may not know one that has the same volume, so this one never starts. It ends when the
-    /// runtime has answered, and the coordinator plans again.
+    /// Runs a placeholder for a task that was ordered before the runtime's first listing.
+    ///
+    /// The runtime may have a task with the same volume that the coordinator does not know, so the placeholder never
+    /// starts. It exits once the runtime has responded, and the coordinator then plans again.
     pub(crate) async fn run_premature(self) {
         self.update(|task| "waits for its runtime to answer".clone_into(&mut task.stage));
-        if let Ok(Err(reason)) = self.unless_stopped(self.watch.answers()).await {
-            drop(self.show_failure(reason.to_string()).await);
+        if let Ok(Err(reason)) = self.unless_stopped(self.watch.check_available()).await {
+            drop(self.report_failure(reason.to_string()).await);
         }
     }
 
+    /// Supervises a task that an earlier agent has created.
     pub(crate) async fn run_adopted(self) {
         if self.task.borrow().is_starting {
             drop(self.unless_stopped(self.await_adopted_start()).await);
@@ -144,7 +149,7 @@ impl TaskRunner {
         self.context.preparer.forget(&self.id).await;
     }
 
-    /// Performs only the first part of a start, and keeps its outcome in the report for a while.
+    /// Downloads the image and files of a task without starting it, and reports the outcome for a while.
     pub(crate) async fn run_fetch(self, app: Arc<AppSpec>) {
         let outcome = self.fetch_and_inspect(app).await;
         self.context.preparer.forget(&self.id).await;
@@ -163,57 +168,64 @@ impl TaskRunner {
         drop(self.unless_stopped(sleep(report_time)).await);
     }
 
-    /// Like [`Self::fetch`], but also notes whether the task would have unnamed volumes.
+    /// Downloads what the task needs, and records whether the task would have unnamed volumes.
     async fn fetch_and_inspect(&self, app: Arc<AppSpec>) -> Result<(), StepAbort> {
         let Fetched { mut spec, .. } = self.fetch(app).await?;
 
-        let of_image = self.unless_stopped(self.watch.runtime.image_volumes(&spec)).await??;
-        name_unnamed_volumes(&mut spec, &self.record(), &of_image);
+        let image_volumes = self.unless_stopped(self.watch.runtime.image_volumes(&spec)).await??;
+        name_unnamed_volumes(&mut spec, &self.record(), &image_volumes);
         self.update(|task| task.has_unnamed_volumes = !spec.unnamed_volumes.is_empty());
         Ok(())
     }
 
-    /// Gets everything that the task needs from other machines. This touches no data, so the task's predecessor
-    /// may still run.
+    /// Downloads the task's project files and image, and writes its secrets. This touches no data, so the task's
+    /// predecessor may still be running.
     async fn fetch(&self, app: Arc<AppSpec>) -> Result<Fetched, StepAbort> {
         let preparer = self.context.preparer.clone();
         let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
         let arrival =
             preparer.projects.wait_for_files(&app, self.id.service(), &preparer.vault, &stage);
         let manifest = self.unless_stopped(arrival).await??;
-        // A thread cannot be cancelled. It would write secrets after they have been removed.
+
+        // A stop must wait for this thread. It cannot be cancelled, and would write secrets after their removal.
         let task = self.task.borrow().clone();
         let mut spec = spawn_blocking(move || preparer.prepare(&task, &app)).await??;
         protect_secrets(&spec).await?;
-        // A job runs again only if its file asks for that after a failure.
+
+        // A job is restarted only if its Compose file asks for a restart on failure.
         if self.task.borrow().is_job
             && spec.service.restart.condition != RestartCondition::OnFailure
         {
             spec.service.restart.condition = RestartCondition::Never;
         }
+
         self.unless_stopped(self.watch.runtime.fetch(&spec, &stage)).await??;
         Ok(Fetched { spec, manifest })
     }
 
-    /// The steps before the runtime knows the task. A stop ends them at once, also in the middle of a pull.
+    /// Performs all steps that come before the task is created in its runtime. An order to stop aborts them
+    /// immediately, even in the middle of an image pull.
     async fn prepare(&self, revision: Arc<AppSpec>) -> Result<TaskSpec, StepAbort> {
         let Fetched { mut spec, manifest } = self.fetch(Arc::clone(&revision)).await?;
         self.pass_gate(&spec).await?;
-        let (runtime, record) = (self.watch.runtime.as_ref(), self.record());
+        let runtime = self.watch.runtime.as_ref();
+        let record = self.record();
         let admitted = self.context.guard.admit(runtime, &record, &mut spec);
         self.unless_stopped(admitted).await??;
+
         if needs_lease(&revision, &spec.service) && !volumes(&spec).is_empty() {
             self.update(|task| task.needs_lease = true);
             spec.lease = Some(self.unless_stopped(self.await_lease()).await??);
         }
         if spec.lease.is_none() && spec.service.has_own_volume() {
-            self.unless_stopped(self.await_release()).await??;
+            self.unless_stopped(self.await_lease_release()).await??;
         }
+
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
         self.claim_mounts(&revision).await?;
 
         let takeovers = &self.context.takeovers;
-        takeovers.make_room(&revision, self.id.service()).await?;
+        takeovers.stop_compose_writers(&revision, self.id.service()).await?;
         self.apply_files(&mut spec, manifest).await?;
 
         let pinned = nested_mounts::pin(&self.context.preparer.home, &self.id).await;
@@ -221,17 +233,25 @@ impl TaskRunner {
         Ok(spec)
     }
 
-    /// Waits for the end of a pause, a restore or a move. An order that is older than a move must not start a
-    /// second writer, and one that is newer than this member's document waits for that.
+    /// Waits until no pause, restore or move of the app's volumes is in progress, and this member owns them.
+    ///
+    /// An order that is older than a move must not start a second writer. An order that is newer than this member's
+    /// document waits for the document to arrive.
     async fn pass_gate(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
-        let (app, service) = (self.id.app(), owning_service(self.id.service()));
+        let app = self.id.app();
+        let service = owning_service(self.id.service());
         let mut names: Vec<String> = volumes(spec).into_iter().map(|(.., name)| name).collect();
-        // Each member has its own, whoever had the only one before.
-        names.retain(|_| spec.service.replicas != Replicas::Global);
+        if spec.service.replicas == Replicas::Global {
+            // Each member has its own volumes of a global service, regardless of who owned them before.
+            names.clear();
+        }
         let is_here = |apps: &AppRecords| {
             let record = apps.get(app);
-            !record.is_some_and(|it| is_given_away((app, it), (service, &names), self.context.me))
+            !record.is_some_and(|record| {
+                is_given_away((app, record), (service, &names), self.context.me)
+            })
         };
+
         let view = &self.context.view;
         self.unless_stopped(async {
             loop {
@@ -250,7 +270,7 @@ impl TaskRunner {
         .await?
     }
 
-    /// Returns the lease's file.
+    /// Waits until this member holds the lease on the app's volumes, and returns the path of the lease file.
     async fn await_lease(&self) -> Result<PathBuf, StartError> {
         let path = lease_path(
             &self.context.preparer.home.services_folder(),
@@ -264,23 +284,26 @@ impl TaskRunner {
         Ok(path)
     }
 
-    /// No fence would end a task without `failover`, so the lease of an earlier revision must be over first.
-    async fn await_release(&self) -> Result<(), StartError> {
+    /// Waits until the volume lease of an earlier revision has been released. No fence would stop a task without
+    /// `failover`, so it must not start while that lease exists.
+    async fn await_lease_release(&self) -> Result<(), StartError> {
         let mut copies = self.context.copies.subscribe();
-        let is_over =
-            |it: &CopyReport| it.leases.get(self.id.app()).is_none_or(|it| it.grantors.is_none());
+        let is_over = |report: &CopyReport| {
+            report.leases.get(self.id.app()).is_none_or(|lease| lease.grantors.is_none())
+        };
         let waited = timeout(OWNER_TIMEOUT, copies.wait_for(is_over)).await;
         waited.map(drop).map_err(|_| StartError::LeaseNotReleased)
     }
 
-    /// Whether the task was probably started with a lease. The engine refuses one that lacks it.
+    /// Returns whether the task was probably started with a volume lease. Docker cannot start such a task without it.
     fn had_lease(&self) -> bool {
         let task = self.task.borrow();
         task.app().zip(task.service()).is_some_and(|(app, service)| needs_lease(app, service))
             && self.record().ownership.volumes.values().any(|node| *node == self.context.me)
     }
 
-    /// The last step before the task is created: it changes data. A stop waits for its end.
+    /// Copies or merges the project files that the task mounts. This changes data, so it comes as late as possible
+    /// before the task is created, and an order to stop waits for it to finish.
     async fn apply_files(&self, spec: &mut TaskSpec, manifest: Manifest) -> Result<(), StepAbort> {
         if spec.service.mounts.is_empty() {
             return Ok(());
@@ -291,14 +314,17 @@ impl TaskRunner {
         let files = projects.put_in_place(spec, manifest, AppRecord::clone(&self.record())).await;
         let TaskFiles { sources, notices } = files?;
         spec.carried = sources;
-        self.update(|task| (task.stage, task.notices) = (String::new(), notices));
+        self.update(|task| {
+            task.stage = String::new();
+            task.notices = notices;
+        });
         Ok(())
     }
 
     async fn run_prepared(&self, spec: &TaskSpec) {
         let ended = match self.start(spec).await {
             Ok(()) => self.unless_stopped(self.supervise(&spec.service.post_start)).await,
-            Err(StepAbort::Failed(error)) => self.show_failure(chain(&error)).await,
+            Err(StepAbort::Failed(error)) => self.report_failure(chain(&error)).await,
             Err(StepAbort::Stopped) => Err(StepAbort::Stopped),
         };
         if ended.is_err() {
@@ -306,8 +332,8 @@ impl TaskRunner {
         }
     }
 
-    /// A stop waits for each of the two calls: the engine would finish a call that was dropped, after the
-    /// task has been removed.
+    /// Creates and starts the task in its runtime. An order to stop waits for each of these two calls, because Docker
+    /// would complete a dropped call after the task has been removed.
     async fn start(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
         self.create_with_data(spec).await?;
         self.pass_gate(spec).await?;
@@ -320,23 +346,25 @@ impl TaskRunner {
         Ok(self.watch.runtime.start(spec).await?)
     }
 
+    /// Creates the task in its runtime, and records its volumes with the data guard.
     async fn create_with_data(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
         self.create(spec).await?;
         if spec.service.runtime != Runtime::Process {
             self.unless_stopped(self.context.metadata.update()).await??;
         }
-        let (runtime, record) = (self.watch.runtime.as_ref(), self.record());
+        let runtime = self.watch.runtime.as_ref();
+        let record = self.record();
         let noted = self.context.guard.note_task(runtime, &record, spec);
         Ok(self.unless_stopped(noted).await??)
     }
 
     async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {
         let is_job = self.task.borrow().is_job;
-        if let Some(option) = boot_marker::option(spec, is_job).await {
+        if let Some(option) = boot_marker::mount_option(spec, is_job).await {
             let mut marked = spec.clone();
             marked.service.engine_options.push(option);
             match self.watch.runtime.create(&marked).await {
-                // The engine sees other files than the agent, as that of Docker Desktop does.
+                // Docker sees a different file system than the agent, as with Docker Desktop. Go on without the marker.
                 Err(error) if matches!(*error.cause, TaskCause::BootMarkerHidden(_)) => {}
                 created => return created,
             }
@@ -344,7 +372,7 @@ impl TaskRunner {
         self.watch.runtime.create(spec).await
     }
 
-    /// Starts the program again each time that the coordinator says so.
+    /// Restarts the stopped task each time that it is ordered to resume. Never returns.
     async fn resume(&self) {
         self.wait_for(|task| (task.must_resume || task.service().is_some()).then_some(())).await;
         if let Err(error) = self.restore_secrets().await {
@@ -360,12 +388,14 @@ impl TaskRunner {
             let error = self.start_again().await.err().map(|error| chain(&error));
             self.watch.status(&self.id).await;
             self.update(|task| {
-                (task.must_resume, task.may_resume, task.start_error) = (false, false, error);
+                task.must_resume = false;
+                task.may_resume = false;
+                task.start_error = error;
             });
         }
     }
 
-    /// Restores what a boot has removed, and starts the task's container.
+    /// Restores the secrets and pinned mounts that a reboot has removed, and starts the task's container.
     async fn start_again(&self) -> Result<(), StartError> {
         self.restore_secrets().await?;
         nested_mounts::pin(&self.context.preparer.home, &self.id).await?;
@@ -377,17 +407,21 @@ impl TaskRunner {
         Ok(self.context.preparer.restore_secrets(&self.id, &service).await?)
     }
 
-    /// Returns when it is time for another try. What the runtime has kept of the task, such as a container
-    /// whose program is missing, stays until the coordinator stops it.
-    async fn show_failure(&self, reason: String) -> Result<(), StepAbort> {
+    /// Reports that the task could not be started, and returns when it is time for another attempt. Whatever the
+    /// runtime has kept of the task, such as a container whose executable is missing, stays until the coordinator
+    /// stops the task.
+    async fn report_failure(&self, reason: String) -> Result<(), StepAbort> {
         tracing::warn!(task = %self.id, error = %reason, "a task could not be started");
-        self.update(|task| (task.is_starting, task.start_error) = (false, Some(reason)));
+        self.update(|task| {
+            task.is_starting = false;
+            task.start_error = Some(reason);
+        });
         self.watch.refresh();
         let next_try = async {
             sleep(START_RETRY_DELAY).await;
-            self.watch.unlisted(&self.id).await;
+            self.watch.wait_until_removed(&self.id).await;
         };
-        // The engine may have started it although the call failed. Then it is replaced like any other task.
+        // Docker may have started the task although the call failed. It is then drained like any other task.
         let drain = async {
             self.drain().await;
             pending::<()>().await;
@@ -401,8 +435,10 @@ impl TaskRunner {
         .await
     }
 
-    /// An agent that died between `create` and `start` leaves a container that never starts, and whose files
-    /// may be incomplete. It is removed, so that the coordinator orders another.
+    /// Waits for an adopted task to start, and marks it for removal if it does not.
+    ///
+    /// An agent that crashed between `create` and `start` leaves a container that never starts, and whose files may
+    /// be incomplete. After the removal, the coordinator orders a new task.
     async fn await_adopted_start(&self) {
         let has_begun =
             |task: &KnownTask| (task.phase() != Some(&TaskPhase::Starting)).then_some(());
@@ -414,30 +450,31 @@ impl TaskRunner {
         }
     }
 
-    /// Accompanies a task that has started. Returns only if somebody else removes it from the runtime.
+    /// Runs the `post_start` commands of a started task, and handles orders to drain or resume it. Returns only if
+    /// something else removes the task from the runtime.
     async fn supervise(&self, post_start: &[LifecycleCommand]) {
         let begin = async {
-            // Until then the task may look unready for a time that only the engine has used.
+            // Wait for a fresh status. Otherwise a slow Docker engine would count as time in which the task is unready.
             self.watch.status(&self.id).await;
             self.update(|task| task.is_starting = false);
             self.run_commands("post_start", post_start, POST_START_WAIT).await;
         };
-        let accompany = async {
+        let handle_orders = async {
             tokio::join!(begin, self.drain(), self.resume(), self.release_mounts_when_finished());
         };
         tokio::select! {
-            () = self.watch.unlisted(&self.id) => {}
-            () = accompany => {}
+            () = self.watch.wait_until_removed(&self.id) => {}
+            () = handle_orders => {}
         }
     }
 
-    /// Waits for the order to drain, and then for the end of the open requests.
+    /// Waits for the order to drain the task, and then for its open requests to finish.
     async fn drain(&self) {
         let table = self.wait_for(|task| task.drain_table).await;
         let gateway = &self.context.gateway;
         let all_closed = gateway.drained(table, &self.id, OpenTraffic::All);
 
-        // Whatever takes longer is left to the program, which gets its stop signal next.
+        // Requests that take longer are left to the task, which receives its stop signal next.
         if self.successor_waits() {
             let requests_done = gateway.drained(table, &self.id, OpenTraffic::Requests);
             let _ = tokio::join!(
@@ -450,7 +487,8 @@ impl TaskRunner {
         self.update(|task| task.traffic = Traffic::Drained);
     }
 
-    /// Returns true if the service stops first, in the task's own revision or in the one that replaces it.
+    /// Returns whether the task's successor cannot start until this task has stopped, according to the task's own
+    /// revision or the desired revision.
     fn successor_waits(&self) -> bool {
         let record = self.record();
         let name = self.id.service();
@@ -470,7 +508,7 @@ impl TaskRunner {
         loop {
             match self.try_remove(grace).await {
                 Ok(()) if self.watch.status(&self.id).await.is_none() => return,
-                // The engine is still at it.
+                // Docker is still removing the container.
                 Ok(()) => {}
                 Err(error) => {
                     tracing::warn!(task = %self.id, error = %explain(&error), "a task could not be stopped");
@@ -490,8 +528,8 @@ impl TaskRunner {
         runtime.remove(&self.id).await
     }
 
-    /// Runs the commands in the task, one after the other, if its program runs within `wait`. One that fails
-    /// is logged and changes nothing else.
+    /// Runs `commands` in the task one after the other, provided that the task is running within `wait`. A failed
+    /// command is only logged. `moment` is `post_start` or `pre_stop`.
     async fn run_commands(
         &self,
         moment: &'static str,
@@ -515,7 +553,7 @@ impl TaskRunner {
         }
     }
 
-    /// Drops `work` when the task must stop.
+    /// Runs `work`, but cancels it and returns [`StepAbort::Stopped`] as soon as the task is ordered to stop.
     async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, StepAbort> {
         tokio::select! {
             biased;
@@ -524,18 +562,19 @@ impl TaskRunner {
         }
     }
 
+    /// Waits until `find` returns a value for the state of the task.
     async fn wait_for<T>(&self, find: impl Fn(&KnownTask) -> Option<T>) -> T {
         let mut task = self.task.subscribe();
         loop {
             if let Some(found) = find(&task.borrow_and_update()) {
                 return found;
             }
-            // `self` keeps the sender.
+            // This cannot fail, because `self` keeps the sender alive.
             let _ = task.changed().await;
         }
     }
 
-    /// What the document says about the task's app now.
+    /// Returns the document's current record of the task's app, or an empty record if the app has been removed.
     fn record(&self) -> Arc<AppRecord> {
         self.context.view.apps().get(self.id.app()).cloned().unwrap_or_default()
     }

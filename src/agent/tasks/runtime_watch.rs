@@ -1,4 +1,4 @@
-//! Lists the tasks of one runtime, in a future of its own: a runtime that hangs holds up nobody else.
+//! Lists the tasks of one runtime in a separate future, so that a hanging runtime blocks nothing else.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,40 +16,40 @@ use raptor_sys::process::boot_id;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-/// Events come in bursts. Those within this time cause one listing.
+/// How long to wait after a runtime event, so that a burst of events causes only one listing.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 
-/// How long a new agent waits for a runtime before it goes by what the agent before it saw.
+/// How long a new agent waits for a runtime before it falls back to the previous agent's last listing.
 const FIRST_LISTING_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A listing that takes this long is repeated if a task has changed in the meantime.
 const SLOW_LISTING_TIME: Duration = Duration::from_secs(4);
 
-/// A runtime that takes longer for a listing is said to hang. A busy one takes some seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// A runtime whose listing takes longer than this is reported as hanging. A busy runtime needs a few seconds.
+const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Even a busy runtime answers a ping within this time.
+/// The time within which even a busy runtime responds to a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(8);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The time between two listings without an event, unless somebody sets a shorter one.
+/// The default time between two listings if the runtime sends no event.
 pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The last word about a runtime's tasks.
+/// The latest result of listing a runtime's tasks.
 #[derive(Debug, Clone, Default)]
 pub(crate) enum Listing {
     #[default]
     Pending,
-    /// The runtime has been silent since the agent started. These tasks were there before.
+    /// The runtime has not responded since the agent started. These are the tasks that the previous agent saw.
     Remembered(Vec<TaskStatus>),
     Listed {
         tasks: Vec<TaskStatus>,
-        /// The last [`RuntimeWatch::refresh`] before the runtime was asked.
+        /// The number of the last [`RuntimeWatch::refresh`] call before this listing began.
         request: u64,
-        /// When the runtime was asked. A slow response may describe that moment.
+        /// When the listing began. A slow response may describe that moment.
         requested_at: Instant,
     },
-    /// The runtime is missing or did not answer. That says nothing about its tasks.
+    /// The runtime is not installed or has failed to respond. Its tasks may still be running.
     Failed { reason: Failure, request: u64 },
 }
 
@@ -68,7 +68,7 @@ impl Listing {
 pub(crate) struct RuntimeWatch {
     pub(crate) runtime: Arc<dyn TaskRuntime>,
     listing: watch::Sender<Arc<Listing>>,
-    /// Whether a ping or a listing has taken too long, and no listing has ended since.
+    /// Whether a ping or a listing has timed out, and no listing has finished since.
     hangs: watch::Sender<bool>,
     requests: watch::Sender<u64>,
     poll_interval: watch::Sender<Duration>,
@@ -89,7 +89,7 @@ impl RuntimeWatch {
         Arc::clone(&self.listing.borrow())
     }
 
-    /// Why the state of its tasks is not known, with the remedy. None if the runtime answers.
+    /// Returns why the state of the runtime's tasks is unknown, or `None` if the runtime is working.
     pub(crate) fn problem(&self) -> Option<RuntimeProblem> {
         if *self.hangs.borrow() {
             return Some(RuntimeProblem::Hangs);
@@ -100,7 +100,7 @@ impl RuntimeWatch {
         }
     }
 
-    /// Asks for a listing that begins after now, and returns the number of this request.
+    /// Requests a new listing, and returns the sequence number of this request.
     pub(crate) fn refresh(&self) -> u64 {
         self.requests.send_modify(|request| *request += 1);
         *self.requests.borrow()
@@ -110,8 +110,8 @@ impl RuntimeWatch {
         self.poll_interval.send_if_modified(|known| std::mem::replace(known, interval) != interval);
     }
 
-    /// Whether the runtime answers now. The error says why not.
-    pub(crate) async fn answers(&self) -> Result<(), Failure> {
+    /// Requests a new listing, and waits for it. Returns the runtime's failure if it cannot list its tasks.
+    pub(crate) async fn check_available(&self) -> Result<(), Failure> {
         self.wait_for(|listing| match listing {
             Listing::Listed { .. } => Some(Ok(())),
             Listing::Failed { reason, .. } => Some(Err(reason.clone())),
@@ -120,7 +120,8 @@ impl RuntimeWatch {
         .await
     }
 
-    /// The status of a task now; none if the runtime does not have it. Waits until the runtime answers.
+    /// Returns the status of a task from a new listing, or `None` if the runtime does not have the task. This waits
+    /// for as long as the runtime is unavailable.
     pub(crate) async fn status(&self, id: &TaskId) -> Option<TaskStatus> {
         self.wait_for(|listing| match listing {
             Listing::Listed { tasks, .. } => {
@@ -131,8 +132,8 @@ impl RuntimeWatch {
         .await
     }
 
-    /// Waits until the runtime itself says that it does not have a task.
-    pub(crate) async fn unlisted(&self, id: &TaskId) {
+    /// Waits until a successful listing no longer contains the task `id`.
+    pub(crate) async fn wait_until_removed(&self, id: &TaskId) {
         self.wait_for(|listing| match listing {
             Listing::Listed { tasks, .. } => tasks.iter().all(|task| task.id != *id).then_some(()),
             _ => None,
@@ -140,10 +141,11 @@ impl RuntimeWatch {
         .await;
     }
 
-    /// Waits for a listing in which `find` finds something. One that is already on its way does not count: it
-    /// may be older than what the caller has just done.
+    /// Waits for a new listing for which `find` returns a value. A listing that is already in progress does not
+    /// count, because it may not reflect what the caller has just done.
     async fn wait_for<T>(&self, find: impl Fn(&Listing) -> Option<T>) -> T {
-        let (wanted, mut listings) = (self.refresh(), self.listing.subscribe());
+        let wanted = self.refresh();
+        let mut listings = self.listing.subscribe();
         loop {
             let listing = Arc::clone(&listings.borrow_and_update());
             if let Listing::Listed { request, .. } | Listing::Failed { request, .. } = *listing
@@ -152,54 +154,56 @@ impl RuntimeWatch {
             {
                 return found;
             }
-            // `self` keeps the sender.
+            // This cannot fail, because `self` keeps the sender alive.
             let _ = listings.changed().await;
         }
     }
 
-    /// Notices a runtime that hangs while no event asks for a listing.
+    /// Pings the runtime periodically, to detect a hang even while no event causes a listing. Never returns.
     pub(crate) async fn ping(self, wake: Arc<Notify>) {
         loop {
             sleep(PING_INTERVAL).await;
             if matches!(*self.listing(), Listing::Pending | Listing::Failed { .. }) {
                 continue;
             }
-            let answer = timeout(PING_TIMEOUT, self.runtime.ping()).await;
-            if answer.is_err() {
+            let response = timeout(PING_TIMEOUT, self.runtime.ping()).await;
+            if response.is_err() {
                 self.hangs.send_replace(true);
                 wake.notify_one();
             }
-            if !matches!(answer, Ok(Ok(()))) {
+            if !matches!(response, Ok(Ok(()))) {
                 self.refresh();
             }
         }
     }
 
-    /// Lists for ever, and notifies `wake` each time. `file` keeps the last listing for the next agent.
+    /// Lists the tasks after every event, request or poll interval, and notifies `wake` each time. The last listing
+    /// is saved in `file` for the next agent. Never returns.
     pub(crate) async fn run(self, file: PathBuf, wake: Arc<Notify>) {
         let mut events = self.runtime.changes();
-        let (mut requests, mut interval) =
-            (self.requests.subscribe(), self.poll_interval.subscribe());
+        let mut requests = self.requests.subscribe();
+        let mut interval = self.poll_interval.subscribe();
         let publish = |listing| {
             self.listing.send_replace(Arc::new(listing));
             wake.notify_one();
         };
-        let mut remembered = read(&file);
+
+        let mut remembered = load_listing(&file);
         let mut is_repetition = false;
         loop {
             events.mark_unchanged();
             let request = *requests.borrow_and_update();
             let requested_at = Instant::now();
-            let hangs_at = requested_at + SILENCE_MAX;
+            let hangs_at = requested_at + HANG_TIMEOUT;
             let mut list = pin!(self.runtime.list());
-            let answer = if let Ok(answer) = timeout(FIRST_LISTING_TIMEOUT, &mut list).await {
-                answer
+            let response = if let Ok(response) = timeout(FIRST_LISTING_TIMEOUT, &mut list).await {
+                response
             } else {
                 if matches!(*self.listing(), Listing::Pending) {
                     publish(Listing::Remembered(remembered.clone()));
                 }
-                if let Ok(answer) = timeout_at(hangs_at, &mut list).await {
-                    answer
+                if let Ok(response) = timeout_at(hangs_at, &mut list).await {
+                    response
                 } else {
                     self.hangs.send_replace(true);
                     wake.notify_one();
@@ -209,7 +213,7 @@ impl RuntimeWatch {
 
             // An outdated listing may show a task as ready that crashed long ago. The repetition is published in any
             // case, because a runtime may always be slow and busy.
-            let is_outdated = answer.is_ok()
+            let is_outdated = response.is_ok()
                 && requested_at.elapsed() >= SLOW_LISTING_TIME
                 && events.has_changed().unwrap_or(false);
             if is_outdated && !is_repetition {
@@ -219,16 +223,17 @@ impl RuntimeWatch {
             is_repetition = false;
 
             self.hangs.send_replace(false);
-            match answer {
+            match response {
                 Ok(tasks) => {
                     if tasks != remembered {
-                        write(&file, &tasks);
+                        save_listing(&file, &tasks);
                         remembered.clone_from(&tasks);
                     }
                     publish(Listing::Listed { tasks, request, requested_at });
                 }
                 Err(error) => publish(Listing::Failed { reason: failure(&error), request }),
             }
+
             let listed_at = Instant::now();
             loop {
                 let poll_at = listed_at + *interval.borrow_and_update();
@@ -244,7 +249,7 @@ impl RuntimeWatch {
     }
 }
 
-/// The file in the `services` directory that keeps a runtime's last listing.
+/// Returns the file in the `services` directory that stores a runtime's last listing.
 pub(super) fn listing_file(services: &Path, kind: RuntimeKind) -> PathBuf {
     services.join(format!("listing-{kind:?}.json").to_lowercase())
 }
@@ -269,12 +274,12 @@ pub(super) async fn watch_plugins(
 
 /// Returns whether the listing in `file` has any task.
 pub(super) fn had_tasks(file: &Path) -> bool {
-    !read(file).is_empty()
+    !load_listing(file).is_empty()
 }
 
-/// The tasks that the agent before saw. After a reboot they still hold their ids and volumes, but are not
-/// known to be ready, and the runtime may have given their addresses to others.
-fn read(file: &Path) -> Vec<TaskStatus> {
+/// Reads the tasks that the previous agent saw. After a reboot they still hold their ids and volumes, but they are
+/// not known to be ready, and the runtime may have given their addresses to other tasks.
+fn load_listing(file: &Path) -> Vec<TaskStatus> {
     let (boot, mut tasks): (String, Vec<TaskStatus>) =
         serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default();
     if boot != boot_id() {
@@ -286,8 +291,8 @@ fn read(file: &Path) -> Vec<TaskStatus> {
     tasks
 }
 
-/// Does not wait for the disk: after a power failure nothing runs anyway.
-fn write(file: &Path, tasks: &[TaskStatus]) {
+/// Saves a listing for the next agent. The file is not synced, because no task survives a power failure anyway.
+fn save_listing(file: &Path, tasks: &[TaskStatus]) {
     let staging = file.with_extension("new");
     let written = fs::write(&staging, serde_json::to_vec(&(boot_id(), tasks)).unwrap_or_default());
     if let Err(error) = written.and_then(|()| fs::rename(&staging, file)) {
@@ -295,7 +300,7 @@ fn write(file: &Path, tasks: &[TaskStatus]) {
     }
 }
 
-/// An error with its causes and its hint.
+/// Formats a runtime error with its causes and its hint.
 pub(super) fn explain(error: &TaskError) -> String {
     failure(error).to_string()
 }
@@ -312,8 +317,8 @@ mod tests {
 
     #[test]
     fn tasks_from_before_a_reboot_are_remembered_but_not_ready() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("listing.json");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("listing.json");
         let tasks = [TaskStatus {
             is_listening: false,
             id: "shop.web.1.1".parse().unwrap(),
@@ -327,10 +332,10 @@ mod tests {
             unnamed_volumes: [].into(),
             namespace: None,
         }];
-        write(&file, &tasks);
-        assert_eq!(read(&file), tasks);
+        save_listing(&file, &tasks);
+        assert_eq!(load_listing(&file), tasks);
         fs::write(&file, fs::read_to_string(&file).unwrap().replace(&boot_id(), "other")).unwrap();
-        let [task] = &read(&file)[..] else { panic!() };
+        let [task] = &load_listing(&file)[..] else { panic!() };
         assert_eq!((&task.id, task.health), (&tasks[0].id, Health::Starting));
         assert!(task.addresses.is_empty());
     }

@@ -1,8 +1,8 @@
-//! This member's part of a takeover: stops Compose's containers before the first task, and starts them again
-//! if the deploy fails.
+//! Performs this member's part of a takeover: stops Docker Compose's containers before the first task starts, and
+//! restarts them if the deploy fails.
 //!
-//! How they were is on disk before they are changed, so the way back needs neither the command nor this
-//! agent process.
+//! The state of the containers is saved on disk before they are changed, so they can be restored even if the deploy
+//! command or this agent has exited.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -38,20 +38,24 @@ use crate::tasks::handle::TasksHandle;
 const NOTES_FILE: &str = "takeovers.json";
 const NOTES_SIZE_MAX: u64 = 4 * 1024 * 1024;
 
-/// Time between two looks while the tasks of a failed takeover end; after an error; and otherwise.
+/// How often to check whether the tasks of a failed takeover have stopped.
 const ENDING_INTERVAL: Duration = Duration::from_millis(200);
+/// How long to wait before retrying after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How often to check that Compose's containers stay stopped after a successful takeover.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What this member remembers about the takeover of an app, also after `service rm`.
+/// The saved state of one app's takeover on this member. It is kept even after `service rm`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Note {
     pub(crate) takeover: Takeover,
+    /// Whether the deploy has succeeded, so that Compose's containers will not be restarted.
     pub(crate) was_accepted: bool,
-    /// The containers to bring back, those that depend on others first.
+    /// The containers to restore if the deploy fails. Each container comes before those on which it depends.
     pub(crate) stopped: Vec<StoppedContainer>,
 }
 
+/// A Compose container that a takeover has stopped, with the settings that are needed to restore it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StoppedContainer {
     id: String,
@@ -59,12 +63,12 @@ pub(crate) struct StoppedContainer {
     restart_policy: Value,
     was_running: bool,
     grace_seconds: u64,
-    /// The length of its service's longest chain of dependencies.
+    /// The length of the longest dependency chain of the container's service.
     depth: usize,
 }
 
-/// Why Compose's containers could not be stopped or brought back. The message includes the causes, because it becomes
-/// a part of other messages.
+/// A failure to stop or restore Compose's containers. The message includes the causes, because it becomes a part of
+/// other messages.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TakeoverError {
     #[error("the takeover from Compose has ended")]
@@ -87,10 +91,12 @@ pub(crate) enum TakeoverError {
     Interrupted(JoinError),
 }
 
+/// The saved takeovers, keyed by app name.
 type Notes = BTreeMap<String, Note>;
 
-pub(crate) fn read_notes(folder: &Path) -> Result<Notes, TakeoverError> {
-    let path = folder.join(NOTES_FILE);
+/// Reads the saved takeovers from `directory`. The result is empty if none has been saved.
+pub(crate) fn read_notes(directory: &Path) -> Result<Notes, TakeoverError> {
+    let path = directory.join(NOTES_FILE);
     match read_bounded(&path, NOTES_SIZE_MAX) {
         Ok(text) => serde_json::from_slice(&text)
             .map_err(|error| TakeoverError::DamagedNotes { path, error }),
@@ -99,18 +105,19 @@ pub(crate) fn read_notes(folder: &Path) -> Result<Notes, TakeoverError> {
     }
 }
 
+/// Stops and restores the Docker Compose containers that apps take over on this member.
 pub(crate) struct Takeovers {
     me: NodeId,
     cluster: ClusterId,
-    /// `services` in the agent's home.
-    folder: PathBuf,
+    /// The `services` directory in raptor's home directory.
+    directory: PathBuf,
     apps: TasksHandle,
     docker: DockerClient,
-    /// Held while the notes or Compose's containers are changed.
+    /// The lock that is held while the notes or Compose's containers are changed.
     lock: Mutex<()>,
 }
 
-/// Follows the outcome of each takeover, and brings Compose's containers back if it fails.
+/// Watches the outcome of each takeover, and restores Compose's containers if the deploy fails.
 pub(crate) struct TakeoverController {
     pub(crate) takeovers: Arc<Takeovers>,
     pub(crate) cluster: Cluster,
@@ -128,13 +135,16 @@ impl Controller for TakeoverController {
     async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
         // A task that has not seen the failure yet may be about to write its first note.
         let lock = self.takeovers.lock.lock().await;
-        let notes = read_notes(&self.takeovers.folder);
+        let notes = read_notes(&self.takeovers.directory);
         drop(lock);
 
         let mut requeue = Requeue::OnChange;
-        let mut problems = Vec::from_iter(notes.as_ref().err().map(takeover_failed));
+        let mut problems = Vec::new();
+        if let Err(error) = &notes {
+            problems.push(takeover_failed(error));
+        }
         for (app, _) in notes.iter().flatten() {
-            match self.takeovers.follow(app).await {
+            match self.takeovers.reconcile_app(app).await {
                 Ok(next) => requeue = requeue.min(next),
                 Err(problem) => problems.push(problem),
             }
@@ -160,14 +170,14 @@ impl Takeovers {
     pub(crate) fn new(
         me: NodeId,
         cluster: ClusterId,
-        folder: PathBuf,
+        directory: PathBuf,
         apps: TasksHandle,
         docker: DockerClient,
     ) -> Arc<Self> {
-        Arc::new(Self { me, cluster, folder, apps, docker, lock: Mutex::default() })
+        Arc::new(Self { me, cluster, directory, apps, docker, lock: Mutex::default() })
     }
 
-    /// The app's record, if it has taken a project on this member over.
+    /// Returns the record and the takeover of `app`, or `None` if the app takes over no project on this member.
     fn record(&self, app: &str) -> Option<(Arc<AppRecord>, Takeover)> {
         let records = self.apps.view.apps();
         let record = records.get(app)?;
@@ -176,14 +186,17 @@ impl Takeovers {
         Some((record.clone(), takeover.clone()))
     }
 
-    /// Returns when no container of Compose writes the data of `service`. It must not be dropped: the engine
-    /// would finish a stop after the container has been brought back.
-    pub(crate) async fn make_room(
+    /// Stops the Compose project that `app` takes over, and fails if a Compose container still writes the data of
+    /// `service`.
+    ///
+    /// This future must not be dropped, because Docker would complete a stop after the container has been restored.
+    pub(crate) async fn stop_compose_writers(
         &self,
         app: &AppSpec,
         service: &str,
     ) -> Result<(), TakeoverError> {
-        // Also without a takeover: the deploy may not have seen this member, or Compose was started later.
+        // Check for writers even without a takeover. The deploy may not have seen this member, or Compose may have
+        // been started later.
         let mut project = app.name.clone();
         if self.record(&app.name).is_some() {
             let _lock = self.lock.lock().await;
@@ -196,12 +209,14 @@ impl Takeovers {
                 stopped.map_err(|error| TakeoverError::NotStopped(Box::new(error)))?;
             }
             project = takeover.project;
-        } else if app.services.get(service).is_some_and(|it| it.runtime == Runtime::Process) {
+        } else if app.services.get(service).is_some_and(|spec| spec.runtime == Runtime::Process) {
             return Ok(());
         }
+
         let records = self.apps.view.apps();
         let data = records.get(&app.name).map(|record| written_data(app, record, service));
         let Some(data) = data.filter(|data| !data.is_empty()) else { return Ok(()) };
+
         let docker = &self.docker;
         let inspect = move |id: String| async move {
             foreign_containers::inspect(docker.engine().await?, &id).await
@@ -210,21 +225,25 @@ impl Takeovers {
         check_writers(&found, &project, &data, inspect).await
     }
 
-    /// Repeating it changes nothing, and finishes what a crash has interrupted.
+    /// Saves the state of the project's containers, and stops them in reverse dependency order. Calling this again
+    /// is harmless, and finishes what a crash has interrupted.
     async fn stop_project(&self, app: &AppSpec, takeover: &Takeover) -> Result<(), TakeoverError> {
-        let before = read_notes(&self.folder)?.remove(&app.name);
+        let before = read_notes(&self.directory)?.remove(&app.name);
         let mut note = Note {
             takeover: takeover.clone(),
             was_accepted: before
                 .as_ref()
-                .is_some_and(|it| it.was_accepted && it.takeover == *takeover),
-            stopped: before.as_ref().map(|it| it.stopped.clone()).unwrap_or_default(),
+                .is_some_and(|earlier| earlier.was_accepted && earlier.takeover == *takeover),
+            stopped: before.as_ref().map(|earlier| earlier.stopped.clone()).unwrap_or_default(),
         };
-        let depths = depths(app);
+
+        let depths = dependency_depths(app);
         let engine = self.docker.engine().await.map_err(TakeoverError::Engine)?;
         for found in self.list().await? {
             let container = &found.container;
-            if !found.is_of(takeover) || note.stopped.iter().any(|it| it.id == container.id) {
+            if !found.is_of(takeover)
+                || note.stopped.iter().any(|stopped| stopped.id == container.id)
+            {
                 continue;
             }
             let details = foreign_containers::inspect(engine, &container.id).await;
@@ -239,24 +258,27 @@ impl Takeovers {
                 depth: depths.get(&container.service).copied().unwrap_or_default(),
             });
         }
+
         note.stopped.sort_by_key(|container| Reverse(container.depth));
         if before.as_ref() != Some(&note) {
             self.save(&app.name, &note).await?;
         }
+
         let levels: Vec<&[StoppedContainer]> =
-            note.stopped.chunk_by(|one, other| one.depth == other.depth).collect();
+            note.stopped.chunk_by(|left, right| left.depth == right.depth).collect();
         for level in levels {
             let mut stops = Vec::new();
             for container in level {
-                stops.push(self.change(container, json!({"Name": "no"}), Some("stop")));
+                stops.push(self.update_container(container, json!({"Name": "no"}), Some("stop")));
             }
             join_all(stops).await.into_iter().collect::<Result<(), TakeoverError>>()?;
         }
         Ok(())
     }
 
-    /// Sets a container's restart policy, and stops or starts it. One that is gone needs neither.
-    async fn change(
+    /// Sets a container's restart policy, and then performs `action` (`stop` or `start`). Succeeds if the container
+    /// no longer exists.
+    async fn update_container(
         &self,
         container: &StoppedContainer,
         policy: Value,
@@ -265,16 +287,16 @@ impl Takeovers {
         let StoppedContainer { id, name, grace_seconds, .. } = container;
         let change = async {
             let engine = self.docker.engine().await?;
-            let (path, body) =
-                (format!("/containers/{id}/update"), json!({"RestartPolicy": policy}));
-            let answer = engine.call(Method::POST, &path, Some(&body)).await?;
-            if answer.status() == StatusCode::NOT_FOUND {
+            let path = format!("/containers/{id}/update");
+            let body = json!({"RestartPolicy": policy});
+            let response = engine.call(Method::POST, &path, Some(&body)).await?;
+            if response.status() == StatusCode::NOT_FOUND {
                 return Ok(());
             }
-            answer.done("update").await?;
+            response.done("update").await?;
             if let Some(action) = action {
-                let (path, grace) =
-                    (format!("/containers/{id}/{action}"), Duration::from_secs(*grace_seconds));
+                let path = format!("/containers/{id}/{action}");
+                let grace = Duration::from_secs(*grace_seconds);
                 engine.call_within(grace, Method::POST, &path).await?.done(action).await?;
             }
             Ok::<(), DockerError>(())
@@ -291,20 +313,23 @@ impl Takeovers {
     }
 
     async fn save(&self, app: &str, note: &Note) -> Result<(), TakeoverError> {
-        let (folder, mut notes) = (self.folder.clone(), read_notes(&self.folder)?);
+        let directory = self.directory.clone();
+        let mut notes = read_notes(&self.directory)?;
         notes.insert(app.to_owned(), note.clone());
         let text = serde_json::to_vec(&notes).map_err(TakeoverError::EncodeNotes)?;
         let write = move || {
-            create_folder(&folder).and_then(|()| write_atomic(&folder.join(NOTES_FILE), &text))
+            create_folder(&directory)
+                .and_then(|()| write_atomic(&directory.join(NOTES_FILE), &text))
         };
         let written = spawn_blocking(write).await.map_err(TakeoverError::Interrupted)?;
         written.map_err(TakeoverError::NotesFile)
     }
 
-    /// Returns when to look again. The error is a problem for `status`.
-    async fn follow(&self, app: &str) -> Result<Requeue, Fault> {
+    /// Accepts or undoes the takeover of `app` according to the outcome of its deploy, and returns when to check
+    /// again. The error is shown by `raptor status`.
+    async fn reconcile_app(&self, app: &str) -> Result<Requeue, Fault> {
         let lock = self.lock.lock().await;
-        let mut notes = read_notes(&self.folder).map_err(|error| takeover_failed(&error))?;
+        let mut notes = read_notes(&self.directory).map_err(|error| takeover_failed(&error))?;
         let Some(mut note) = notes.remove(app) else {
             return Ok(Requeue::OnChange);
         };
@@ -312,7 +337,8 @@ impl Takeovers {
             Some((record, _)) if record.observed.last_good.is_none() => Ok(Requeue::OnChange),
             Some((record, _)) => {
                 if !note.was_accepted || !note.stopped.is_empty() {
-                    (note.was_accepted, note.stopped) = (true, Vec::new());
+                    note.was_accepted = true;
+                    note.stopped = Vec::new();
                     self.save(app, &note).await.map_err(|error| takeover_failed(&error))?;
                 }
                 drop(lock);
@@ -321,8 +347,8 @@ impl Takeovers {
                     .map(|()| Requeue::After(CHECK_INTERVAL))
             }
             None if note.stopped.is_empty() => Ok(Requeue::OnChange),
-            None if !self.has_left(app) => Ok(Requeue::After(ENDING_INTERVAL)),
-            None => match self.bring_back(app, note).await {
+            None if !self.has_no_tasks_or_ports(app) => Ok(Requeue::After(ENDING_INTERVAL)),
+            None => match self.restore_containers(app, note).await {
                 Ok(()) => Ok(Requeue::OnChange),
                 Err(error) => {
                     Err(Fault::ComposeNotRestored { app: app.to_owned(), cause: error.to_string() })
@@ -331,21 +357,25 @@ impl Takeovers {
         }
     }
 
-    /// Whether it is certain that the app has neither tasks nor ports here.
-    fn has_left(&self, app: &str) -> bool {
-        let (own, prefix) = (self.apps.own.borrow(), format!("{app}/"));
+    /// Returns whether it is certain that `app` has neither tasks nor published ports on this member.
+    fn has_no_tasks_or_ports(&self, app: &str) -> bool {
+        let own = self.apps.own.borrow();
+        let prefix = format!("{app}/");
         own.version > 0
             && own.docker_problem.is_none()
             && own.tasks.keys().all(|id| id.app() != app)
             && own.listeners.iter().all(|listener| !listener.name.starts_with(&prefix))
     }
 
-    /// A container that does not start holds no other back, and stays in the note.
-    async fn bring_back(&self, app: &str, mut note: Note) -> Result<(), TakeoverError> {
-        let (mut outcome, count) = (Ok(()), note.stopped.len());
+    /// Restores the restart policies of Compose's containers, and starts those that were running. A container that
+    /// fails stays in the note, and does not prevent the others from starting.
+    async fn restore_containers(&self, app: &str, mut note: Note) -> Result<(), TakeoverError> {
+        let mut outcome = Ok(());
+        let count = note.stopped.len();
         for container in std::mem::take(&mut note.stopped).into_iter().rev() {
-            let action = container.was_running.then_some("start");
-            let changed = self.change(&container, container.restart_policy.clone(), action).await;
+            let action = if container.was_running { Some("start") } else { None };
+            let changed =
+                self.update_container(&container, container.restart_policy.clone(), action).await;
             if changed.is_err() {
                 note.stopped.insert(0, container);
                 outcome = changed;
@@ -357,18 +387,20 @@ impl Takeovers {
         outcome
     }
 
+    /// Fails if a container of the replaced Compose project is running again, or could write the app's volumes.
     async fn check_stopped(
         &self,
         app: &str,
         record: &AppRecord,
         takeover: &Takeover,
     ) -> Result<(), Fault> {
-        // An engine that does not answer is a problem of its own.
+        // An unavailable Docker engine is reported as a separate problem.
         let mut running = self.list().await.unwrap_or_default();
-        running.retain(|it| {
-            let shares_data = record.ownership.volumes.keys().any(|key| it.container.writes(key));
-            (it.container.is_running && it.is_of(takeover))
-                || (it.project == takeover.project && shares_data)
+        running.retain(|found| {
+            let shares_data =
+                record.ownership.volumes.keys().any(|key| found.container.writes(key));
+            (found.container.is_running && found.is_of(takeover))
+                || (found.project == takeover.project && shares_data)
         });
         if running.is_empty() {
             return Ok(());
@@ -378,6 +410,7 @@ impl Takeovers {
     }
 }
 
+/// Fails if a running container of the Compose project `project` writes any of the volumes or paths in `data`.
 async fn check_writers<F: Future<Output = Result<Value, DockerError>>>(
     found: &[ForeignContainer],
     project: &str,
@@ -388,7 +421,7 @@ async fn check_writers<F: Future<Output = Result<Value, DockerError>>>(
         let Some(key) = data.iter().find(|key| own == project && container.writes(key)) else {
             continue;
         };
-        // The engine's list still calls a container running for a moment after its stop has returned.
+        // Docker's list shows a container as running for a moment after its stop has returned.
         let details = inspect(container.id.clone()).await.map_err(TakeoverError::Engine)?;
         if details["State"]["Running"] == true {
             return Err(TakeoverError::StillWritten {
@@ -400,7 +433,8 @@ async fn check_writers<F: Future<Output = Result<Value, DockerError>>>(
     Ok(())
 }
 
-fn depths(app: &AppSpec) -> BTreeMap<String, usize> {
+/// Returns the length of the longest dependency chain of each service, keyed by service name.
+fn dependency_depths(app: &AppSpec) -> BTreeMap<String, usize> {
     let mut depths: BTreeMap<String, usize> = BTreeMap::new();
     for _ in 0..app.services.len() {
         for (name, service) in &app.services {
@@ -425,16 +459,17 @@ mod tests {
         let mut app = AppSpec::default();
         for (name, needs) in [("a", &["b", "c"][..]), ("b", &["c"]), ("c", &[])] {
             let depends_on =
-                needs.iter().map(|it| ((*it).to_owned(), Dependency::default())).collect();
+                needs.iter().map(|need| ((*need).to_owned(), Dependency::default())).collect();
             app.services
                 .insert(name.to_owned(), ServiceSpec { depends_on, ..ServiceSpec::default() });
         }
-        assert_eq!(depths(&app).into_values().collect::<Vec<_>>(), [2, 1, 0]);
+        assert_eq!(dependency_depths(&app).into_values().collect::<Vec<_>>(), [2, 1, 0]);
     }
 
     #[tokio::test]
     async fn only_a_writer_of_the_same_project_that_still_runs_stops_a_start() {
-        let (source, target) = ("shop_db".to_owned(), "/db".to_owned());
+        let source = "shop_db".to_owned();
+        let target = "/db".to_owned();
         let mounts = vec![ContainerMount { source, target, is_written: true }];
         let found = [ForeignContainer {
             container: Container { is_running: true, mounts, ..Container::default() },
@@ -447,7 +482,7 @@ mod tests {
             ("shop", "shop_db", true, true),
             ("blog", "shop_db", true, false),
             ("shop", "shop_logs", true, false),
-            // It has stopped slowly, and the list lags behind.
+            // The container has stopped, but the list lags behind.
             ("shop", "shop_db", false, false),
         ] {
             let inspect =
@@ -460,9 +495,9 @@ mod tests {
 
     #[test]
     fn damaged_notes_are_not_taken_for_none() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(read_notes(folder.path()).unwrap(), Notes::new());
-        std::fs::write(folder.path().join(NOTES_FILE), "{").unwrap();
-        assert!(read_notes(folder.path()).unwrap_err().to_string().contains("is damaged"));
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(read_notes(directory.path()).unwrap(), Notes::new());
+        std::fs::write(directory.path().join(NOTES_FILE), "{").unwrap();
+        assert!(read_notes(directory.path()).unwrap_err().to_string().contains("is damaged"));
     }
 }

@@ -1,4 +1,4 @@
-//! Knows the directories of this host in which a task may have planted a symbolic link.
+//! Tracks the directories of this host in which a task may have planted a symbolic link.
 //!
 //! Such a link could make root read, write or mount any file of the host. `raptor cp` and the check of mounts
 //! therefore follow no link inside these directories, even after the task is gone.
@@ -22,13 +22,14 @@ use serde::{Deserialize, Serialize};
 /// The directories in which some tasks can plant links, as real paths.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteAccess {
+    /// The directories that tasks have mounted writable.
     pub directories: BTreeSet<PathBuf>,
     /// The sources of read-only mounts that leave the file systems below them writable.
     pub read_only_sources: BTreeSet<PathBuf>,
 }
 
 impl WriteAccess {
-    /// Returns every path of the writable directories. That depends on what the host has mounted now.
+    /// Returns every path under which a writable directory is visible, given the mounts in `table`.
     pub(crate) fn paths(&self, table: &MountTable) -> BTreeSet<PathBuf> {
         let mut directories = self.directories.clone();
         for source in &self.read_only_sources {
@@ -51,12 +52,12 @@ impl WriteAccess {
 /// The volumes and files of all tasks, and the directories of the host that tasks have been allowed to write.
 #[derive(Debug, Clone, Default)]
 pub struct TaskDirectories {
-    /// Real paths, with their aliases.
+    /// The real paths of the writable directories, including the other paths at which they are mounted.
     written: BTreeSet<PathBuf>,
 }
 
 impl TaskDirectories {
-    /// Reads what the member in `home`, and the `local` members beside it, have remembered.
+    /// Loads the directories that tasks of the member in `home`, or of the `local` members beside it, could write.
     ///
     /// # Errors
     ///
@@ -65,7 +66,7 @@ impl TaskDirectories {
         Ok(Self { written: remembered_access(home)?.paths(&MountTable::read()) })
     }
 
-    /// Follows the links in `path` up to the first of these directories; see [`resolve`].
+    /// Resolves the links in `path`, but stops at the first directory that a task could write; see [`resolve`].
     ///
     /// # Errors
     ///
@@ -74,7 +75,7 @@ impl TaskDirectories {
         resolve(path, |directory| self.written.contains(directory) || is_made_for_tasks(directory))
     }
 
-    /// Fails if `path` leads through a link in one of these directories. The path need not exist.
+    /// Fails if `path` leads through a link in a directory that a task could write. The path need not exist.
     pub(crate) fn reject_planted_link(&self, path: &Path) -> io::Result<()> {
         let reject =
             |why: &str| Err(io::Error::other(format!("cannot mount {}: {why}", path.display())));
@@ -100,8 +101,8 @@ impl TaskDirectories {
     }
 }
 
-/// Recognizes volumes and the files of tasks by the layout of their path. Asking the engine would miss other
-/// engines, and fail while it is down.
+/// Returns whether `directory` is a volume or the file system of a task, judging by its path. Asking Docker would
+/// miss other engines, and fail while Docker is down.
 pub(super) fn is_made_for_tasks(directory: &Path) -> bool {
     let names: Vec<&str> = directory.iter().map(|name| name.to_str().unwrap_or("?")).collect();
     let is_in_home = |levels: usize| {
@@ -119,7 +120,8 @@ pub(super) fn is_made_for_tasks(directory: &Path) -> bool {
     }
 }
 
-/// `local` members share one list, because a link outlives its member too.
+/// Returns the file that lists the writable directories. All `local` members share it, because a link outlives its
+/// member too.
 fn list_file(home: &Path) -> PathBuf {
     Home::new(outermost_home(home)).services_folder().join("written-paths.json")
 }
@@ -138,7 +140,7 @@ pub fn remember_access(home: &Path, access: &WriteAccess) -> io::Result<()> {
     write_atomic(&list_file(home), &serde_json::to_vec(access)?).map_err(io::Error::other)
 }
 
-/// Returns `None` if the file does not exist. An error names the file.
+/// Reads a JSON file. Returns `None` if the file does not exist. An error includes the file's path.
 pub(super) fn read_json<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
     let value = match fs::read(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),

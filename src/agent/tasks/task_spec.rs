@@ -1,4 +1,4 @@
-//! Makes everything ready that a task needs: its secrets and its environment.
+//! Builds the specification that a runtime needs to create a task, and writes the task's secrets to a tmpfs.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -24,20 +24,21 @@ use crate::tasks::known_task::KnownTask;
 use crate::tasks::project_folder::ProjectFolders;
 use crate::tasks::{hidden_home, nested_mounts};
 
-/// The last task removes the folder in memory, and must not do so while another one comes.
-static MEMORY: Mutex<()> = Mutex::new(());
+/// Guards the in-memory directory. The last task removes that directory, and must not do so while another task is
+/// adding a file.
+static MEMORY_DIRECTORY_LOCK: Mutex<()> = Mutex::new(());
 
-/// Lets `write` put a file into the folder `memory` of `services`, which is there meanwhile.
+/// Creates the in-memory directory `services/memory`, and calls `write` while that directory cannot be removed.
 pub(crate) fn in_memory_folder(
     services: &Path,
     write: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
-    let _alone = lock(&MEMORY);
+    let _lock = lock(&MEMORY_DIRECTORY_LOCK);
     create_folder(services).map_err(io::Error::other)?;
     memory_folder::create(&services.join("memory")).and_then(|()| write())
 }
 
-/// Why a task does not get its secrets.
+/// A failure to provide a task with its secrets.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SecretsError {
     /// The app may not have the secret, or this member cannot decrypt it.
@@ -63,6 +64,7 @@ pub(crate) enum SecretsError {
     SetOwners(#[from] FileJobError),
 }
 
+/// Creates and removes the files that a task needs on this member.
 #[derive(Clone)]
 pub(crate) struct TaskPreparer {
     pub(crate) cluster: ClusterId,
@@ -72,7 +74,8 @@ pub(crate) struct TaskPreparer {
 }
 
 impl TaskPreparer {
-    /// Writes the task's secrets and returns what its runtime needs, but for its hosts and its files. Blocks.
+    /// Writes the task's secrets, and returns the specification for its runtime. The caller still has to add the
+    /// hosts and the project files. This method blocks.
     pub(crate) fn prepare(
         &self,
         task: &KnownTask,
@@ -83,7 +86,7 @@ impl TaskPreparer {
             self.vault.open_for(&app.name, name).map_err(SecretsError::Vault)?;
             return Err(SecretsError::Incomplete { secret: name.clone() });
         }
-        hidden_home::hide_with_stores(self.home.root(), app, &mut service);
+        hidden_home::hide_with_repositories(self.home.root(), app, &mut service);
         Ok(TaskSpec {
             id: task.id.clone(),
             cluster: self.cluster,
@@ -95,14 +98,19 @@ impl TaskPreparer {
             carried: BTreeMap::new(),
             environment: self.environment(&app.name, &service)?,
             secret_variables: self.write_secret_variables(&task.id, &service)?,
-            secrets: self.secrets(&task.id, &service, self.secrets_folder(&task.id))?,
-            registry_logins: self.registry_logins(&task.id, &service)?,
+            secrets: self.write_secret_files(
+                &task.id,
+                &service,
+                self.secrets_directory(&task.id),
+            )?,
+            registry_logins: self.write_registry_login(&task.id, &service)?,
             hosts: BTreeMap::new(),
             lease: None,
             service,
         })
     }
 
+    /// Removes the mount claim, the secrets and the remaining files of a task that no longer exists.
     pub(crate) async fn forget(&self, id: &TaskId) {
         nested_mounts::release(&self.home, id).await;
         self.remove_secrets(id);
@@ -115,84 +123,90 @@ impl TaskPreparer {
         }
     }
 
-    fn stop_note(&self, id: &TaskId) -> PathBuf {
+    fn stop_marker(&self, id: &TaskId) -> PathBuf {
         self.home.services_folder().join("stopping").join(id.to_string())
     }
 
-    /// The next agent must end a stop that this one has begun. Otherwise a server that exits with 0 on its
-    /// signal would pass for a job that is done, and stay down.
+    /// Records on disk whether a task is being stopped, so that the next agent can finish the stop. Otherwise a server
+    /// that exits with status 0 on its stop signal would look like a finished job, and stay down.
     pub(crate) fn note_stopping(&self, id: &TaskId, is_stopping: bool) {
-        let note = self.stop_note(id);
+        let marker = self.stop_marker(id);
         // A full disk must not keep a task from stopping.
         let _ = if is_stopping {
-            note.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&note, ""))
+            marker.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&marker, ""))
         } else {
-            fs::remove_file(&note)
+            fs::remove_file(&marker)
         };
     }
 
     pub(crate) fn was_stopping(&self, id: &TaskId) -> bool {
-        self.stop_note(id).exists()
+        self.stop_marker(id).exists()
     }
 
-    /// Writes the secrets of a task again if a boot has removed them.
+    /// Writes the secrets of a task again if a reboot has removed them.
     pub(crate) async fn restore_secrets(
         &self,
         id: &TaskId,
         service: &ServiceSpec,
     ) -> Result<(), SecretsError> {
-        if memory_folder::find(&self.memory()).is_none() || !self.variables_file(id).exists() {
+        if memory_folder::find(&self.memory_directory()).is_none()
+            || !self.variables_file(id).exists()
+        {
             self.write_secret_variables(id, service)?;
         }
 
-        let folder = self.secrets_folder(id);
-        let is_there =
-            |name| memory_folder::find(&self.memory()).is_some() && folder.join(name).exists();
-        if service.secret_files().all(|(name, _)| is_there(name)) {
+        let directory = self.secrets_directory(id);
+        let exists = |name| {
+            memory_folder::find(&self.memory_directory()).is_some() && directory.join(name).exists()
+        };
+        if service.secret_files().all(|(name, _)| exists(name)) {
             return Ok(());
         }
-        // A process starts as soon as the folder is there.
-        let Some(new) = self.secrets(id, service, self.in_memory("new", id))? else {
+        // Write to a staging directory, because a process starts as soon as the real directory exists.
+        let Some(new) = self.write_secret_files(id, service, self.memory_path("new", id))? else {
             return Ok(());
         };
-        protect_folder(new.clone(), service).await?;
-        let _ = fs::remove_dir_all(&folder);
-        fs::rename(new, &folder).map_err(|source| SecretsError::ReplaceFolder { folder, source })
+        protect_directory(new.clone(), service).await?;
+        let _ = fs::remove_dir_all(&directory);
+        fs::rename(new, &directory)
+            .map_err(|source| SecretsError::ReplaceFolder { folder: directory, source })
     }
 
     fn remove_secrets(&self, id: &TaskId) {
-        let _alone = lock(&MEMORY);
-        // Most tasks have none. Earlier versions had them on the disk.
+        let _lock = lock(&MEMORY_DIRECTORY_LOCK);
+        // Errors are ignored, because most tasks have no secrets. Earlier versions kept secrets on disk.
         for kind in ["secrets", "logins", "new"] {
             let _ = fs::remove_dir_all(self.home.services_folder().join(kind).join(id.to_string()));
-            if memory_folder::find(&self.memory()).is_some() {
-                let _ = fs::remove_dir_all(self.in_memory(kind, id));
+            if memory_folder::find(&self.memory_directory()).is_some() {
+                let _ = fs::remove_dir_all(self.memory_path(kind, id));
             }
         }
-        if memory_folder::find(&self.memory()).is_some() {
+        if memory_folder::find(&self.memory_directory()).is_some() {
             let _ = fs::remove_file(self.variables_file(id));
         }
-        if fs::read_dir(self.memory()).is_ok_and(|mut entries| entries.next().is_none()) {
-            memory_folder::remove(&self.memory());
+        if fs::read_dir(self.memory_directory()).is_ok_and(|mut entries| entries.next().is_none()) {
+            memory_folder::remove(&self.memory_directory());
         }
     }
 
-    fn memory(&self) -> PathBuf {
+    fn memory_directory(&self) -> PathBuf {
         self.home.services_folder().join("memory")
     }
 
-    fn in_memory(&self, kind: &str, id: &TaskId) -> PathBuf {
-        self.memory().join(format!("{kind}.{id}"))
+    fn memory_path(&self, kind: &str, id: &TaskId) -> PathBuf {
+        self.memory_directory().join(format!("{kind}.{id}"))
     }
 
-    fn secrets_folder(&self, id: &TaskId) -> PathBuf {
-        self.in_memory("secrets", id)
+    fn secrets_directory(&self, id: &TaskId) -> PathBuf {
+        self.memory_path("secrets", id)
     }
 
-    /// The file is not in the directory of the secrets. The task's user owns that directory, and could make root
+    /// Returns the path of the file with a process task's secret environment variables.
+    ///
+    /// The file is outside the secrets directory, because the task's user owns that directory and could make root
     /// follow a link there.
     fn variables_file(&self, id: &TaskId) -> PathBuf {
-        self.in_memory("variables", id)
+        self.memory_path("variables", id)
     }
 
     fn secret(&self, app: &str, name: &str) -> Result<String, SecretsError> {
@@ -250,16 +264,17 @@ impl TaskPreparer {
         Ok(Some(path))
     }
 
-    fn secrets(
+    /// Writes the service's secret files into `directory` and returns that path, or `None` if it has no secrets.
+    fn write_secret_files(
         &self,
         id: &TaskId,
         service: &ServiceSpec,
-        folder: PathBuf,
+        directory: PathBuf,
     ) -> Result<Option<PathBuf>, SecretsError> {
         if service.secrets.is_empty() {
             return Ok(None);
         }
-        self.new_folder(&folder)?;
+        self.create_private_directory(&directory)?;
         for (name, mount) in service.secret_files() {
             let mut content = self.secret(id.app(), &mount.secret)?.into_bytes();
             if mount.is_base64 {
@@ -267,51 +282,53 @@ impl TaskPreparer {
                 content = decoded
                     .map_err(|_| SecretsError::NotBase64 { secret: mount.secret.clone() })?;
             }
-            let path = folder.join(&name);
-            let written = is_plain(Path::new(&name)).and_then(|()| fs::write(&path, content));
+            let path = directory.join(&name);
+            let written = ensure_plain(Path::new(&name)).and_then(|()| fs::write(&path, content));
             written.map_err(|source| SecretsError::WriteSecret {
                 secret: mount.secret.clone(),
                 source,
             })?;
         }
-        Ok(Some(folder))
+        Ok(Some(directory))
     }
 
-    /// The login of the image's registry: the secret `registry-HOST`, with `USER:PASSWORD`.
-    fn registry_logins(
+    /// Writes a Docker client configuration with the login for the image's registry, and returns its directory.
+    /// Returns `None` if the secret `registry-HOST`, which contains `USER:PASSWORD`, is not available.
+    fn write_registry_login(
         &self,
         id: &TaskId,
         service: &ServiceSpec,
     ) -> Result<Option<PathBuf>, SecretsError> {
         let Runtime::Docker { image, .. } = &service.runtime else { return Ok(None) };
         let Some(login) = RegistryLogin::of(&self.vault, image) else { return Ok(None) };
-        let folder = self.in_memory("logins", id);
-        self.new_folder(&folder)?;
-        let path = folder.join("config.json");
+        let directory = self.memory_path("logins", id);
+        self.create_private_directory(&directory)?;
+        let path = directory.join("config.json");
         let written = fs::write(&path, login.client_config().as_bytes())
             .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o600)));
         written
             .map_err(|source| SecretsError::WriteLogin { registry: login.host.clone(), source })?;
-        Ok(Some(folder))
+        Ok(Some(directory))
     }
 
-    /// An empty folder that only this user can open.
-    fn new_folder(&self, folder: &Path) -> Result<(), SecretsError> {
-        let _alone = lock(&MEMORY);
+    /// Creates an empty directory in memory that only the agent's user can open.
+    fn create_private_directory(&self, directory: &Path) -> Result<(), SecretsError> {
+        let _lock = lock(&MEMORY_DIRECTORY_LOCK);
         create_folder(&self.home.services_folder())?;
-        memory_folder::create(&self.memory()).map_err(SecretsError::CreateMemoryFolder)?;
-        let _ = fs::remove_dir_all(folder);
-        Ok(create_folder(folder)?)
+        memory_folder::create(&self.memory_directory())
+            .map_err(SecretsError::CreateMemoryFolder)?;
+        let _ = fs::remove_dir_all(directory);
+        Ok(create_folder(directory)?)
     }
 }
 
-/// Gives the secrets of a prepared task their owners and modes.
+/// Sets the owners and modes of a prepared task's secret files.
 pub(super) async fn protect_secrets(spec: &TaskSpec) -> Result<(), SecretsError> {
-    let Some(folder) = spec.secrets.clone() else { return Ok(()) };
-    protect_folder(folder, &spec.service).await
+    let Some(directory) = spec.secrets.clone() else { return Ok(()) };
+    protect_directory(directory, &spec.service).await
 }
 
-async fn protect_folder(folder: PathBuf, service: &ServiceSpec) -> Result<(), SecretsError> {
+async fn protect_directory(folder: PathBuf, service: &ServiceSpec) -> Result<(), SecretsError> {
     let (user, group) = user_of(service);
     let needs_rights = service.secrets.iter().any(|mount| {
         let owners = [mount.uid.or(user), mount.gid.or(group)];
@@ -321,18 +338,18 @@ async fn protect_folder(folder: PathBuf, service: &ServiceSpec) -> Result<(), Se
     Ok(GiveSecrets { folder, service }.run_with_rights(needs_rights).await?)
 }
 
-fn give_secrets(folder: &Path, service: &ServiceSpec) -> Result<(), FileError> {
+fn set_secret_permissions(directory: &Path, service: &ServiceSpec) -> Result<(), FileError> {
     let (user, group) = user_of(service);
     for (name, mount) in service.secret_files() {
-        let path = folder.join(name);
+        let path = directory.join(name);
         let found = fs::metadata(&path).map_err(FileError::new("read", &path))?;
-        // The sandbox refuses even a call that changes nothing.
+        // The agent's sandbox rejects even a `chown` that changes nothing.
         let uid = mount.uid.or(user).filter(|uid| *uid != found.uid());
         let gid = mount.gid.or(group).filter(|gid| *gid != found.gid());
         let mode = if uid.or(gid).is_none() || chown(&path, uid, gid).is_ok() {
             mount.mode
         } else if matches!(service.runtime, Runtime::Docker { .. }) {
-            // Only root can give files away. The folder keeps the machine's other users out.
+            // Only root can change a file's owner. The directory still keeps the host's other users out.
             mount.mode | 0o444
         } else {
             mount.mode | 0o400
@@ -343,25 +360,24 @@ fn give_secrets(folder: &Path, service: &ServiceSpec) -> Result<(), FileError> {
     Ok(())
 }
 
-/// The numbers in `--user=UID:GID`, if the service says so.
+/// Returns the numeric user and group ids in the service's `user`. Each is `None` if it is missing or is a name.
 fn user_of(service: &ServiceSpec) -> (Option<u32>, Option<u32>) {
     let user = service.user().unwrap_or_default();
     let (user, group) = user.split_once(':').unwrap_or((user, ""));
     (user.parse().ok(), group.parse().ok())
 }
 
-/// Refuses a path that could leave its folder.
-fn is_plain(path: &Path) -> io::Result<()> {
+/// Fails unless `path` is a relative path that stays inside its directory.
+fn ensure_plain(path: &Path) -> io::Result<()> {
     let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)))
         && !path.as_os_str().is_empty();
-    if is_plain { Ok(()) } else { Err(other(format!("{} leaves its folder", path.display()))) }
+    if !is_plain {
+        return Err(io::Error::other(format!("{} leaves its folder", path.display())));
+    }
+    Ok(())
 }
 
-fn other(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
-    io::Error::other(error)
-}
-
-/// Gives a task's secret files the owners that its service names.
+/// Sets the owners and modes of a task's secret files, as its service specifies them.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct GiveSecrets {
     folder: PathBuf,
@@ -373,6 +389,6 @@ impl FileJob for GiveSecrets {
     type Output = ();
 
     fn perform(self) -> anyhow::Result<Self::Output> {
-        Ok(give_secrets(&self.folder, &self.service)?)
+        Ok(set_secret_permissions(&self.folder, &self.service)?)
     }
 }

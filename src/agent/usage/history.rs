@@ -46,11 +46,12 @@ impl Sample {
 /// The averages of one interval. NaN stands for an unknown value, because an `Option` would double the size.
 type Point = [f32; COLUMN_COUNT];
 
-/// The points of consecutive intervals. Intervals are numbered from the Unix epoch, so they align across members.
+/// A ring buffer of averages over consecutive intervals. Intervals are numbered from the Unix epoch, so they align
+/// across members.
 #[derive(Debug)]
 struct Ring {
     step_s: u64,
-    /// The oldest point comes first.
+    /// The averages of each interval, oldest first.
     points: VecDeque<Point>,
     /// The number of the interval that follows the newest point.
     end: u64,
@@ -112,7 +113,7 @@ impl Ring {
         self.sample_counts = [0; COLUMN_COUNT];
     }
 
-    /// Returns the points from the interval that contains `since` on.
+    /// Returns the points from the interval that contains `since` up to the newest.
     fn export(&self, since: Timestamp) -> UsageSeries {
         let wanted = self.end.saturating_sub(self.interval_of(since));
         let length = usize::try_from(wanted).unwrap_or(usize::MAX).min(self.points.len());
@@ -148,7 +149,8 @@ struct ServiceKey {
     service: String,
 }
 
-/// The history of one member. It is kept by service, because every update replaces the tasks.
+/// The usage history of one member. It is kept per service rather than per task, because every update replaces the
+/// tasks.
 #[derive(Debug)]
 pub(super) struct History {
     machine: Ring,
@@ -177,7 +179,7 @@ impl History {
         }
 
         for (key, sample) in &running {
-            if self.services.contains_key(key) || self.make_room(&running) {
+            if self.services.contains_key(key) || self.make_space(&running) {
                 let ring = self.services.entry(key.clone());
                 ring.or_insert_with(|| Ring::new(SERVICE_STEP_S)).record(now, *sample);
             }
@@ -185,9 +187,9 @@ impl History {
         self.running = running.into_keys().collect();
     }
 
-    /// Makes room for another service, if necessary by dropping the service that stopped first. Returns `false` if
+    /// Makes space for another service, if necessary by dropping the service that stopped first. Returns `false` if
     /// the history is full of running services.
-    fn make_room(&mut self, running: &BTreeMap<ServiceKey, Sample>) -> bool {
+    fn make_space(&mut self, running: &BTreeMap<ServiceKey, Sample>) -> bool {
         if self.services.len() < SERVICES_MAX {
             return true;
         }
@@ -198,7 +200,8 @@ impl History {
         true
     }
 
-    /// Returns the last `period` of the machine, and of the services that ran in that period. `app` limits the services.
+    /// Returns the usage during the last `period`, for the machine and for the services that ran in that period.
+    /// If `app` is given, only its services are included.
     pub(super) fn export(
         &self,
         now: Timestamp,

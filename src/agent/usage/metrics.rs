@@ -1,4 +1,4 @@
-//! Converts a reading to metrics for Prometheus. An unknown value has no sample.
+//! Converts the kernel's counters to metrics for Prometheus. Unknown values are omitted.
 
 use raptor_api::metrics::count;
 use raptor_api::{MetricFamily, MetricKind};

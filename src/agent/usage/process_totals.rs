@@ -1,4 +1,4 @@
-//! Keeps the counters of process tasks from falling.
+//! Keeps the usage counters of process tasks from decreasing.
 //!
 //! The counters of such a task are sums over its living processes. When an orphaned process exits, no process of the
 //! task inherits its share. Prometheus would take the lower sum for a restart, and count the whole total again.
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raptor_sys::usage::{Counters, Transfer};
 
-/// The totals of each running process task, by its process group.
+/// The totals of each running process task, keyed by its process group.
 #[derive(Debug, Default)]
 pub(super) struct ProcessTotals(BTreeMap<i32, Totals>);
 
@@ -19,7 +19,7 @@ struct Totals {
     written_bytes: Total,
 }
 
-/// Adds up the increases of a sum that may also fall.
+/// A monotonic counter that adds up the increases of a sum which may also decrease.
 #[derive(Debug, Default)]
 struct Total {
     last_sum: u64,

@@ -14,14 +14,14 @@ use raptor_sys::usage::Counters;
 pub(super) struct CounterSample {
     pub(super) at: Moment,
     pub(super) machine: Counters,
-    /// The file system that contains raptor's home.
+    /// The size and free space of the file system that contains raptor's home directory.
     pub(super) disk: Option<DiskSpace>,
     pub(super) tasks: BTreeMap<TaskId, TaskCounters>,
 }
 
 #[derive(Debug)]
 pub(super) struct TaskCounters {
-    /// The task's first process. It changes when the task restarts, which also resets the counters.
+    /// The id of the task's first process. It changes when the task restarts, which also resets the counters.
     pub(super) pid: u32,
     pub(super) counters: Counters,
 }

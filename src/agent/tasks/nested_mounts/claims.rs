@@ -28,14 +28,15 @@ pub(crate) struct MountClaim {
 /// The directories that no task may write, because a mount is found through them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct PathDependency {
-    /// The source as the Compose file has it.
+    /// The source of the mount, as it is written in the Compose file.
     pub(crate) source: String,
-    /// Real paths. For a pinned mount, these are only the directories above the links that it follows.
+    /// The real paths of the directories through which the source is resolved. For a pinned mount, these are only
+    /// the directories above the links that it follows.
     pub(crate) traversed: BTreeSet<PathBuf>,
     pub(crate) obstacle: Option<PinObstacle>,
 }
 
-/// Why a pin cannot protect a mount.
+/// The reason why a mount cannot be protected by pinning it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PinObstacle {
     AgentIsNotRoot,
@@ -60,15 +61,16 @@ struct ExposedMount {
     is_despite_read_only: bool,
 }
 
-/// Why a claim was rejected. `Display` explains that, and names the remedy.
+/// The mounts that another task could redirect, because of which a claim was rejected. `Display` names the remedy.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct MountConflict {
-    /// This is never empty.
+    /// The endangered mounts. This list is never empty.
     exposed: Vec<ExposedMount>,
 }
 
 impl MountClaim {
-    /// Compares this claim with itself and with the claims of the `others` on the host.
+    /// Returns the mounts that this task could redirect or have redirected, given the `others` on the host. Returns
+    /// `None` if the task can start safely.
     pub(crate) fn conflict(&self, others: &[Self], table: &MountTable) -> Option<MountConflict> {
         let mut exposed = self.mounts_exposed_to(self, table);
         for other in others {
@@ -102,12 +104,12 @@ impl MountClaim {
 }
 
 impl MountConflict {
-    /// Whether pins could protect all exposed mounts.
+    /// Returns whether restarting the endangered tasks resolves the conflict, because all their mounts can be pinned.
     pub(crate) fn ends_with_restart(&self) -> bool {
         self.exposed.iter().all(|exposed| exposed.mount.obstacle.is_none())
     }
 
-    /// Whether `task` conflicts only with other tasks of its own app, which the same deploy may replace.
+    /// Returns whether `task` conflicts only with other tasks of its own app, which the same deploy may replace.
     pub(crate) fn may_end_with_deploy(&self, task: &TaskId) -> bool {
         self.exposed.iter().all(|ExposedMount { reader, writer, .. }| {
             reader != writer && reader.app() == task.app() && writer.app() == task.app()
@@ -181,7 +183,7 @@ impl fmt::Display for MountConflict {
     }
 }
 
-/// The claims of one member's tasks. They are files, because tasks outlive their agent, and because `local`
+/// The mount claims of one member's tasks. They are files, because tasks outlive their agent, and because `local`
 /// members share a host.
 pub(crate) struct MountClaims {
     pub(crate) directory: PathBuf,
@@ -203,9 +205,11 @@ impl MountClaims {
     pub(crate) fn list(&self) -> io::Result<Vec<MountClaim>> {
         let mut claims = Vec::new();
         for file in list_directory(&self.directory)? {
-            // Other files are left by an interrupted write.
-            if file.extension().is_some_and(|extension| extension == "json") {
-                claims.extend(read_json(&file)?);
+            // Other files are leftovers of an interrupted write.
+            if file.extension().is_some_and(|extension| extension == "json")
+                && let Some(claim) = read_json(&file)?
+            {
+                claims.push(claim);
             }
         }
         Ok(claims)
@@ -216,7 +220,8 @@ impl MountClaims {
         write_atomic(&self.file(&claim.task), &serde_json::to_vec(claim)?).map_err(io::Error::other)
     }
 
-    /// A failure is only logged. A stale claim endangers nothing, and the next agent removes it.
+    /// Removes the claim of `task`. A failure is only logged, because a stale claim is safe and the next agent
+    /// removes it.
     pub(crate) fn remove(&self, task: &TaskId) {
         if let Err(error) = fs::remove_file(self.file(task))
             && error.kind() != ErrorKind::NotFound

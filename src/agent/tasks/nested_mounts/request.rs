@@ -35,12 +35,14 @@ pub(crate) struct ClaimRequest {
     task: TaskId,
     is_container: bool,
     pub(crate) is_root: bool,
-    /// False if the container exists already, so that its mounts cannot change.
+    /// Whether mounts may be pinned. This is `false` if the container already exists, so that its mounts cannot change.
     pub(crate) may_pin: bool,
-    /// See [`raptor_runtime::TaskRuntime::is_read_only_recursive`].
+    /// Whether read-only mounts include their submounts; see [`raptor_runtime::TaskRuntime::is_read_only_recursive`].
     pub(crate) is_read_only_recursive: bool,
-    /// This is empty for a process without a runtime plug-in, which follows links with its own rights.
+    /// The mounts that another task could redirect. This is empty for a process without a runtime plug-in, which
+    /// follows links with its own privileges.
     mounts: Vec<SharedMount>,
+    /// The paths that the task may write.
     written: Vec<String>,
     /// The paths that any service of the task's revision writes. Those services may start later.
     written_by_app: Vec<String>,
@@ -53,7 +55,7 @@ struct SharedMount {
 }
 
 impl ClaimRequest {
-    /// Returns `None` if the task shares no path.
+    /// Collects the paths that `task` mounts or writes. Returns `None` if the task shares no path with other tasks.
     pub(crate) fn new(home: &Home, task: &TaskId, app: &AppSpec) -> Option<Self> {
         let service = app.services.get(task.service())?;
         let is_container = service.runtime != Runtime::Process;
@@ -94,7 +96,7 @@ impl ClaimRequest {
         self.clone().run_with_rights(leaves_home).await
     }
 
-    /// The blocking part of [`Self::submit`].
+    /// Resolves the paths and stores the task's claim, or returns the conflict that prevents it. This method blocks.
     pub(crate) fn register(&self, table: &MountTable) -> io::Result<Option<MountConflict>> {
         // A network file system can hang, so paths are not resolved under the lock.
         let known = TaskDirectories::load(&self.home)?;
@@ -113,8 +115,8 @@ impl ClaimRequest {
         }
 
         // A writer of the same app may start later, or on another host of a network file system.
-        let mut of_app = self.write_access(&self.written_by_app, &known)?.paths(table);
-        of_app.retain(|directory| paths.iter().any(|path| path.traversed.contains(directory)));
+        let mut app_writes = self.write_access(&self.written_by_app, &known)?.paths(table);
+        app_writes.retain(|directory| paths.iter().any(|path| path.traversed.contains(directory)));
 
         let outermost = Home::new(outermost_home(&self.home));
         let lock =
@@ -122,7 +124,7 @@ impl ClaimRequest {
         let remembered = remembered_access(&self.home)?;
         let mut untrusted = remembered.clone();
         untrusted.add(access.clone());
-        untrusted.directories.extend(of_app);
+        untrusted.directories.extend(app_writes);
 
         let claim = self.claim(access, paths, &untrusted.paths(table))?;
         let conflict = claim.conflict(&claims_on_host(&outermost)?, table);
@@ -195,7 +197,7 @@ impl ClaimRequest {
         }
     }
 
-    /// Whether `mount` is read-only, but the file systems below its source are not.
+    /// Returns whether `mount` is read-only, but the file systems below its source are writable.
     fn leaves_submounts_writable(&self, mount: &Mount) -> bool {
         let mode = mount.options.iter().find_map(|option| option.strip_prefix("bind-recursive="));
         // `docs/runtimes.md` requires the read-only mounts of a plug-in to be recursive.
@@ -234,7 +236,7 @@ impl ClaimRequest {
         Ok(self.project_directory()?.join(location(source)))
     }
 
-    /// The real path of the directory that has the app's relative paths. It may not exist yet.
+    /// Returns the real path of the directory that holds the app's relative paths. The directory may not exist yet.
     fn project_directory(&self) -> io::Result<PathBuf> {
         let path = Home::new(&self.home).volumes_folder().join(project_volume(self.task.app()));
         Ok(resolve(&path, |_| false)?.real)
@@ -250,7 +252,8 @@ fn claims_on_host(outermost: &Home) -> io::Result<Vec<MountClaim>> {
     Ok(claims)
 }
 
-/// The writers of volumes have no claims, so an absolute path must not lead through a volume.
+/// Fails if the absolute path `source` leads through a volume. The writers of volumes have no claims, so a link that
+/// they plant would go unnoticed.
 fn reject_path_into_volume(source: &str, path: &ResolvedPath) -> io::Result<()> {
     if is_host_path(source)
         && let Some(volume) = path.traversed.iter().find(|directory| is_made_for_tasks(directory))
@@ -263,7 +266,7 @@ fn reject_path_into_volume(source: &str, path: &ResolvedPath) -> io::Result<()> 
     Ok(())
 }
 
-/// The directories of the host that a volume of the type `overlay` combines.
+/// Returns the host directories that an `overlay` volume combines. The list is empty for any other mount.
 fn overlay_layers<'a>(app: &'a AppSpec, mount: &Mount) -> Vec<&'a str> {
     let volume = mount.volume().and_then(|key| app.volumes.get(key));
     let Some(options) = volume.and_then(|volume| volume.driver_options.get("o")) else {

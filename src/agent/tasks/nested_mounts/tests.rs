@@ -1,3 +1,5 @@
+//! Tests of mount claims and pins, with real directories and links.
+
 use std::fs;
 use std::os::unix::fs::symlink;
 
@@ -31,7 +33,7 @@ impl Host {
         Home::new(self.root.path().join("home/machines/lab").join(self.member))
     }
 
-    /// Reads `PATH` or `PATH:ro`. The volumes `bound` and `layered` lead to `data/sub`.
+    /// Builds a mount from `PATH` or `PATH:ro`. The names `bound` and `layered` are volumes that lead to `data/sub`.
     fn mount(&self, text: &str) -> Value {
         let path = text.trim_end_matches(":ro");
         let source = match path {

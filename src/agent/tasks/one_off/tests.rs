@@ -1,3 +1,5 @@
+//! Tests of one-off tasks and of the options of `service exec`.
+
 use raptor_api::one_off::PlaceRun;
 use raptor_model::service::{Mount, MountSource, Replicas};
 
@@ -49,19 +51,20 @@ async fn deployed(members: u64, service: ServiceSpec) -> Arc<Cluster> {
 async fn task_lives_as_long_as_its_client_and_is_no_replica() {
     let cluster = deployed(1, service(1)).await;
     let member = &cluster.members[0];
-    let (one, other) = (start(&cluster).await, start(&cluster).await);
-    assert_eq!(one.borrow().argv, Some(vec!["migrate".to_owned()]));
+    let first = start(&cluster).await;
+    let second = start(&cluster).await;
+    assert_eq!(first.borrow().argv, Some(vec!["migrate".to_owned()]));
     pass(200).await;
     assert_eq!(member.docker.tasks().len(), 3);
     assert_eq!(member.states(), ["shop.main.1.1 ready"]);
-    drop(one);
+    drop(first);
     pass(1).await;
     assert_eq!(member.docker.tasks().len(), 2);
-    // The connection of the other ends with the agent.
+    // The second client's connection is closed when the agent restarts.
     cluster.start_agent(0);
     pass(5).await;
     assert_eq!(member.docker.tasks(), ["shop.main.1.1"]);
-    drop(other);
+    drop(second);
 }
 
 #[tokio::test(start_paused = true)]

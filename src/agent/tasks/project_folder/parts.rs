@@ -1,6 +1,6 @@
-//! Takes some written paths from an unpacked snapshot of a project directory. All functions block.
+//! Restores selected written paths from an unpacked snapshot of a project directory. All functions block.
 //!
-//! The snapshot is untrusted, and tasks have written the present directory, so no link is followed in either.
+//! The snapshot is untrusted, and tasks have written the current directory, so no link is followed in either.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -19,16 +19,17 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::data_directories::{refuse_mounts_in, replace};
 use crate::tasks::project_folder::{Applied, STATE_FILE};
 
-/// Written paths, such as `./data`. If paths are nested, the innermost path decides about a file.
+/// Selects which written paths, such as `./data`, are restored from a snapshot. If paths are nested, the innermost
+/// path decides about a file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct PathSelection {
     /// The paths that come from the snapshot.
     pub(crate) taken: BTreeSet<String>,
-    /// The paths that keep their present files.
+    /// The paths that keep their current files.
     pub(crate) kept: BTreeSet<String>,
 }
 
-/// How a snapshot differs from the paths that are taken from it.
+/// The differences between the paths in a snapshot and the paths that were selected for restoring.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Pruned {
     /// The taken paths that the snapshot lacks.
@@ -117,7 +118,7 @@ impl PathSelection {
         Ok(entries)
     }
 
-    /// Whether `entry`, which is relative to the project directory, comes from the snapshot.
+    /// Returns whether `entry`, which is relative to the project directory, is restored from the snapshot.
     fn takes(&self, entry: impl AsRef<Path>) -> bool {
         let innermost = |paths: &BTreeSet<String>| {
             let places = paths.iter().map(|path| location(path));
@@ -126,7 +127,7 @@ impl PathSelection {
         innermost(&self.taken) > innermost(&self.kept)
     }
 
-    /// The next merge must know which deployed files the taken paths have received already.
+    /// Copies the merge state of the restored paths, so that the next merge knows which deployed files they contain.
     fn transfer_state(&self, from: Applied, to: &mut Applied) {
         self.transfer(from.entries, &mut to.entries);
         self.transfer(from.digests, &mut to.digests);
@@ -140,7 +141,7 @@ impl PathSelection {
     }
 }
 
-/// Creates `path` in `root`, and opens it. The handle stays valid even if a task swaps a link in.
+/// Creates `path` in `root`, and opens it. The handle stays valid even if a task replaces the directory with a link.
 fn create_directories(root: &Path, path: &Path) -> io::Result<File> {
     let mut directory = File::open(root)?;
     for name in path {
@@ -180,7 +181,7 @@ fn exists_below(root: &Path, entry: &Path) -> bool {
     parents.all(|parent| !root.join(parent).is_symlink()) && exists(&root.join(entry))
 }
 
-/// One of the two entries may be missing.
+/// Swaps two directory entries. If only one of them exists, it is moved to the other path.
 fn exchange_entry(old: &Path, new: &Path) -> io::Result<()> {
     if !exists(old) {
         return fs::rename(new, old);
@@ -204,7 +205,7 @@ mod tests {
 
     use super::*;
 
-    /// Each of the written `paths` has a file with `text`, which is also the path's digest.
+    /// Creates a project directory in which each of `paths` has a file with `text`, which is also the path's digest.
     fn project(paths: &[&str], text: &str) -> TempDir {
         let root = tempfile::tempdir().unwrap();
         let mut applied = Applied::default();

@@ -1,3 +1,5 @@
+//! Tests of copying and merging project files, in a temporary home directory.
+
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
 use raptor_model::manifest::{Content, Piece, subtree_digest};
@@ -22,9 +24,10 @@ impl Member {
         Self { home, projects, record: AppRecord::default() }
     }
 
-    /// `/` stands for a folder, and `@TARGET` for a link.
+    /// Builds a manifest from pairs of path and content. The content `/` means a directory, and `@TARGET` a link.
     fn manifest(&self, top: &str, files: &[(&str, &str)]) -> Manifest {
-        let (mut manifest, own) = (Manifest::default(), self.home.path().metadata().unwrap());
+        let mut manifest = Manifest::default();
+        let own = self.home.path().metadata().unwrap();
         for (path, text) in files {
             let content = if *text == "/" {
                 Content::Folder
@@ -38,7 +41,8 @@ impl Member {
                 );
                 Content::File { sha256: digest_of(text.as_bytes()), size: text.len() as u64 }
             };
-            let (owner, mtime_ns) = ((own.uid(), own.gid()), TIME_SECONDS * 1_000_000_000);
+            let owner = (own.uid(), own.gid());
+            let mtime_ns = TIME_SECONDS * 1_000_000_000;
             let path = format!("{top}/{path}").trim_end_matches('/').to_owned();
             manifest.written.insert(path, Entry { content, mode: 0o750, owner, mtime_ns });
         }
@@ -56,7 +60,8 @@ impl Member {
             .intent
             .revisions
             .insert(spec.revision(), StoredSpec::from(spec.to_canonical_json()));
-        let (mount, mut notices) = (project_paths(&spec.services["a"]).next().unwrap(), Vec::new());
+        let mount = project_paths(&spec.services["a"]).next().unwrap();
+        let mut notices = Vec::new();
         self.projects.merge(app, mount, manifest, &self.record, &mut notices)?;
         Ok(notices)
     }
@@ -97,11 +102,11 @@ fn copy_has_empty_folders_links_modes_and_times() {
     }
     assert!(member.projects.copy("shop", "../x", &source, &manifest).is_err());
 
-    let folder = member.projects.copies.join("shop");
-    remove_copies(&folder, &["ab".to_owned()].into()).unwrap();
+    let directory = member.projects.copies.join("shop");
+    remove_copies(&directory, &["ab".to_owned()].into()).unwrap();
     assert!(copy.exists());
-    remove_copies(&folder, &BTreeSet::new()).unwrap();
-    assert!(!folder.exists());
+    remove_copies(&directory, &BTreeSet::new()).unwrap();
+    assert!(!directory.exists());
 }
 
 #[test]
@@ -138,7 +143,7 @@ fn changes_of_the_person_arrive_unless_a_service_has_changed_the_file() {
     let named: Vec<&str> = notices.iter().filter_map(|text| text.split(' ').next()).collect();
     assert_eq!(named, ["./data/kept", "./data/both"]);
 
-    // A rollback.
+    // Roll back to the first deploy.
     member.deploy(&first);
     assert_eq!(["gone", "mine", "new"].map(|name| member.read(name)), ["1", "1", "none"]);
 }
@@ -151,7 +156,7 @@ fn nothing_is_deleted_that_no_deploy_has_asked_about() {
     assert_eq!(member.read("a"), "1");
 
     member.deploy(&[("b", "1")]);
-    // After `service rm`.
+    // `service rm` removes the record.
     member.record = AppRecord::default();
     member.deploy(&[("c", "1")]);
     assert_eq!(["a", "b", "c"].map(|name| member.read(name)), ["1"; 3]);
@@ -191,7 +196,8 @@ fn damaged_pack_changes_nothing() {
 
 #[test]
 fn link_of_a_container_is_neither_followed_nor_mounted() {
-    let (mut member, outside) = (Member::new(), tempfile::tempdir().unwrap());
+    let mut member = Member::new();
+    let outside = tempfile::tempdir().unwrap();
     member.deploy(&[("file", "1"), ("sub", "/"), ("sub/a", "1")]);
     fs::write(outside.path().join("a"), "1").unwrap();
     fs::remove_dir_all(member.path("sub")).unwrap();

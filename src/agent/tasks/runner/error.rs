@@ -1,4 +1,4 @@
-//! Why a task does not start.
+//! The errors that can prevent a task from starting.
 
 use raptor_runtime::{NO_LEASE, TaskError};
 use tokio::task::JoinError;
@@ -12,7 +12,7 @@ use crate::tasks::runtime_watch::explain;
 use crate::tasks::takeover::TakeoverError;
 use crate::tasks::task_spec::SecretsError;
 
-/// The task's report shows this error with all its sources.
+/// The reason why a task could not be started. The task's report shows this error with all its sources.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error("{}", explain(.0))]
@@ -52,8 +52,9 @@ impl From<TaskError> for StartError {
     }
 }
 
-/// Why a step did not finish.
+/// The reason why a step of a task's start did not finish.
 pub(crate) enum StepAbort {
+    /// The task was ordered to stop.
     Stopped,
     Failed(StartError),
 }

@@ -46,7 +46,7 @@ impl TaskRunner {
         Ok(())
     }
 
-    /// Returns `None` if the task shares no path.
+    /// Builds the request to claim the task's mounts. Returns `None` if the task shares no path with other tasks.
     async fn claim_request(
         &self,
         revision: &Arc<AppSpec>,
@@ -80,7 +80,8 @@ impl TaskRunner {
         Ok(Some(request))
     }
 
-    /// The container of a finished job stays for its logs, and must not keep other tasks from starting.
+    /// Releases the task's mount claim once the task has finished. The container of a finished job is kept for its
+    /// logs, and must not prevent other tasks from starting.
     pub(crate) async fn release_mounts_when_finished(&self) {
         self.wait_for(|task| task.is_finished().then_some(())).await;
         MountClaims::of(&self.context.preparer.home).remove(&self.id);

@@ -1,5 +1,5 @@
-//! The life of a one-off task. Its runner creates it, and its client starts it, so that no byte of its input
-//! or output gets lost. It is removed when the client has gone, which has its exit status by then.
+//! Runs a one-off task. The runner creates the task, but the client starts it, so that none of its input or output
+//! is lost. The task is removed when the client disconnects, by which time the client has the exit status.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::tasks::one_off::OneOff;
 use crate::tasks::runner::TaskRunner;
 use crate::tasks::runner::error::{StartError, StepAbort};
 
-/// How long a task that is created waits for its client to start it.
+/// How long a created task waits for its client to start it.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl TaskRunner {
@@ -30,7 +30,8 @@ impl TaskRunner {
         let work = async {
             match self.prepare(Arc::clone(&app)).await {
                 Ok(spec) => {
-                    fail(self.hand_over(&spec, &updates).await.err().unwrap_or(StepAbort::Stopped));
+                    let result = self.create_for_client(&spec, &updates).await;
+                    fail(result.err().unwrap_or(StepAbort::Stopped));
                     self.remove().await;
                 }
                 Err(abort) => fail(abort),
@@ -39,9 +40,9 @@ impl TaskRunner {
         let client = async {
             tokio::select! {
                 () = updates.closed() => {}
-                // Its app was removed.
+                // The task's app was removed.
                 () = self.wait_for(|task| (task.traffic != Traffic::Open).then_some(())) => {}
-                () = self.show_stages(&updates) => {}
+                () = self.forward_stages(&updates) => {}
             }
             self.update(KnownTask::stop);
             pending::<()>().await;
@@ -53,8 +54,8 @@ impl TaskRunner {
         self.context.preparer.forget(&self.id).await;
     }
 
-    /// Creates the task, and returns when it must be removed.
-    async fn hand_over(
+    /// Creates the task, and sends the client the command that starts it. Returns when the task must be removed.
+    async fn create_for_client(
         &self,
         spec: &TaskSpec,
         updates: &watch::Sender<RunProgress>,
@@ -62,10 +63,11 @@ impl TaskRunner {
         self.create_with_data(spec).await?;
         let argv = self.watch.runtime.attach_command(spec).await?;
         updates.send_modify(|update| update.argv = Some(argv));
-        let has_begun =
-            |task: &KnownTask| task.phase().filter(|it| **it != TaskPhase::Starting).map(|_| ());
+        let has_begun = |task: &KnownTask| {
+            task.phase().is_some_and(|phase| *phase != TaskPhase::Starting).then_some(())
+        };
         if self.unless_stopped(timeout(START_TIMEOUT, self.wait_for(has_begun))).await?.is_err() {
-            // The engine may have been too busy to tell.
+            // Docker may have been too busy to report the start.
             let status = self.unless_stopped(self.watch.status(&self.id)).await?;
             if status.is_none_or(|status| status.phase == TaskPhase::Starting) {
                 return Err(StartError::NotAttached.into());
@@ -74,7 +76,7 @@ impl TaskRunner {
         self.unless_stopped(pending::<()>()).await
     }
 
-    async fn show_stages(&self, updates: &watch::Sender<RunProgress>) {
+    async fn forward_stages(&self, updates: &watch::Sender<RunProgress>) {
         loop {
             let shown = updates.borrow().stage.clone();
             let stage =

@@ -1,3 +1,5 @@
+//! Tests of the averaging, the size limits and the export of the usage history.
+
 use raptor_api::BODY_SIZE_MAX;
 use raptor_api::usage::{MachineUsage, OwnTaskUsage};
 
