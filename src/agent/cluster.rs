@@ -57,7 +57,7 @@ impl Cluster {
         self.view.current().own_name.clone()
     }
 
-    /// For requests that only one feature makes.
+    /// Returns the handle of the event loop, for commands that only one feature sends.
     pub(crate) fn event_loop(&self) -> &AgentHandle {
         &self.event_loop
     }
@@ -147,12 +147,13 @@ impl Cluster {
         self.event_loop.ask(Command::Flush).await
     }
 
-    /// Tells all members something about this member. An agent that is stopping drops the fact.
+    /// Publishes a fact about this member to all members. An agent that is stopping drops the fact.
     pub(crate) async fn announce(&self, fact: Fact) {
         let _ = self.event_loop.ask(|reply| Command::SetFact(fact, reply)).await;
     }
 }
 
+/// Returns the error for a request that arrives before this member has received the document.
 pub(crate) fn not_synced() -> AgentError {
     AgentError::Unavailable("this machine has not received the cluster's document yet".to_owned())
 }

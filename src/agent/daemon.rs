@@ -1,4 +1,4 @@
-//! Starts an agent from its home, runs it and stops it.
+//! Starts an agent from raptor's home directory, runs it and stops it.
 
 mod apps;
 pub mod boot_firewall;
@@ -73,23 +73,31 @@ const INBOX_CAPACITY: usize = 64;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The settings that an agent reads once, when it starts.
 #[derive(Debug, Clone, Default)]
 pub struct AgentSettings {
+    /// The timers and limits of the encrypted links between members.
     pub mesh: MeshSettings,
+    /// The timers of gossip and failure detection.
     pub gossip: GossipSettings,
+    /// Whether and how to create the network interface that carries IP traffic between members.
     pub interface: InterfaceSettings,
+    /// The settings of the DNS server that resolves the names of members and services.
     pub names: DnsSettings,
     /// The existing network that the cluster uses, as an interface name or an address range; `None` for any
     /// network.
     pub network: Option<String>,
+    /// Whether to ask the router for a port mapping to the mesh port.
     pub maps_port: bool,
+    /// The kinds of work that this machine accepts from other members.
     pub accept: AcceptConfig,
-    /// The link policy; `mesh` contains it as well.
+    /// The policy that restricts which members this member links to. `mesh` contains a copy.
     pub pin: LinkPolicy,
 }
 
+/// An agent that has loaded its state and opened its sockets, but does nothing until [`Self::run`] is called.
 pub struct StartedAgent {
-    /// Runs the event loop and QUIC. It is dropped first, so that it stops before the home is unlocked.
+    /// The thread of the event loop and QUIC. It is dropped first, so that it stops before `lock` is released.
     network_thread: RuntimeThread,
     home: Home,
     lock: FileLock,
@@ -100,62 +108,80 @@ pub struct StartedAgent {
     names: DnsService,
     mapping: Option<PortMapping>,
     queue: FleetRequests,
+    /// The shared state that the API's request handlers need.
     pub context: AgentContext,
 }
 
+/// The reason why an agent could not start, or had to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentFailure {
+    /// The machine's key or description in the home directory cannot be read or written.
     #[error(transparent)]
     Home(#[from] HomeError),
+    /// The home directory cannot be locked, usually because another agent is running.
     #[error(transparent)]
     Lock(#[from] LockError),
+    /// The machine has neither founded nor joined a cluster.
     #[error(
         "this machine does not belong to a cluster yet; `raptor join` or `raptor spawn` changes that"
     )]
     NoCluster,
+    /// The machine was evicted from the named cluster.
     #[error("this machine was evicted from cluster {0}")]
     Evicted(String),
-    /// The supervisor restarts the agent, which tries again.
+    /// The machine was evicted, but its tasks could not be stopped. The supervisor restarts the agent to try again.
     #[error("this machine was evicted, but its tasks may still be running")]
     TasksRemain(#[from] RetirementError),
-    /// Another machine uses the same key.
+    /// Another running machine uses the key of the named member.
     #[error(
         "another running machine has the same key as {0}: one of the two is a copy; \
          run `raptor clean` on the copy"
     )]
     Copied(String),
+    /// The document cannot be loaded from disk.
     #[error(transparent)]
     Store(#[from] DocumentStoreError),
+    /// The mesh's UDP socket cannot be opened.
     #[error(transparent)]
     Socket(#[from] SocketError),
+    /// The QUIC endpoint for streams between members cannot be created.
     #[error(transparent)]
     Stream(#[from] StreamError),
     /// This machine is not in the network that the cluster uses.
     #[error("this machine has no address in the network {0} (mesh.network)")]
     NoNetwork(String),
+    /// The operating system provides no random numbers.
     #[error(transparent)]
     Random(#[from] RandomError),
+    /// A system call failed, such as that for starting a thread or installing a signal handler.
     #[error(
         "the operating system refused a thread or a signal handler; `ulimit -u` shows the limit"
     )]
     System(#[source] std::io::Error),
 }
 
-/// Locks the home, loads the state and opens the sockets. Nothing is sent yet. Nothing stays open after a
-/// failure.
+/// Locks the home directory, loads the agent's state and opens its sockets. Nothing is sent yet.
+///
+/// # Errors
+///
+/// Fails if another agent holds the lock, if the machine is not a member of a cluster, if its state is unreadable,
+/// or if a socket cannot be opened. Nothing stays open after a failure.
 pub async fn start(
     host: Arc<dyn Host>,
     home: Home,
     settings: AgentSettings,
 ) -> Result<StartedAgent, AgentFailure> {
     let (key, mut file) = initialise::load(&home)?;
-    let (lock, is_original, genesis) = lock_home(&*host, &home, &mut file, key.node_id()).await?;
+    let LockedHome { lock, is_original, genesis } =
+        lock_home(&*host, &home, &mut file, key.node_id()).await?;
     let OpenedStore { store, document, notes } = open_document(&home, &genesis, &key)?;
     let (storage, stored) = Storage::start(store, home.clone()).map_err(AgentFailure::System)?;
+
     let network_thread = RuntimeThread::start("network").await.map_err(AgentFailure::System)?;
     let mut socket =
         network_thread.enter(|| bind(&*host, &home, &mut file, settings.network.as_deref()))?;
-    let (clock, started_at) = (Clock::start(), wall_clock());
+    let clock = Clock::start();
+    let started_at = wall_clock();
     let peer_table = Arc::new(PeerTable::default());
     let (channel, driver) = packet_channel(key.node_id(), CHANNEL_CAPACITY);
     let stream_settings =
@@ -163,16 +189,20 @@ pub async fn start(
     let trust = Arc::clone(&peer_table) as _;
     let streams = network_thread
         .enter(|| StreamEndpoint::with_settings(&key, trust, channel, stream_settings))?;
+
     let (handle, commands) = AgentHandle::new();
     let (inbox, reports) = mpsc::channel(INBOX_CAPACITY);
-    let (moved, mapping, mapped) = map_port(settings.maps_port, &*socket);
-    let (cluster, random, seed) = (genesis.cluster_id(), clock::random()?, random_number()?);
-    let mesh = Mesh::new(key.clone(), cluster, settings.mesh, random, clock.now(), started_at)
+    let PortMapper { moved, mapping, reports: mapped } = map_port(settings.maps_port, &*socket);
+    let cluster_id = genesis.cluster_id();
+    let random = clock::random()?;
+    let seed = random_number()?;
+    let mesh = Mesh::new(key.clone(), cluster_id, settings.mesh, random, clock.now(), started_at)
         .with_entropy(|| clock::random().ok());
-    let interface = interface(&settings.interface, &file, &mesh, &mut *socket, clock);
+    let interface = open_interface(&settings.interface, &file, &mesh, &mut *socket, clock);
     let is_external = settings.network.is_some();
-    let names = names(&settings.names, &genesis, &file, &interface, is_external, &home);
-    let (names, name_handle) = names.await;
+    let (names, name_handle) =
+        start_dns(&settings.names, &genesis, &file, &interface, is_external, &home).await;
+
     let client = PeerClient::new(streams.clone(), handle.clone(), Arc::clone(&peer_table));
     let view = ViewWriter::new(key.node_id(), file.description.name.clone());
     let cluster = Cluster::new(genesis.clone(), view.reader(), handle.clone());
@@ -186,8 +216,9 @@ pub async fn start(
         &home,
     );
     let peers = PeerServer::new(context.clone(), Arc::clone(&peer_table), &home);
+
     file.description.ssh_port = machine_facts::answering_ssh_port(file.description.ssh_port).await;
-    let remembered = remembered(&home, &file);
+    let remembered = remembered_endpoints(&home, &file);
     let parts = CoreParts {
         home: home.clone(),
         gossip: Gossip::new(key.node_id(), started_at, settings.gossip, seed),
@@ -216,7 +247,7 @@ pub async fn start(
         clock,
         seed,
         instance: AgentInstance::new(random_number()?, is_original),
-        repairs: repairs(&notes),
+        repairs: log_repairs(&notes),
     };
     Ok(StartedAgent {
         network_thread,
@@ -237,25 +268,32 @@ fn random_number() -> Result<u64, AgentFailure> {
     Ok(u64::from_le_bytes(clock::random()?))
 }
 
-/// Locks and loads the home. The result also says whether the machine is the original, not a copy, and names
-/// its cluster.
+/// The result of [`lock_home`].
+struct LockedHome {
+    lock: FileLock,
+    /// Whether this is the machine on which the key was created, rather than a copy of its disk.
+    is_original: bool,
+    genesis: Genesis,
+}
+
+/// Locks the home directory, and checks that the machine is still a member of a cluster.
 async fn lock_home(
     host: &dyn Host,
     home: &Home,
     file: &mut MachineFile,
     me: NodeId,
-) -> Result<(FileLock, bool, Genesis), AgentFailure> {
+) -> Result<LockedHome, AgentFailure> {
     let lock = FileLock::acquire(&home.lock_file())?;
     if file.evicted
         && let Some(genesis) = &file.genesis
     {
-        // The previous agent may not have finished.
+        // The previous agent may have exited before it had stopped all tasks.
         retire(host, home, genesis.cluster_id(), me).await?;
     }
 
     initialise::apply_next_description(home, file);
     let is_original = initialise::is_original(home, file);
-    Ok((lock, is_original, cluster_of(file)?))
+    Ok(LockedHome { lock, is_original, genesis: cluster_of(file)? })
 }
 
 /// Stops everything that an evicted machine runs for its cluster.
@@ -347,16 +385,17 @@ fn spawn_fleet_controllers(
     JoinSet::from_iter([driver.run(fleet), driver.run(backups), driver.run(alerts)])
 }
 
-/// The last endpoints of the other members. The members that were named when this machine joined are first: a
-/// new machine knows no others.
-fn remembered(home: &Home, file: &MachineFile) -> BTreeMap<NodeId, Vec<SocketAddr>> {
+/// Returns the last known endpoints of the other members.
+///
+/// The endpoints that this machine was given when it joined are the fallback, because a new machine knows no others.
+fn remembered_endpoints(home: &Home, file: &MachineFile) -> BTreeMap<NodeId, Vec<SocketAddr>> {
     // A member without endpoints was never seen, so after a restart it is still booting, not missing.
     let saved = storage::load_peers(home).into_iter().filter(|peer| !peer.endpoints.is_empty());
     let introducers = file.peers.iter().cloned().chain(saved);
     introducers.map(|peer| (peer.id, peer.endpoints)).collect()
 }
 
-async fn names(
+async fn start_dns(
     settings: &DnsSettings,
     genesis: &Genesis,
     file: &MachineFile,
@@ -365,13 +404,14 @@ async fn names(
     home: &Home,
 ) -> (DnsService, DnsHandle) {
     let is_reachable = is_external || interface.name().is_some();
-    let (is_local, folder) = (file.description.is_local(), home.agent_folder());
+    let is_local = file.description.is_local();
+    let directory = home.agent_folder();
     let cluster = genesis.name.clone();
-    DnsService::start(settings, cluster, is_local, interface.name(), is_reachable, &folder).await
+    DnsService::start(settings, cluster, is_local, interface.name(), is_reachable, &directory).await
 }
 
-/// Damage that was found on disk, for the log and `raptor status`.
-fn repairs(notes: &[RepairNote]) -> Vec<RepairNote> {
+/// Logs the repairs that loading the document required, and returns them for `raptor status`.
+fn log_repairs(notes: &[RepairNote]) -> Vec<RepairNote> {
     for problem in notes {
         tracing::warn!(%problem, "the document was repaired");
     }
@@ -379,9 +419,11 @@ fn repairs(notes: &[RepairNote]) -> Vec<RepairNote> {
 }
 
 impl StartedAgent {
-    /// Runs the event loop until the agent stops, and the fleet controller if it `controls_fleet`.
-    /// Everything is on disk afterwards. Returns the lock: nobody else can start in the home until it is
-    /// dropped.
+    /// Runs the agent until it stops. All its state is on disk afterwards.
+    ///
+    /// If `controls_fleet` is set, the agent also creates machines, writes backups and sends notifications.
+    /// Returns the lock of the home directory, which keeps other agents from starting until it is dropped, and
+    /// the reason for stopping.
     pub async fn run(mut self, controls_fleet: bool) -> (FileLock, Result<Ending, AgentFailure>) {
         let cluster = self.context.cluster().id();
         let me = self.core.me();
@@ -393,24 +435,29 @@ impl StartedAgent {
         let mut background = spawn_controllers(&self.context, hooks.clone());
         background.spawn(hook_runner.serve(hook_events).boxed());
         background.spawn(self.peers.serve(self.streams.clone()).boxed());
-        let fleet =
-            controls_fleet.then(|| spawn_fleet_controllers(&self.context, self.queue, hooks));
+        let fleet = if controls_fleet {
+            Some(spawn_fleet_controllers(&self.context, self.queue, hooks))
+        } else {
+            None
+        };
 
-        let LoopExit { core, why } =
+        let LoopExit { core, reason } =
             event_loop::run_on(&self.network_thread, self.core, self.sources).await;
-        let is_evicted = matches!(why, Ok(StopReason::Evicted));
+        let is_evicted = matches!(reason, Ok(StopReason::Evicted));
         // Record an eviction before the slow steps, so that a reboot cannot bring the tasks back.
-        let mut ended = why.map_err(AgentFailure::System).and_then(|why| match why {
+        let mut ended = reason.map_err(AgentFailure::System).and_then(|reason| match reason {
             StopReason::Asked => Ok(Ending::Stop),
             StopReason::Restart => Ok(Ending::Restart),
-            StopReason::Evicted | StopReason::Copied => Err(record_exclusion(&self.home, why)),
+            StopReason::Evicted | StopReason::Copied => Err(record_exclusion(&self.home, reason)),
         });
+
         if let Some(mapping) = self.mapping {
             mapping.end().await;
         }
         // A peer may never confirm that the stream is closed.
         let _ = timeout(CLOSE_TIMEOUT, self.streams.close()).await;
-        // The tasks of services go on, unless the cluster does not want this machine.
+
+        // The services' tasks keep running, unless this machine was evicted.
         background.abort_all();
         if is_evicted {
             if self.context.host().has_firewall() {
@@ -418,42 +465,55 @@ impl StartedAgent {
             }
             ended = retire(self.context.host(), &self.home, cluster, me).await.and(ended);
         }
+
         self.names.close();
         drop(fleet);
-        // This waits for the disk.
+        // Dropping the core waits for pending writes to reach the disk.
         drop(core);
         (self.lock, ended)
     }
 }
 
 /// Records why the machine is out of the cluster, so that its agent does not start again.
-fn record_exclusion(home: &Home, why: StopReason) -> AgentFailure {
-    let noted = initialise::load(home).and_then(|(_, mut file)| {
-        file.evicted |= why == StopReason::Evicted;
-        file.copied |= why == StopReason::Copied;
+fn record_exclusion(home: &Home, reason: StopReason) -> AgentFailure {
+    let saved = initialise::load(home).and_then(|(_, mut file)| {
+        file.evicted |= reason == StopReason::Evicted;
+        file.copied |= reason == StopReason::Copied;
         initialise::save_machine_file(home, &file)?;
         Ok(file)
     });
-    match noted {
+    match saved {
         Ok(file) => cluster_of(&file).err().unwrap_or(AgentFailure::NoCluster),
         Err(error) => error.into(),
     }
 }
 
-/// Requests a port mapping, unless nobody outside could use it. The results arrive at the receiver.
-fn map_port(
-    is_wanted: bool,
-    socket: &dyn Socket,
-) -> (Arc<Notify>, Option<PortMapping>, mpsc::Receiver<MappingReport>) {
-    let moved = Arc::<Notify>::default();
-    let (report, reports) = mpsc::channel(1);
-    let bound = socket.local_address().ok().filter(|bound| is_wanted && !bound.ip().is_loopback());
-    let port = bound.and_then(|bound| NonZeroU16::new(bound.port()));
-    let mapping = port.map(|port| PortMapping::start(port, Arc::clone(&moved), report));
-    (moved, mapping, reports)
+/// The result of [`map_port`].
+struct PortMapper {
+    /// The signal that the machine's addresses have changed, so that the mapping must be requested again.
+    moved: Arc<Notify>,
+    /// The running port mapping, or `None` if none was requested.
+    mapping: Option<PortMapping>,
+    reports: mpsc::Receiver<MappingReport>,
 }
 
-/// Binds the configured address, otherwise the last port, otherwise any free port.
+/// Asks the router to forward the port of `socket`, unless that is not wanted or the socket is bound to loopback.
+fn map_port(is_wanted: bool, socket: &dyn Socket) -> PortMapper {
+    let moved = Arc::<Notify>::default();
+    let (report, reports) = mpsc::channel(1);
+
+    let mut mapping = None;
+    if let Ok(bound) = socket.local_address()
+        && is_wanted
+        && !bound.ip().is_loopback()
+        && let Some(port) = NonZeroU16::new(bound.port())
+    {
+        mapping = Some(PortMapping::start(port, Arc::clone(&moved), report));
+    }
+    PortMapper { moved, mapping, reports }
+}
+
+/// Opens the mesh socket on the configured port. Without that setting, tries the previous port and then any free port.
 fn bind(
     host: &dyn Host,
     home: &Home,
@@ -469,15 +529,17 @@ fn bind(
     if let Some(listen) = wanted.filter(|listen| listen.port() != 0) {
         return Ok(host.bind(Some(listen))?);
     }
-    let anywhere = wanted.map(|listen| listen.ip());
+
+    let wanted_ip = wanted.map(|listen| listen.ip());
     let last = file.chosen_port.and_then(|port| {
-        let ip = anywhere.unwrap_or(std::net::Ipv6Addr::UNSPECIFIED.into());
+        let ip = wanted_ip.unwrap_or(std::net::Ipv6Addr::UNSPECIFIED.into());
         host.bind(Some(SocketAddr::new(ip, port))).ok()
     });
     let socket = match last {
         Some(socket) => socket,
         None => host.bind(wanted)?,
     };
+
     let port = socket.local_address().map_err(AgentFailure::System)?.port();
     if file.chosen_port != Some(port) {
         file.chosen_port = Some(port);
@@ -486,7 +548,7 @@ fn bind(
     Ok(socket)
 }
 
-fn interface(
+fn open_interface(
     settings: &InterfaceSettings,
     file: &MachineFile,
     mesh: &Mesh,

@@ -1,6 +1,6 @@
 //! The journal in the agent: writes, lists and follows events. `docs/journal.md` has the design.
 //!
-//! It has no thread and no timer. The file is used on a thread of the blocking pool, by one caller at a time.
+//! The journal has no thread or timer of its own. Callers use its file one at a time, on tokio's blocking pool.
 
 pub(crate) mod hooks;
 pub(crate) mod replication;
@@ -33,16 +33,16 @@ use crate::cluster::observations::{JournalMember, JournalView};
 use crate::journal::replication::Outbox;
 use crate::peers::client::PeerClient;
 
-/// How long a writer waits for a second member to have its event. Its own member may be about to go.
+/// How long a writer waits for a second member to store its event. The writer's own member may be about to leave.
 const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Limit of work that waits for the disk while nobody waits for it.
+/// The maximum number of background operations that may wait for the disk.
 const BACKLOG_MAX: usize = 256;
 
-/// The most bytes of each of the four texts in an event that the agent words.
+/// The maximum size, in bytes, of each of the four texts in an event that the agent itself writes.
 const TEXT_SIZE_MAX: usize = EVENT_SIZE_MAX / 4;
 
-/// What is known without asking the disk.
+/// A summary of the journal that can be read without accessing the disk.
 #[derive(Debug, Default)]
 struct JournalState {
     digest: u64,
@@ -51,30 +51,31 @@ struct JournalState {
     /// The cutoff at which old events were last dropped.
     cutoff: Option<Timestamp>,
     disk_problem: Option<String>,
-    /// True from the loss of records until another member has the same events.
+    /// Whether records were lost. The flag is cleared once another member turns out to have the same events.
     is_damaged: bool,
 }
 
+/// Reads, writes and replicates this member's journal. Clones are cheap.
 #[derive(Clone)]
 pub struct JournalHandle(Arc<SharedJournal>);
 
 struct SharedJournal {
     key: SecretKey,
     cluster: ClusterId,
-    folder: PathBuf,
+    directory: PathBuf,
     handle: AgentHandle,
     client: PeerClient,
-    /// Opened by its first user.
+    /// The journal's file, which is opened on first use.
     store: Arc<tokio::sync::Mutex<Option<JournalStore>>>,
-    /// Its receivers wake only if the events have changed.
+    /// The journal's summary. Receivers are woken only when the set of events changes.
     state: watch::Sender<JournalState>,
     user_events: Notify,
     backlog: Arc<Semaphore>,
-    /// By [`EventError::reason`].
+    /// The number of rejected events, indexed by [`EventError::reason`].
     refused: [AtomicU64; EventError::REASONS.len()],
-    /// The neighbours to which a push is on its way, and what follows it.
+    /// The events that wait to be pushed to each neighbour. An entry exists while a push task is running.
     outboxes: Mutex<BTreeMap<NodeId, Outbox>>,
-    /// The members to pull from. The first one is being asked.
+    /// The queue of members to pull events from. The pull from the first member is in progress.
     pulls: Mutex<VecDeque<NodeId>>,
 }
 
@@ -89,7 +90,7 @@ impl JournalHandle {
         Self(Arc::new(SharedJournal {
             key: key.clone(),
             cluster,
-            folder: home.journal_folder(),
+            directory: home.journal_folder(),
             handle: handle.clone(),
             client: client.clone(),
             store: Arc::default(),
@@ -102,16 +103,17 @@ impl JournalHandle {
         }))
     }
 
-    /// Answers when the event is on disk. If the journal has its id already, the answer is that event.
+    /// Adds an event and returns it once it is on disk. If an event with the same id exists, returns that event.
     pub async fn append(&self, content: NewEvent) -> Result<Event, AgentError> {
         let view = self.view().await?;
-        match self.own(&view)? {
+        match self.own_member(&view)? {
             JournalMember { is_evicted: true, .. } => return Err(AgentError::stopping()),
             JournalMember { role: Role::Worker, .. } => {
                 return Err(self.refuse(EventError::Unauthorized));
             }
             JournalMember { .. } => {}
         }
+
         let (copied, mut confirmations) = mpsc::channel(1);
         let event = self.with_store(move |this, store| this.write(store, &view, &content, &copied));
         let event = event.await?;
@@ -119,6 +121,8 @@ impl JournalHandle {
         Ok(event)
     }
 
+    /// Signs and stores an event, and pushes it to the neighbours. `copied` is signalled when a full member has
+    /// stored a copy.
     fn write(
         &self,
         store: &mut JournalStore,
@@ -130,6 +134,7 @@ impl JournalHandle {
         let header = store.journal().header(series, view.now, view.last_admission());
         let event = SignedEvent::sign(&self.0.key, self.0.cluster, &header, content);
         let event = event.map_err(|error| self.refuse(error))?;
+
         let known = store.journal().find(&content.id);
         if let Some(known) = store.read(known.as_slice())?.pop() {
             return Ok(view.event(known));
@@ -139,12 +144,13 @@ impl JournalHandle {
                           keep for members that are away; send fewer or smaller ones";
             return Err(AgentError::Conflict(reason.to_owned()).into());
         }
+
         let added = self.add(store, vec![event.clone()])?;
-        self.pass_on(view, &added, None, Some(copied));
+        self.push_to_neighbours(view, &added, None, Some(copied));
         Ok(view.event(event))
     }
 
-    /// Writes what the agent did by itself, like [`Self::record_event`].
+    /// Records something that the agent did on its own initiative. See [`Self::record_event`].
     pub fn record(&self, kind: EventKind, subject: &str, text: String, error: Option<String>) {
         self.record_event(NewEvent {
             error,
@@ -170,8 +176,8 @@ impl JournalHandle {
         Ok(self.select(Selection { kind, since, limit, after_arrivals: 0 }).await?.0)
     }
 
-    /// First the `latest` events, also if there are none; then new ones as they arrive. A slow reader misses
-    /// nothing.
+    /// Returns a stream of events. Its first item holds the newest `latest` events and may be empty. Later items hold
+    /// new events as they arrive. A slow reader misses nothing.
     pub fn follow(&self, latest: usize) -> BoxStream<'static, Vec<Event>> {
         let start = (self.clone(), self.0.state.subscribe(), None);
         let events = unfold(start, move |(this, mut changes, mut arrivals)| async move {
@@ -180,12 +186,14 @@ impl JournalHandle {
                 if !is_first {
                     changes.changed().await.ok()?;
                 }
-                let (limit, after_arrivals) = (is_first.then_some(latest), arrivals.unwrap_or(0));
+
+                let limit = if is_first { Some(latest) } else { None };
+                let after_arrivals = arrivals.unwrap_or(0);
                 let selection = Selection { limit, after_arrivals, ..Selection::default() };
                 let (events, count) = match this.select(selection).await {
                     Ok(selected) => selected,
                     Err(AgentError::Stopping) => return None,
-                    // The status names the problem with the disk.
+                    // `raptor status` already reports the problem with the disk.
                     Err(_) => (Vec::new(), after_arrivals),
                 };
                 arrivals = Some(count);
@@ -197,7 +205,7 @@ impl JournalHandle {
         events.boxed()
     }
 
-    /// Also returns the number of arrivals so far.
+    /// Returns the events that match `selection`, and the total number of events that have arrived so far.
     async fn select(&self, selection: Selection) -> Result<(Vec<Event>, u32), AgentError> {
         let now = self.view().await?.now;
         let reading = self.with_store(move |_, store| {
@@ -210,7 +218,7 @@ impl JournalHandle {
         Ok((events.into_iter().map(|event| view.event(event)).collect(), arrivals))
     }
 
-    /// Drops old events, and tries a failed disk again. On most calls there is nothing to do.
+    /// Drops events older than `cutoff`, and checks whether a failed disk works again. Most calls do nothing.
     pub(crate) fn maintain(&self, cutoff: Timestamp) {
         let state = self.0.state.borrow();
         let has_failed = state.disk_problem.is_some();
@@ -236,9 +244,9 @@ impl JournalHandle {
         let subjects = || [Subject::member(name)];
 
         let mut problems = Vec::new();
-        if let Some(why) = &state.disk_problem {
+        if let Some(error) = &state.disk_problem {
             let message =
-                format!("{name} takes no events until its disk works or has room again: {why}");
+                format!("{name} takes no events until its disk works or has room again: {error}");
             problems.push(Problem::new(
                 Reason::JournalIncomplete,
                 subjects(),
@@ -285,7 +293,7 @@ impl JournalHandle {
         self.0.key.node_id()
     }
 
-    fn own<'v>(&self, view: &'v JournalView) -> Result<&'v JournalMember, AgentError> {
+    fn own_member<'v>(&self, view: &'v JournalView) -> Result<&'v JournalMember, AgentError> {
         view.members.get(self.me().as_bytes()).ok_or_else(crate::cluster::not_synced)
     }
 
@@ -293,7 +301,7 @@ impl JournalHandle {
         self.0.handle.ask(Command::Journal).await
     }
 
-    /// Counts it.
+    /// Counts a rejected event in the metrics, and returns the error for its sender.
     pub(crate) fn refuse(&self, error: EventError) -> AgentError {
         self.0.refused[error.reason()].fetch_add(1, Ordering::Relaxed);
         match error {
@@ -338,12 +346,14 @@ impl JournalHandle {
         });
     }
 
-    /// Once `work` has begun, it ends also if the caller is gone.
+    /// Runs `work` on the journal's file in the blocking pool. Once started, `work` finishes even if the caller is
+    /// cancelled.
     async fn with_store<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self, &mut JournalStore) -> Result<T, StoreFailure> + Send + 'static,
     ) -> Result<T, AgentError> {
-        let (this, mut slot) = (self.clone(), Arc::clone(&self.0.store).lock_owned().await);
+        let this = self.clone();
+        let mut slot = Arc::clone(&self.0.store).lock_owned().await;
         let working = spawn_blocking(move || {
             this.work_on(&mut slot, work).map_err(|failure| match failure {
                 StoreFailure::Refused(error) => error,
@@ -363,16 +373,22 @@ impl JournalHandle {
     ) -> Result<T, StoreFailure> {
         let store = match slot {
             Some(store) => store,
-            None => slot.insert(JournalStore::open(&self.0.folder, self.0.cluster)?),
+            None => slot.insert(JournalStore::open(&self.0.directory, self.0.cluster)?),
         };
-        let done = work(self, store);
-        let (is_damaged, journal) = (store.take_damage(), store.journal());
-        let totals = (journal.digest(), journal.count(), journal.size());
+        let result = work(self, store);
+
+        let is_damaged = store.take_damage();
+        let journal = store.journal();
+        let digest = journal.digest();
+        let count = journal.count();
+        let size = journal.size();
         self.update(|state| {
-            (state.digest, state.count, state.size) = totals;
+            state.digest = digest;
+            state.count = count;
+            state.size = size;
             state.is_damaged |= is_damaged;
         });
-        done
+        result
     }
 }
 

@@ -1,6 +1,6 @@
 //! The agent's state and everything that changes it. The event loop owns [`Core`], and nothing here blocks.
 //!
-//! This file has the state and its timers. The modules beside it add the methods for one subject each.
+//! This file has the state and its timers. Each submodule adds the methods for one subject.
 
 mod bans;
 mod commands;
@@ -81,28 +81,30 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum delay before the list of members is rebuilt, so that changes are batched.
 const REFRESH_DELAY: Duration = Duration::from_millis(10);
 
-/// The delay is at least this many times the duration of the last rebuild, which limits its CPU time.
+/// The ratio of the delay before a rebuild of the member list to the duration of the last rebuild. It limits the
+/// share of CPU time that rebuilds take.
 const REFRESH_SHARE: u32 = 10;
 
-/// A rebuild seems to last as long as the process or its machine was suspended in the middle of it. All
-/// controllers have an outdated list of members until the next rebuild.
+/// The longest delay before the member list is rebuilt. A rebuild during which the process was suspended appears to
+/// be very slow, and without this limit all controllers would keep an outdated list for a long time.
 const REFRESH_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The state of the features that the event loop reads or updates.
 #[derive(Clone)]
-pub struct FeatureHandles {
-    /// The event loop sends a signal when the document, the members or the routes change.
+pub(crate) struct FeatureHandles {
+    /// The channel that is signalled when the document, the members or the routes change.
     pub(crate) watchers: watch::Sender<()>,
     /// The secrets that this machine may read.
     pub(crate) vault: Arc<Vault>,
     pub(crate) fleet: FleetHandle,
     pub(crate) tasks: TasksHandle,
     pub(crate) journal: JournalHandle,
-    /// Why this member's gateway cannot serve `https`.
+    /// The reasons why this member's gateway cannot serve HTTPS.
     pub(crate) https_problems: watch::Sender<Vec<Fault>>,
 }
 
-pub struct CoreParts {
+/// The resources and initial state from which a [`Core`] is built.
+pub(crate) struct CoreParts {
     pub home: Home,
     pub key: SecretKey,
     pub genesis: Genesis,
@@ -114,11 +116,11 @@ pub struct CoreParts {
     /// The network interface. If there is one, its threads also read the socket.
     pub interface: Interface,
     pub names: DnsHandle,
-    /// Which links this machine may have.
+    /// The policy that restricts which members this machine links to.
     pub link_policy: LinkPolicy,
-    /// True if the cluster uses an existing network and its addresses.
+    /// Whether the cluster uses an existing network and its addresses instead of mesh addresses.
     pub is_external: bool,
-    /// Notified when this machine may be behind another router.
+    /// The signal for the port mapping that this machine may have moved behind another router.
     pub moved: Arc<Notify>,
     pub mesh: Mesh,
     pub gossip: Gossip,
@@ -130,18 +132,19 @@ pub struct CoreParts {
     pub view: ViewWriter,
     pub clock: Clock,
     pub own_endpoints: LocalEndpoints,
-    /// Random seed for choices that need no secrecy.
+    /// The seed for random choices that need no secrecy.
     pub seed: u64,
     pub instance: AgentInstance,
-    /// Repairs of the document, until another member has the same.
+    /// The repairs made while loading the document. They are reported until another member has an equal document.
     pub repairs: Vec<RepairNote>,
-    /// The clock's time when an agent last saved the endpoints of the others.
+    /// The wall-clock time at which a previous agent last saved the other members' endpoints.
     pub last_ran_at: Option<Timestamp>,
     /// The last known endpoints of the other members.
     pub remembered: BTreeMap<NodeId, Vec<SocketAddr>>,
 }
 
-pub struct Core {
+/// The state that the event loop owns: the mesh, gossip, the document and their timers.
+pub(crate) struct Core {
     parts: CoreParts,
     client: PeerClient,
     initial_sync: InitialSync,
@@ -151,51 +154,51 @@ pub struct Core {
     endpoint_tracker: EndpointTracker,
     started_at: Timestamp,
     facts_version: u64,
-    /// True if others have newer facts of this machine than it has.
+    /// Whether the facts must be published again, because other members have facts of another run of this agent.
     facts_outdated: bool,
-    /// Writes that are not on disk yet, in order.
+    /// The writes that are not on disk yet, oldest first.
     pending: VecDeque<PendingWrite>,
-    /// Updates that are not sent yet, by neighbour.
+    /// The updates of the document that wait to be sent to each neighbour.
     outbox: BTreeMap<NodeId, UnsentUpdates>,
-    /// Neighbours that are receiving updates.
+    /// The neighbours to which a push is in progress.
     pushing: BTreeSet<NodeId>,
-    /// Members whose document is being compared; true if it must be compared again afterwards.
+    /// The members with which a document sync is in progress. The value says whether another sync must follow.
     syncing: BTreeMap<NodeId, bool>,
-    /// Members with an open gossip exchange.
+    /// The members with which a gossip exchange is in progress.
     exchanging: BTreeSet<NodeId>,
     refresh_at: Option<Moment>,
     refresh_delay: Duration,
     sync_at: Moment,
     export_at: Option<Moment>,
-    /// When the endpoints of the others must be saved.
+    /// When the endpoints of the other members must next be saved to disk.
     remember_at: Option<Moment>,
-    /// What is saved with them.
+    /// The IPv4 addresses that the boot firewall must protect. They are saved together with the endpoints.
     protected_ipv4: ProtectedIpv4,
     rng_state: u64,
     stopping: Option<StopReason>,
     leaving: Option<LeaveState>,
-    /// True if the previous run was killed, crashed or lost power.
+    /// Whether the previous agent was killed, crashed or lost power.
     is_after_crash: bool,
     last_panic: Option<LastPanic>,
-    /// Members that existed before this agent started.
+    /// The members that existed before this agent started.
     known_before: BTreeSet<NodeId>,
     contacts: Contacts,
-    /// Evicted members that are still contacted, with the end of that time.
+    /// The evicted members that are still contacted, each with the end of its grace period.
     recently_evicted: BTreeMap<NodeId, Moment>,
-    /// Machines without a record that can read a secret.
+    /// The recipients of secrets that have no member record in the document.
     unknown_holders: UnknownHolders,
-    /// Members that are trusted although the document does not list them yet, with the end of that time.
+    /// The members that are trusted although the document does not list them yet, each with the time that ends this.
     introduced: BTreeMap<NodeId, Moment>,
-    /// A member that does not take the latest changes yet, because this machine's clock is ahead.
+    /// A member that does not accept this member's latest changes yet, because this machine's clock is ahead.
     ahead_of: Option<NodeId>,
-    /// What happened to the document lately, for `raptor status`.
+    /// Recent warnings about the document for `raptor status`, each with the time when it arose.
     notices: VecDeque<(Timestamp, Problem)>,
     disk_problem: Option<StorageError>,
     instance: AgentInstance,
-    /// True if another machine with the same key was seen.
+    /// Whether another machine with the same key was seen.
     is_copied: bool,
     facts_problem: Option<String>,
-    /// What this member tells the others in its facts.
+    /// The faults that features have announced, which this member publishes in its facts.
     faults: Faults,
     module_reports: Vec<ModuleReport>,
     /// The parsed records from which `staged` is derived.
@@ -206,45 +209,49 @@ pub struct Core {
     staged: Arc<DocumentView>,
     /// The document as it is on disk.
     committed: Arc<DocumentView>,
-    /// Callers that wait for a ping's answer.
+    /// The callers that wait for the response to a ping.
     pending_pings: BTreeMap<EchoToken, ReplySender<EchoReport>>,
     /// The cluster's SSH key that is installed on this machine, or is being installed.
     authorized: Option<String>,
-    /// The compute types whose driver works here, once known.
+    /// The scope of each compute type whose driver works on this machine, or `None` before the first check.
     drives: Option<BTreeMap<String, String>>,
     capacity: Capacity,
-    /// Members that restart for an upgrade and count as suspect, although gossip says that they have failed.
+    /// The members that are restarting for an upgrade. They count as suspect, although gossip has declared them dead.
     awaited_restarts: BTreeSet<NodeId>,
     upgrade_progress: UpgradeProgress,
     os: String,
     inbox: mpsc::Sender<CoreEvent>,
 }
 
-/// Messages from the agent's own tasks to its event loop.
+/// The result of background work that the event loop has started.
 #[derive(Debug)]
-pub enum CoreEvent {
-    /// A neighbour has received its updates, or sending failed. So many are too far ahead of its clock.
+pub(crate) enum CoreEvent {
+    /// A push to a neighbour has finished or failed. The number counts the batches dated too far ahead of its clock.
     Pushed(NodeId, usize),
     /// The result of asking a neighbour to pull this member's updates of the document.
     ///
     /// Updates are normally pushed. If they are too large for one message, the agent sends a `Notify` request
     /// instead, and the neighbour fetches them itself. This event arrives when that pull has finished or failed.
     Notified(NodeId, Result<(), AgentError>),
-    /// The comparison with a member's document has ended; `None` if it failed.
+    /// A document sync with a member has finished. The result is `None` if it failed.
     Synced(NodeId, Option<SyncResult>),
+    /// A gossip exchange with a member has finished or failed.
     Exchanged(NodeId),
+    /// Installing the cluster's SSH key has failed, so it must be tried again.
     NotAuthorized,
+    /// The response to a join request is ready to be sent.
     JoinDecided(JoinRequestId, JoinResponse),
 }
 
+/// The reason why the event loop exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StopReason {
-    /// A user or a signal stopped it.
+pub(crate) enum StopReason {
+    /// A user or a signal has stopped the agent.
     Asked,
-    /// An upgrade needs it.
+    /// The agent restarts for an upgrade.
     Restart,
     Evicted,
-    /// Another machine has the same key and keeps it.
+    /// Another machine has the same key and takes precedence.
     Copied,
 }
 
@@ -325,7 +332,7 @@ impl Core {
         self.parts.key.node_id()
     }
 
-    /// Why the event loop must end; `None` while it runs.
+    /// Returns why the event loop must exit, or `None` if it should keep running.
     pub fn stopping(&self) -> Option<StopReason> {
         self.stopping
     }
@@ -348,18 +355,19 @@ impl Core {
         }
     }
 
-    /// The sources of packets that the event loop waits for.
-    pub fn waits(&mut self) -> (&dyn Socket, &mut PacketChannelDriver, &mut Interface) {
+    /// Returns the sources of packets that the event loop waits for.
+    pub fn packet_sources(&mut self) -> (&dyn Socket, &mut PacketChannelDriver, &mut Interface) {
         (&*self.parts.socket, &mut self.parts.packet_channel, &mut self.parts.interface)
     }
 
-    /// Changes when other ports are published.
+    /// Returns a receiver that is signalled when the set of published ports changes.
     pub fn published_ports(&self) -> watch::Receiver<PublishedPorts> {
         self.parts.features.tasks.published_ports.subscribe()
     }
 
-    /// Sends goodbyes and stops, without passing on anything else.
-    pub fn stop(&mut self, why: StopReason, leave: bool) {
+    /// Closes the links and stops at once, without handing over pending updates. If `leave` is set, gossip first
+    /// announces that this member has left for good.
+    pub fn stop(&mut self, reason: StopReason, leave: bool) {
         let now = self.now();
         if leave {
             self.parts.gossip.leave(now);
@@ -367,7 +375,7 @@ impl Core {
         self.drain_outputs();
         self.parts.mesh.shutdown(now);
         self.flush_mesh();
-        self.stopping = Some(why);
+        self.stopping = Some(reason);
     }
 
     pub fn next_timeout(&self) -> Moment {
@@ -417,7 +425,7 @@ impl Core {
             self.publish_membership();
             self.wake_watchers();
             if now.elapsed() < INITIAL_SYNC_MAX {
-                // The facts must then say that the agent has started.
+                // Refresh again when the start-up phase ends, so that the facts stop announcing it.
                 self.refresh_by(Moment::at(INITIAL_SYNC_MAX));
             }
             self.refresh_delay = refresh_delay(self.now().since(now));
@@ -459,8 +467,9 @@ impl Core {
         self.refresh_at = Some(self.refresh_at.map_or(due, |earlier| earlier.min(due)));
     }
 
-    /// A random number for choices that need no secrecy (the constants are from Knuth's MMIX generator).
-    fn pick(&mut self, count: usize) -> usize {
+    /// Returns a pseudorandom index below `count`, which is not suitable for secrets. The constants are those of
+    /// Knuth's MMIX linear congruential generator.
+    fn random_index(&mut self, count: usize) -> usize {
         self.rng_state = self
             .rng_state
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -476,8 +485,8 @@ impl Core {
             CoreEvent::Synced(node, synced) => self.synced(node, synced),
             CoreEvent::Exchanged(node) => self.exchanged(node),
             CoreEvent::NotAuthorized => self.authorized = None,
-            CoreEvent::JoinDecided(join_request, answer) => {
-                self.answer_join_request(join_request, &answer);
+            CoreEvent::JoinDecided(join_request, response) => {
+                self.answer_join_request(join_request, &response);
             }
         }
         self.check_leave();
@@ -491,7 +500,7 @@ impl Core {
         )
     }
 
-    /// True if this machine has received the cluster's document.
+    /// Returns whether this machine has received the cluster's document.
     fn is_ready(&self) -> bool {
         !self.parts.document.is_empty()
     }

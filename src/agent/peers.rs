@@ -13,38 +13,41 @@ mod worker_responses;
 
 use serde::{Deserialize, Serialize};
 
-/// Largest header, in bytes.
-pub const HEADER_SIZE_MAX: usize = 256 * 1024;
+/// The maximum size of the header frame of a stream, in bytes.
+pub(crate) const HEADER_SIZE_MAX: usize = 256 * 1024;
 
-/// Largest body frame, in bytes. It fits a gossip exchange of thousands of members, or a batch of updates.
-pub const BODY_SIZE_MAX: usize = 8 * 1024 * 1024;
+/// The maximum size of a body frame, in bytes. It fits a gossip exchange of thousands of members, or a batch of
+/// updates.
+pub(crate) const BODY_SIZE_MAX: usize = 8 * 1024 * 1024;
 
-/// A request to another member. Unknown fields are ignored; an unknown kind is refused.
+/// The header that opens a stream to another member. Unknown fields are ignored, but an unknown kind is rejected.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "request", rename_all = "snake_case")]
 pub enum PeerRequest {
-    /// Gossip push-pull: client and server send a frame in turn, until the client ends its stream.
+    /// Performs a gossip push-pull. Client and server take turns to send a frame until the client closes its stream.
     Exchange,
-    /// Compares the documents and exchanges what either lacks. Messages: `docs/document.md`, "Exchange".
+    /// Compares the documents and exchanges the updates that either lacks. See "Exchange" in `docs/document.md`.
     /// The server's last frame is the digest of its journal.
     Sync {
         /// The digest of the client's journal.
         #[serde(default)]
         journal: Option<u64>,
     },
-    /// A frame of new events. Messages: `docs/journal.md`.
+    /// Sends one frame of new journal events. `docs/journal.md` describes the messages.
     PushEvents,
-    /// Gets the events that the client lacks.
-    PullEvents { digest: u64 },
-    /// New updates of the document. The answer comes when they are on disk.
+    /// Fetches the journal events that the client lacks.
+    PullEvents {
+        /// The digest of the client's journal.
+        digest: u64,
+    },
+    /// Sends new updates of the document. The server responds when they are on disk.
     Push,
     /// The client has updates that are too large for a push. The server pulls them, and responds when they are on
     /// disk. This works like NOTIFY in DNS (RFC 1996).
     Notify,
-    /// Opens a connection to the gateway of the server's machine, for that of the client's. Its bytes follow
-    /// in both directions.
+    /// Connects the client's gateway to the server's gateway. The stream then carries raw bytes in both directions.
     Gateway,
-    /// Opens a connection to the API of the server's agent. Its bytes follow in both directions.
+    /// Connects to the API of the server's agent. The stream then carries HTTP.
     Api,
 }
 

@@ -10,41 +10,47 @@ use raptor_model::{FieldChange, NodeId, Problem, Reason, Subject, SubjectKind, T
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-/// The delay after a failed archive.
+/// The delay before a failed backup of the cluster is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The bounds of the delay after a failed upload of volumes. The first retry comes before the problem is sent, because
-/// this member may only have lacked the files of a new deploy.
+/// The bounds of the delay after a failed upload of volumes. The first retry happens before a notification reports
+/// the problem, because this member may only have lacked the files of a new deploy.
 const VOLUMES_RETRY_MIN: Duration = Duration::from_secs(20);
 const VOLUMES_RETRY_MAX: Duration = Duration::from_secs(300);
 
+/// The backup settings and the results of the last backups, as the document records them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BackupState {
-    /// `config.backup`.
+    /// The settings under `config.backup`.
     pub config: BackupConfig,
-    /// `backups`, by target.
+    /// The results under `backups`, keyed by the name of the backup target or by its [`volumes_record`].
     pub records: BTreeMap<String, LastBackup>,
     /// The public recovery keys.
     pub keys: Vec<String>,
 }
 
-/// `backups.<target>`: the results of the last backups.
+/// The result of the last backup to one target, stored in the document as `backups.<target>`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LastBackup {
+    /// The time of the last successful backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<Timestamp>,
+    /// The name of the last archive. In a [`volumes_record`], this is [`BackupState::volumes_place`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+    /// The time of the last attempt, successful or not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tried_at: Option<Timestamp>,
+    /// The member that made the last attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<NodeId>,
+    /// Why the last attempt failed, or `None` if it succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// Why an old backup could not be deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left: Option<String>,
-    /// In a [`volumes_record`]: by volume, the moment whose data the target has.
+    /// The time of each volume's data in the target, keyed by volume name. Only a [`volumes_record`] has entries.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<String, Timestamp>,
 }
@@ -56,24 +62,36 @@ impl LastBackup {
         Some(FieldChange::Unset { path: fields::backup(target).path().join("tried_at") })
     }
 
-    /// The changes that make it the record `name` in place of `before`. Objects are merged, so what has ended
-    /// must be removed.
+    /// Returns the document changes that replace the record `name`, currently `before`, with `self`.
+    ///
+    /// The document merges objects, so fields and volumes that are gone must be unset explicitly.
     pub(crate) fn changes(&self, name: &str, before: &Self) -> Vec<FieldChange> {
         let field = fields::backup(name);
-        let now = json!(self);
-        let earlier = json!(before);
-        let ended = ["at", "error", "left"].into_iter();
-        let ended = ended.filter(|key| now[key].is_null() && !earlier[key].is_null());
-        let gone = before.volumes.keys().filter(|name| !self.volumes.contains_key(*name));
-        let unset = ended.map(|key| field.path().join(key));
-        let unset = unset.chain(gone.map(|name| field.path().join("volumes").join(name)));
-        let set = field.set(&now);
-        unset.map(|path| FieldChange::Unset { path }).chain([set]).collect()
+        let new_value = json!(self);
+        let old_value = json!(before);
+
+        let mut changes = Vec::new();
+        for key in ["at", "error", "left"] {
+            if new_value[key].is_null() && !old_value[key].is_null() {
+                changes.push(FieldChange::Unset { path: field.path().join(key) });
+            }
+        }
+        for volume in before.volumes.keys() {
+            if !self.volumes.contains_key(volume) {
+                changes
+                    .push(FieldChange::Unset { path: field.path().join("volumes").join(volume) });
+            }
+        }
+
+        changes.push(field.set(&new_value));
+        changes
     }
 }
 
-/// Volumes have a record of their own, because they may take hours and must not hold up the archives. Its
-/// times are those at which an attempt began.
+/// Returns the key of the record that tracks the upload of volumes to `target`.
+///
+/// Volumes have a separate record, because their upload may take hours and must not delay the archives. The times
+/// in that record are the start times of the attempts.
 pub(crate) fn volumes_record(target: &str) -> String {
     format!("{target}:volumes")
 }
@@ -83,14 +101,16 @@ impl BackupState {
         self.records.get(name).cloned().unwrap_or_default()
     }
 
-    /// Changes with the folder that the volumes of a target go to. It is the `name` in their record.
+    /// Returns a digest of the target's URL and the recovery keys, which together determine the directory that
+    /// volumes are uploaded to. Returns `None` if there is no such target.
     pub(crate) fn volumes_place(&self, target: &str) -> Option<String> {
         Some(digest_of(
             json!([self.config.targets.get(target)?.url, self.keys]).to_string().as_bytes(),
         ))
     }
 
-    /// What is known of another address or recovery key does not count.
+    /// Returns the result of the last upload of volumes to `target`. A result for an earlier URL or recovery key is
+    /// ignored.
     pub(crate) fn volumes(&self, target: &str) -> LastBackup {
         let record = self.record(&volumes_record(target));
         if record.name == self.volumes_place(target) { record } else { LastBackup::default() }
@@ -100,7 +120,9 @@ impl BackupState {
         self.config.targets.iter().filter(|(_, target)| target.volumes).map(|(name, _)| name)
     }
 
-    /// When the volumes of the target `name` are due: after each archive, which names what they must bring.
+    /// Returns when volumes must next be uploaded to the target `name`, or `None` if no upload is pending.
+    ///
+    /// An upload follows each archive, because the archive lists the volumes that the upload must contain.
     pub(crate) fn volumes_due_at(&self, name: &str) -> Option<Timestamp> {
         let every = Duration::from_millis(self.config.every_ms);
         if every.is_zero() {
@@ -108,31 +130,32 @@ impl BackupState {
         }
 
         let archive = self.record(name).at;
-        let own = self.volumes(name);
-        if archive > own.tried_at {
+        let upload = self.volumes(name);
+        if archive > upload.tried_at {
             return archive;
         }
-        own.error.as_ref()?;
+        upload.error.as_ref()?;
 
         // The delay doubles with each attempt since the archive.
-        let tried_at = own.tried_at?;
+        let tried_at = upload.tried_at?;
         let delay = tried_at.since(archive.unwrap_or_default());
         Some(tried_at.after(delay.clamp(VOLUMES_RETRY_MIN, VOLUMES_RETRY_MAX).min(every)))
     }
 
+    /// Returns the time of the data of `volume` in each backup target that takes volumes, keyed by target name.
     /// See [`raptor_model::snapshot::CopyStatus::backups`].
     pub(crate) fn of_volume(&self, volume: &str) -> BTreeMap<String, Option<Timestamp>> {
         let at = |name: &str| self.volumes(name).volumes.get(volume).copied();
         self.volume_targets().map(|name| (name.clone(), at(name))).collect()
     }
 
-    /// A warning if the volumes are two archives behind, and no error says why.
+    /// Returns a problem if the volumes in the target `name` are two archives behind although no upload has failed.
     fn late_volumes(&self, name: &str) -> Option<Problem> {
         let archive = self.record(name).at?;
-        let own = self.volumes(name);
+        let upload = self.volumes(name);
         let limit = Duration::from_millis(self.config.every_ms).saturating_mul(2) + RETRY_INTERVAL;
-        let state = match own.at {
-            _ if own.error.is_some() || self.config.every_ms == 0 => return None,
+        let state = match upload.at {
+            _ if upload.error.is_some() || self.config.every_ms == 0 => return None,
             Some(at) if archive.since(at) <= limit => return None,
             Some(at) => format!("the volumes in {name} are from {} UTC", at.date_and_time()),
             None => format!("{name} has no volumes yet"),
@@ -142,11 +165,11 @@ impl BackupState {
         let target = Subject::new(SubjectKind::BackupTarget, name);
         Some(
             Problem::new(Reason::VolumeBackupLate, [target], message, remedy)
-                .warning_if(own.at.is_none()),
+                .warning_if(upload.at.is_none()),
         )
     }
 
-    /// When the target `name` is due. `None` if it has no automatic backups.
+    /// Returns when the next backup to the target `name` is due, or `None` if automatic backups are off.
     pub(crate) fn due_at(&self, name: &str) -> Option<Timestamp> {
         let every = Duration::from_millis(self.config.every_ms);
         if every.is_zero() {
@@ -163,7 +186,7 @@ impl BackupState {
     pub fn problems(&self) -> impl Iterator<Item = Problem> {
         let mut problems: Vec<Problem> =
             self.volume_targets().filter_map(|name| self.late_volumes(name)).collect();
-        // Only automatic backups write these records, so nothing would end an old error while they are off.
+        // Only automatic backups write these records, so nothing would clear an old error while they are off.
         if self.config.every_ms != 0 {
             for name in self.config.targets.keys() {
                 problems.extend(ARCHIVE.problems(name, &self.record(name)));
@@ -200,8 +223,8 @@ impl BackupPart {
         let subjects = || [Subject::new(SubjectKind::BackupTarget, target)];
 
         let mut problems = Vec::new();
-        if let Some(why) = &record.error {
-            let message = format!("the {} to {target} failed: {why}", self.noun);
+        if let Some(error) = &record.error {
+            let message = format!("the {} to {target} failed: {error}", self.noun);
             let effect = "tries again; if that fails, correct the target or its credentials";
             problems.push(Problem::with_command(
                 self.failed,
@@ -211,8 +234,8 @@ impl BackupPart {
                 effect,
             ));
         }
-        if let Some(why) = &record.left {
-            let message = format!("old backups in {target} could not be deleted: {why}");
+        if let Some(error) = &record.left {
+            let message = format!("old backups in {target} could not be deleted: {error}");
             let remedy = "allow raptor to delete files in that target";
             problems.push(Problem::new(self.not_deleted, subjects(), message, remedy).warning());
         }
@@ -246,7 +269,7 @@ mod tests {
     #[test]
     fn volumes_follow_each_archive_and_status_tells_when_they_fall_behind() {
         let at = |minutes: u64| Some(Timestamp::from_millis(minutes * 60_000));
-        let state = |archive, (done, tried), error: Option<&str>| {
+        let state = |archive, done, tried, error: Option<&str>| {
             let target = BackupTarget { volumes: true, ..BackupTarget::default() };
             let targets = [("a".to_owned(), target)].into();
             let error = error.map(str::to_owned);
@@ -257,22 +280,22 @@ mod tests {
                 keys: Vec::new(),
             };
             let name = state.volumes_place("a");
-            let own =
+            let upload =
                 LastBackup { at: done, tried_at: tried, error, name, ..LastBackup::default() };
-            state.records.insert(volumes_record("a"), own);
+            state.records.insert(volumes_record("a"), upload);
             let renewed = BackupState { keys: vec!["new".to_owned()], ..state.clone() };
             assert_eq!(renewed.volumes("a"), LastBackup::default());
             let problems: Vec<String> = state.problems().map(|problem| problem.message).collect();
             (state.volumes_due_at("a"), problems.concat())
         };
-        assert_eq!(state(None, (None, None), None), (None, String::new()));
-        assert_eq!(state(at(60), (at(61), at(61)), None), (None, String::new()));
-        assert_eq!(state(at(120), (at(61), at(61)), None), (at(120), String::new()));
-        assert!(state(at(60), (None, None), None).1.starts_with("a has no volumes yet"));
-        assert!(state(at(240), (at(61), at(61)), None).1.contains("are from 1970-01-01 01:01"));
-        assert_eq!(state(at(120), (at(61), at(150)), Some("x")).0, at(155));
+        assert_eq!(state(None, None, None, None), (None, String::new()));
+        assert_eq!(state(at(60), at(61), at(61), None), (None, String::new()));
+        assert_eq!(state(at(120), at(61), at(61), None), (at(120), String::new()));
+        assert!(state(at(60), None, None, None).1.starts_with("a has no volumes yet"));
+        assert!(state(at(240), at(61), at(61), None).1.contains("are from 1970-01-01 01:01"));
+        assert_eq!(state(at(120), at(61), at(150), Some("x")).0, at(155));
         let failed = (at(122), "the backup of volumes to a failed: x".to_owned());
-        assert_eq!(state(at(120), (at(61), at(121)), Some("x")), failed);
+        assert_eq!(state(at(120), at(61), at(121), Some("x")), failed);
     }
 
     #[test]

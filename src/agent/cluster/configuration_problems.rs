@@ -4,13 +4,13 @@ use raptor_machines::config::{Problem, Severity};
 use raptor_machines::ssh::shell::quote;
 use raptor_model::{FieldChange, FieldPath, Reason, Subject, SubjectKind};
 
-/// The problem, its effect, and the command that fixes it.
+/// Describes a configuration problem in one line, with its effect and the command that fixes it.
 pub fn to_text(problem: &Problem) -> String {
     let mend = problem.mend.as_ref().map(|change| format!(" (`{}` fixes it)", command(change)));
     message(problem) + &mend.unwrap_or_default()
 }
 
-/// The same for `raptor status`.
+/// Converts a configuration problem into the form that `raptor status` lists.
 pub(crate) fn to_cluster_problem(problem: &Problem) -> raptor_model::Problem {
     let command = problem.mend.as_ref().map_or_else(|| "config edit".to_owned(), arguments);
     let subjects = [Subject::new(SubjectKind::Setting, &problem.path)];
@@ -34,15 +34,15 @@ fn message(problem: &Problem) -> String {
     format!("configuration: {path}: {what}{}{effect}", nearest.unwrap_or_default())
 }
 
-/// Whether the problem is only that this member does not have a module whose variables are set. Modules may
-/// be on the computer of the user who adds machines, and nowhere else.
+/// Returns whether the problem only says that variables are set for a module that this member does not have.
+/// That is harmless: a module may exist only on the host of the user who adds machines.
 pub(crate) fn is_of_absent_module(problem: &Problem) -> bool {
     let is_variables = matches!(problem.path.keys(), [provision, variables, _module]
         if provision == "provision" && variables == "variables");
     is_variables && problem.severity == Severity::Dangling
 }
 
-/// The command that makes a change of the configuration.
+/// Returns the `raptor config` command line that makes `change`, quoted for a shell.
 pub fn command(change: &FieldChange) -> String {
     format!("raptor {}", arguments(change))
 }
@@ -70,10 +70,10 @@ mod tests {
 
     #[test]
     fn variables_of_a_module_on_another_computer_are_no_problem() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let variables = json!({"greeter": {"greeting": "good day"}, "firewall": {"rolback": 1}});
         let document = json!({"provision": {"variables": variables}});
-        let loaded = load(&Home::new(folder.path()), None, Some(&document)).unwrap();
+        let loaded = load(&Home::new(directory.path()), None, Some(&document)).unwrap();
         let reported = loaded.warnings.iter().filter(|problem| !is_of_absent_module(problem));
         let reported: Vec<String> = reported.map(|problem| problem.path.to_string()).collect();
         assert_eq!(loaded.warnings.len(), 2);
@@ -82,13 +82,13 @@ mod tests {
 
     #[test]
     fn configuration_warning_names_the_path_the_reason_and_the_fix() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let document = json!({
             "mesh": {"rings": "three"},
             "fleet": {"max": 3},
             "rules": {"default": {"min": 5, "max": 2}, "a b": {"min": []}},
         });
-        let loaded = load(&Home::new(folder.path()), None, Some(&document)).unwrap();
+        let loaded = load(&Home::new(directory.path()), None, Some(&document)).unwrap();
         let texts: Vec<String> = loaded.warnings.iter().map(to_text).collect();
         let expected = [
             "mesh.rings: expected a whole number from 0 to 255, found the string \"three\"; mesh.rings \

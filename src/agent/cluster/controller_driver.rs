@@ -31,7 +31,7 @@ pub(crate) fn current_controller() -> Option<&'static str> {
 
 /// Keeps one aspect of this member, or of the cluster, in line with the view.
 pub(crate) trait Controller: Send {
-    /// The name in `raptor agent status` and in the log.
+    /// The controller's name in `raptor agent status` and in the log.
     const NAME: &'static str;
 
     /// Whether the first run waits for the document. Without the document, everything would look unused.
@@ -40,6 +40,7 @@ pub(crate) trait Controller: Send {
     /// Whether a new input cancels a run. Otherwise the next run starts when the current run has finished.
     const CANCELS_OUTDATED_RUNS: bool = false;
 
+    /// The delays between retries after [`Self::reconcile`] has failed.
     const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(30));
 
     /// The part of the view whose changes cause a run.
@@ -48,7 +49,7 @@ pub(crate) trait Controller: Send {
     /// Selects the input. The driver calls this after every change of the view, so it must be cheap.
     fn input(view: &ClusterView) -> Self::Input;
 
-    /// Does what `input` requires. It must be safe to repeat.
+    /// Brings the controlled state in line with `input`. The function must be idempotent.
     ///
     /// # Errors
     ///
@@ -66,7 +67,7 @@ pub(crate) trait Controller: Send {
         pending()
     }
 
-    /// The minimum time between two runs. Changes during that time cause a single run.
+    /// Returns the minimum time between two runs. Changes during that time cause a single run.
     fn cooldown(&self) -> Duration {
         Duration::ZERO
     }
@@ -81,7 +82,7 @@ pub(crate) enum Requeue {
     OnChange,
 }
 
-/// Clones share the list of controllers.
+/// Runs controllers and records their status. Clones share the list of controllers.
 #[derive(Clone)]
 pub(crate) struct ControllerDriver {
     view: ViewReader,
@@ -146,7 +147,7 @@ impl ControllerDriver {
         Instant::now()
     }
 
-    /// Returns when the controller must run again.
+    /// Records a finished run in the controller's status, and returns when the controller must run again.
     fn record_result<C: Controller>(
         &self,
         controller: &C,

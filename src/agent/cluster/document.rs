@@ -41,9 +41,10 @@ pub(crate) struct DocumentView {
     /// The members whose tasks must move, because of `raptor drain` or because they are marked for removal.
     pub(crate) drained: BTreeSet<NodeId>,
     pub(crate) stand_ins: BTreeSet<NodeId>,
-    /// What full members have recorded about each worker. A worker's own facts could attract tasks.
+    /// The attributes that full members have recorded for each worker. A worker's own facts are not used, because
+    /// the worker could forge them to attract tasks.
     pub(crate) workers: Arc<BTreeMap<NodeId, Description>>,
-    /// What each worker may run and read.
+    /// The services that each worker may run and the files that it may read.
     pub(crate) grants: Arc<Grants>,
 
     /// The document's layer of the configuration, without the user's own values, which raptor ignores.
@@ -75,6 +76,7 @@ pub(crate) struct DocumentView {
     pub(crate) unreadable: Option<Fault>,
 }
 
+/// The members that the document lists, and their IPv4 addresses.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct DocumentMembers {
     /// The current members. Their names are unique.
@@ -145,10 +147,10 @@ impl DocumentView {
         self.unreadable = self.find_unreadable(records);
     }
 
-    /// Returns whether any setting has changed.
+    /// Derives the settings from the document's configuration. Returns whether any setting has changed.
     fn update_config(&mut self, document: &Document) -> bool {
         let mut config = document.config_layer();
-        // An invalid value stays, so that validation reports it.
+        // An invalid value is kept, so that validation reports it.
         if config[USER_VALUES].is_object()
             && let Some(settings) = config.as_object_mut()
         {
@@ -161,7 +163,7 @@ impl DocumentView {
         self.gateway = of_document(&config, &["gateway"]).gateway;
         self.notify = Arc::new(of_document(&config, &["notify"]).notify);
         let metrics = of_document(&config, &["metrics"]).metrics;
-        self.metrics_port = Some(metrics.port).filter(|port| *port != 0);
+        self.metrics_port = if metrics.port == 0 { None } else { Some(metrics.port) };
         self.artefacts = match config.get("artefacts") {
             Some(artefacts) => serde_json::from_value(strip(artefacts)).ok().map(Arc::new),
             None => Some(Arc::default()),

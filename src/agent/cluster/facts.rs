@@ -1,4 +1,4 @@
-//! What a feature tells all members about this machine.
+//! The facts about this machine that features publish to all members.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::faults::{Fault, Subsystem, some_names};
 
-/// What a task of the agent has found out about this machine, for all members.
+/// Something that a feature has found out about this machine, and that gossip carries to all members.
 #[derive(Debug)]
 pub enum Fact {
-    /// The compute types whose driver works here, and the scope of each.
+    /// The compute types whose driver works on this machine. `scopes` maps each compute type to its scope.
     Drives {
         scopes: BTreeMap<String, String>,
         is_complete: bool,
@@ -23,34 +23,35 @@ pub enum Fact {
         compute_type: String,
         lacks: bool,
     },
-    /// What this member has found on a spare host. `None` withdraws an earlier finding.
+    /// The state in which this member found a pool host. `None` withdraws an earlier finding.
     SpareHost {
         name: String,
         state: Option<SpareState>,
     },
-    /// Replaces what is wrong with a subsystem.
+    /// The current faults of a subsystem, which replace its earlier faults.
     Faults(Subsystem, Vec<Fault>),
     ModuleReports(Vec<ModuleReport>),
     Upgrade(UpgradeProgress),
 }
 
+/// The kind of a line in a module's health file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
     Ok,
-    /// What users would lose with the machine. An empty text says that there is nothing.
+    /// The line describes data that users would lose with the machine. An empty text means that there is none.
     Data,
     Problem,
     Warning,
 }
 
-/// One line of a module's file.
+/// One line of the health file that a module writes on this machine.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ModuleReport {
     pub level: Level,
     pub module: String,
     pub text: String,
-    /// What the module advises for a problem or a warning.
+    /// The module's advice for fixing a problem or a warning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
     /// The cause of a problem or a warning, if it is one that raptor knows.
@@ -61,7 +62,7 @@ pub struct ModuleReport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ModuleCause {
-    /// The module's file is old or unreadable, so the report has no text.
+    /// The module's health file is outdated or unreadable, so the report has no text.
     Silent,
     /// Docker does not respond.
     Engine,
@@ -74,7 +75,7 @@ impl ModuleReport {
         Self { level, module: module.to_owned(), text: text.to_owned(), remedy: None, cause: None }
     }
 
-    /// Returns the problem of `members`, which all have this report and this `role`.
+    /// Converts the report into a problem of `members`, which all have sent this report and have this `role`.
     pub(crate) fn problem(&self, members: &[Name], role: Role) -> Problem {
         // A worker chooses the name too, and could blame another member or forge a remedy with it.
         let is_forbidden = |character: char| !character.is_ascii_alphanumeric() && character != '-';

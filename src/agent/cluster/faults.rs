@@ -1,4 +1,4 @@
-//! What a member finds wrong with itself, and tells all members in its facts.
+//! The faults that a member detects in itself and publishes to all members in its gossip facts.
 //!
 //! A fault carries facts, and no advice. The member that reads it chooses the words, so a worker cannot write the
 //! remedy. Each `cause` is the text of an error, which is only ever shown in the message.
@@ -17,31 +17,31 @@ use serde_json::{Map, Value, json};
 
 pub(crate) use crate::cluster::faults::wording::{ACCEPT_NOT_APPLIED, CHANGE_RANGE, SEPARATE_COPY};
 
-/// Key in the facts: a list of [`Fault`] for each [`Subsystem`] that has any.
+/// The key in a member's facts that maps each faulty [`Subsystem`] to its list of [`Fault`]s.
 pub(crate) const FAULTS_KEY: &str = "problems";
 
-/// The most faults of one subsystem that are sent or read.
+/// The maximum number of faults per subsystem that are sent or read.
 const FAULTS_MAX: usize = 4;
 
-/// The most characters of a text in a fault.
+/// The maximum length of each text in a fault, in characters.
 const TEXT_LENGTH_MAX: usize = 600;
 
-/// The bytes that all faults may take, so that the facts stay within their size.
+/// The maximum encoded size of all faults together, in bytes. It keeps the facts within their size limit.
 const SIZE_MAX: usize = 8 * 1024;
 
-/// The most members that a message names.
+/// The maximum number of member names that a message lists.
 const NAMES_MAX: usize = 5;
 
-/// The part of an agent that has a fault. Members plan by this alone, so they also take account of the faults of
-/// a newer version.
+/// The part of an agent that has a fault. Planning looks only at the subsystem, so it also takes account of faults
+/// that only a newer version can parse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Subsystem {
     Bans,
     Journal,
-    /// The disk refuses changes of the document.
+    /// The disk rejects writes to the document.
     Document,
-    /// The disk with raptor's home.
+    /// The disk with raptor's home directory is full.
     FullDisk,
     FullDockerDisk,
     LowDisk,
@@ -56,7 +56,7 @@ pub enum Subsystem {
     Takeover,
     /// The member keeps forks of a removed app. The coordinator reports those of deployed apps.
     Forks,
-    /// The directory with the stores of snapshots cannot be read.
+    /// The directory with the snapshot repositories cannot be read.
     Stores,
     /// The document has a record that this version cannot read.
     Unreadable,
@@ -79,7 +79,9 @@ impl Subsystem {
     }
 }
 
-/// A fault must not contain values that change all the time, because new facts go to all members.
+/// Something that is wrong with one member.
+///
+/// A fault must not contain values that change often, because every change is gossiped to all members.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
@@ -140,7 +142,7 @@ pub enum Fault {
 
     ChallengesNotServed(ListenerError),
     HttpsNotServed(ListenerError),
-    /// `action` is a verb, such as `create`.
+    /// Every attempt at a step for a machine fails. `action` is the step's verb, such as `create`.
     FleetStepFails {
         action: String,
         compute_type: String,
@@ -258,7 +260,7 @@ impl Faults {
         for (subsystem, faults) in &self.0 {
             subsystems.insert(subsystem.key(), faults.iter().map(&mut encode).collect());
         }
-        (!subsystems.is_empty()).then_some(Value::Object(subsystems))
+        if subsystems.is_empty() { None } else { Some(Value::Object(subsystems)) }
     }
 
     /// Reads the value of [`FAULTS_KEY`], which a worker or a newer version may have written.

@@ -1,4 +1,4 @@
-//! The handle of a running agent: the requests that its API and its own tasks send to the event loop.
+//! The commands that request handlers and controllers send to the event loop, and the handle that sends them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,11 +18,12 @@ use tokio::sync::{mpsc, oneshot};
 use crate::cluster::facts::Fact;
 use crate::cluster::observations::{BanView, FleetObservation, JournalView, UpgradeObservation};
 
-/// Limit of queued requests. Further senders wait.
-pub const COMMAND_QUEUE: usize = 256;
+/// The capacity of the event loop's command queue. Senders wait while the queue is full.
+pub const COMMAND_QUEUE_CAPACITY: usize = 256;
 
 pub type ReplySender<T> = oneshot::Sender<Result<T, AgentError>>;
 
+/// A request to the event loop. Each variant carries the channel for its reply.
 #[derive(Debug)]
 pub enum Command {
     Status(ReplySender<AgentStatus>),
@@ -33,10 +34,10 @@ pub enum Command {
     DeliverEviction(DeliverEviction, ReplySender<bool>),
     Rejoin(ReplySender<()>),
     Document(ReplySender<Value>),
-    /// The named sections or the whole document, with all digits of its numbers. Answered when all of it is
-    /// on disk.
+    /// Returns the named sections, or the whole document for `None`, as JSON that preserves all digits of numbers.
+    /// The reply is sent when all of that content is on disk.
     DocumentText(Option<BTreeSet<String>>, ReplySender<Json>),
-    /// Changes the document. Answered when the change is on disk and in the view.
+    /// Changes the document. The reply is sent when the change is on disk and in the view.
     Write(WriteRequest, ReplySender<()>),
     /// Like [`Command::Write`], but only if the document still has the stamp `expected`.
     WriteIfCurrent {
@@ -45,71 +46,74 @@ pub enum Command {
         /// The stamp directly after the write, or `None` if the document had changed.
         reply: ReplySender<Option<Stamp>>,
     },
-    /// Answered when all earlier writes are on disk and in the view.
+    /// Waits until all earlier writes are on disk and in the view.
     Flush(ReplySender<()>),
-    /// What is known about the fleet, for the controller.
+    /// Returns the current state of all machines and members.
     Fleet(ReplySender<FleetObservation>),
     Journal(ReplySender<JournalView>),
-    /// The deployed apps, including the writes that wait for the disk.
+    /// Returns the deployed apps, including the writes that are not on disk yet.
     StagedApps(ReplySender<Arc<AppRecords>>),
     SetFact(Fact, ReplySender<()>),
     BanView(ReplySender<BanView>),
-    /// The document's latest changes, newest first.
+    /// Returns the document's latest changes, newest first.
     Log {
         limit: usize,
         only_config: bool,
         reply: ReplySender<Vec<DocumentLogLine>>,
     },
-    /// One change of the document, by its id or the unique start of it.
+    /// Returns one change of the document, given its id or a unique prefix of the id.
     Entry(String, ReplySender<HistoryEntry>),
     Authorship(ReplySender<Authorship>),
     Tickets(ReplySender<Vec<TicketRow>>),
     CreateTicket(TicketRequest, ReplySender<IssuedTicket>),
     RevokeTicket(String, ReplySender<()>),
-    /// How to reach a member's `sshd`.
+    /// Returns how to reach the SSH server of the named member.
     SshInfo(String, ReplySender<SshInfo>),
     Find(String, ReplySender<Member>),
     Mesh(ReplySender<MeshView>),
     Graph(ReplySender<MeshGraph>),
     Metrics(ReplySender<Vec<MetricFamily>>),
-    /// Pings a member. Only answered if the member answers.
+    /// Pings a member. No reply is sent unless the member responds.
     Echo(EchoRequest, ReplySender<EchoReport>),
     Upgrade(ReplySender<UpgradeObservation>),
-    /// Stops the agent, so that another program takes its place.
+    /// Stops the agent, so that its supervisor starts another binary in its place.
     Restart(ReplySender<()>),
     Stop {
-        /// True to announce that it will not come back by itself.
+        /// Whether to tell the other members that this member is leaving and will not come back by itself.
         leave: bool,
-        /// Answered before the agent stops.
+        /// The reply, which is sent before the agent stops.
         reply: ReplySender<()>,
     },
+    /// Handles a message of a gossip exchange that `source` started, and returns the response.
     Exchange {
         source: NodeId,
         request: Bytes,
         reply: ReplySender<Vec<u8>>,
     },
-    /// The answer in a gossip exchange that this agent started.
+    /// Handles the response in a gossip exchange that this agent started.
     ExchangeAnswer {
         source: NodeId,
         answer: Bytes,
         /// The next message to send, if any.
         reply: ReplySender<Option<Vec<u8>>>,
     },
-    /// The first message of a comparison with another member's document.
+    /// Returns the offer, which is the first message of a document sync with another member.
     Offer(ReplySender<Vec<u8>>),
+    /// Responds to another member's offer with a summary of this member's document.
     Summarise {
         offer: Bytes,
-        /// The answer; empty if both have the same.
+        /// The summary, which is empty if both documents are equal.
         reply: ReplySender<Vec<u8>>,
     },
+    /// Compares another member's summary with this member's document, and returns the request for the differences.
     Compare {
         summary: Bytes,
         reply: ReplySender<SyncRequest>,
     },
-    /// Answers a request of another member.
+    /// Responds to the request that another member built with [`Command::Compare`].
     Answer {
         request: Bytes,
-        /// What it lacks, and what this member lacks.
+        /// The updates that the other member lacks, and the list of updates that this member wants.
         reply: ReplySender<SyncResponse>,
     },
     /// Finds the updates that another member wants.
@@ -117,22 +121,23 @@ pub enum Command {
         wanted: Bytes,
         reply: ReplySender<Vec<Batch>>,
     },
-    /// New updates that another member sends by itself. Answered as [`Command::Apply`].
+    /// Like [`Command::Apply`], for new updates that another member has pushed without being asked.
     Push {
         source: NodeId,
         batches: Vec<Batch>,
-        /// How many are too far ahead of this machine's clock.
+        /// The number of batches whose timestamps are too far ahead of this machine's clock.
         reply: ReplySender<usize>,
     },
-    /// Updates from another member. Answered when they are on disk.
+    /// Applies updates from another member. The reply is sent when they are on disk.
     Apply {
         source: NodeId,
         batches: Vec<Batch>,
-        /// How many are too far ahead of this machine's clock.
+        /// The number of batches whose timestamps are too far ahead of this machine's clock.
         reply: ReplySender<usize>,
     },
 }
 
+/// Sends commands to the event loop. Clones are cheap.
 #[derive(Debug, Clone)]
 pub struct AgentHandle {
     commands: mpsc::Sender<Command>,
@@ -140,22 +145,22 @@ pub struct AgentHandle {
 
 impl AgentHandle {
     pub fn new() -> (Self, mpsc::Receiver<Command>) {
-        let (commands, queue) = mpsc::channel(COMMAND_QUEUE);
+        let (commands, queue) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         (Self { commands }, queue)
     }
 
-    /// Waits until the event loop has ended.
+    /// Waits until the event loop has exited.
     pub async fn stopped(&self) {
         self.commands.closed().await;
     }
 
-    /// Sends a request and waits for the answer.
+    /// Sends the command that `make_command` builds to the event loop, and waits for the reply.
     pub async fn ask<T>(
         &self,
-        make: impl FnOnce(ReplySender<T>) -> Command,
+        make_command: impl FnOnce(ReplySender<T>) -> Command,
     ) -> Result<T, AgentError> {
-        let (reply, answer) = oneshot::channel();
-        self.commands.send(make(reply)).await.map_err(|_| AgentError::stopping())?;
-        answer.await.map_err(|_| AgentError::stopping())?
+        let (reply, response) = oneshot::channel();
+        self.commands.send(make_command(reply)).await.map_err(|_| AgentError::stopping())?;
+        response.await.map_err(|_| AgentError::stopping())?
     }
 }

@@ -1,4 +1,4 @@
-//! What the event loop knows at one moment. Features request these values, because time alone changes them.
+//! Snapshots of the event loop's state. They are requested instead of published, because time alone changes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,9 +15,11 @@ use raptor_store::bans::ProtectedAddresses;
 use raptor_store::journal::{AuthorKey, SignedEvent};
 use serde_json::Value;
 
-/// Maximum wait. Members that have not answered by then count as missing.
+/// The longest time that a starting agent waits for the other members. Members that have not responded by then
+/// count as missing.
 pub(crate) const INITIAL_SYNC_MAX: Duration = Duration::from_secs(10);
 
+/// The machines and members of the cluster at one moment, including who is reachable.
 #[derive(Debug)]
 pub struct FleetObservation {
     pub me: NodeId,
@@ -25,13 +27,13 @@ pub struct FleetObservation {
     pub tombstones: Arc<Tombstones>,
     pub members: BTreeMap<NodeId, SeenMember>,
     pub config: Arc<Value>,
-    /// Why this member must not act yet.
+    /// The reason why this member's document may be too old to act on, or `None` once it is in sync.
     pub not_synced: Option<String>,
-    /// Whether this member has had time to see who answers.
+    /// Whether this member has run long enough to know which members are reachable.
     pub is_settled: bool,
-    /// How long a suspected member that runs needs to say so, unless packets are lost.
+    /// The time that a running member needs to refute the suspicion that it is dead, if no packets are lost.
     pub refutation_time: Duration,
-    /// The members whose tasks must go to others.
+    /// The members whose tasks must move to other members.
     pub drained: BTreeSet<NodeId>,
     /// See [`FleetView::serving`].
     pub serving: BTreeSet<NodeId>,
@@ -50,14 +52,14 @@ pub struct FleetObservation {
     /// For each suspected member, the slowdown at the start of the suspicion.
     pub suspicion_slowdowns: BTreeMap<NodeId, u32>,
     pub pauses: PauseHistory,
-    /// The members that must not plan, because their disks take no changes or they cannot read all records.
-    /// Empty if no other could.
+    /// The members that must not act as planners, because they cannot write to disk or cannot read all records.
+    /// The set is empty if no other member could plan either.
     pub unable_to_plan: BTreeSet<NodeId>,
-    /// The members with a full disk, also if it is only Docker's.
+    /// The members with a full disk, even if only Docker's disk is full.
     pub full: BTreeSet<NodeId>,
-    /// Current times of the neighbours' clocks.
+    /// The current time on each neighbour's clock.
     pub clocks: Vec<Timestamp>,
-    /// What the members' own files let the cluster do there, as far as is known.
+    /// The `accept` settings of each member whose settings are known. They limit what the cluster may do there.
     pub accepts: BTreeMap<NodeId, AcceptConfig>,
     pub computers: Computers,
 }
@@ -91,27 +93,28 @@ impl FleetObservation {
     }
 }
 
-/// What the event loop knows that bans depend on.
+/// The event loop's state that is needed to decide which addresses to ban.
 #[derive(Debug)]
 pub struct BanView {
     pub cluster: ClusterId,
     pub role: Role,
-    /// The packet filter is not this member's alone.
+    /// Whether this member shares its host, and therefore the packet filter, with other members.
     pub shares_computer: bool,
     pub mesh_port: u16,
     pub own: ProtectedAddresses,
-    /// With this one.
+    /// All members, including this member.
     pub members: Vec<(NodeId, Name, Status)>,
     pub neighbours: Vec<NodeId>,
     pub workers: BTreeSet<NodeId>,
 }
 
-/// What the journal needs from the event loop.
+/// The event loop's state that the journal needs.
 #[derive(Debug)]
 pub struct JournalView {
     pub now: Timestamp,
+    /// The time before which events have expired.
     pub cutoff: Timestamp,
-    /// With the evicted ones.
+    /// All members, including evicted members, by the key that signs their events.
     pub members: BTreeMap<AuthorKey, JournalMember>,
     pub neighbours: BTreeSet<NodeId>,
 }
@@ -126,33 +129,41 @@ pub struct JournalMember {
 }
 
 impl JournalView {
-    /// `None` for an evicted member, too.
+    /// Returns the role of `node`, or `None` if it is unknown or evicted.
     pub(crate) fn role(&self, node: NodeId) -> Option<Role> {
-        self.members.get(node.as_bytes()).filter(|it| !it.is_evicted).map(|it| it.role)
+        let member = self.members.get(node.as_bytes())?;
+        if member.is_evicted { None } else { Some(member.role) }
     }
 
+    /// Returns the current or former full member that has `key`. Only full members may write events.
     pub(crate) fn writer(&self, key: &AuthorKey) -> Option<NodeId> {
-        self.members.get(key).filter(|it| it.role == Role::Full).map(|it| it.node)
+        let member = self.members.get(key)?;
+        if member.role == Role::Full { Some(member.node) } else { None }
     }
 
+    /// Returns the time at which the newest of the current members was admitted.
     pub(crate) fn last_admission(&self) -> Timestamp {
         let members = self.members.values().filter(|member| !member.is_evicted);
         members.map(|member| member.added_at).max().unwrap_or_default()
     }
 
+    /// Converts a stored event into its API form, which names the author.
     pub(crate) fn event(&self, signed: SignedEvent) -> Event {
-        let author = self.members.get(&signed.header.series.author);
-        let member = author.map_or_else(|| Name::from_hostname("unknown"), |it| it.name.clone());
+        let member = match self.members.get(&signed.header.series.author) {
+            Some(author) => author.name.clone(),
+            None => Name::from_hostname("unknown"),
+        };
         Event { time: signed.header.time, member, content: signed.content }
     }
 }
 
+/// The event loop's state that is needed to perform an upgrade and to judge its success.
 #[derive(Debug)]
 pub struct UpgradeObservation {
     pub(crate) view: UpgradeView,
-    /// What does not work on this member and could be the fault of its program, by a key that stays the same.
+    /// Descriptions of this member's faults that its binary could have caused, each under a stable key.
     pub(crate) faults: BTreeMap<String, String>,
     pub(crate) is_cut_off: bool,
-    /// Whether it has had time to learn that an upgrade was stopped while it was away.
+    /// Whether this member has run long enough to learn of an upgrade that was cancelled while it was down.
     pub(crate) is_settled: bool,
 }

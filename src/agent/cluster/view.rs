@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use crate::cluster::document::DocumentView;
 
-/// A member that lags further behind costs one comparison of the documents.
+/// The number of recent stamps that are remembered. A member whose stamp is older causes one document sync.
 const STAMP_HISTORY_LENGTH: usize = 16;
 
 /// An immutable snapshot of the cluster, as this member knows it.
@@ -141,7 +141,7 @@ impl ViewReader {
     }
 }
 
-/// Wakes the receivers only if `value` is new.
+/// Sends `value` unless the channel already holds an equal value, so that receivers are not woken needlessly.
 pub(crate) fn send_if_changed<T: Clone + PartialEq>(sender: &watch::Sender<T>, value: &T) {
     sender.send_if_modified(|known| {
         let is_new = known != value;

@@ -27,11 +27,12 @@ use crate::tasks::takeover::{TakeoverController, Takeovers};
 use crate::tasks::task_spec::TaskPreparer;
 use crate::volumes;
 
-/// Pause after the runtimes could not be opened.
+/// The delay between attempts to open the container and process runtimes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 const ORDER_QUEUE: usize = 16;
 
+/// Runs all controllers that are only needed in a cluster with apps.
 pub struct AppController {
     home: Home,
     cluster: ClusterId,
@@ -56,7 +57,7 @@ impl AppController {
     }
 
     pub async fn run(self) {
-        // Most members never have an app, or tasks of an earlier agent.
+        // Most members never get an app. The directory exists if an earlier agent may have left tasks behind.
         if !self.home.services_folder().exists() {
             self.apps.view.wait_for_apps(|apps| !apps.is_empty()).await;
         }
@@ -92,8 +93,9 @@ impl AppController {
         if let Err(error) = previous_logs.clean(wall_clock()) {
             tracing::warn!(%error, "old logs of removed tasks stay");
         }
-        let (notes, engine) =
-            (home.services_folder(), DockerClient::new(self.context.host().docker_binary()));
+
+        let notes = home.services_folder();
+        let engine = DockerClient::new(self.context.host().docker_binary());
         let takeovers = Takeovers::new(*me, *cluster, notes, apps.clone(), engine);
         let projects = ProjectFolders::new(home);
         let parts = ManagerParts {

@@ -17,11 +17,16 @@ use crate::node::storage;
 /// The kernel's lists of open sockets, as in `proc_pid_net(5)`.
 const SOCKETS: [&str; 2] = ["/proc/net/tcp6", "/proc/net/udp6"];
 
-/// States of sockets that send nothing: `TCP_TIME_WAIT`, `TCP_CLOSE`, `TCP_LISTEN`.
-const SILENT: [&str; 3] = ["06", "07", "0A"];
+/// The states of sockets that send nothing: `TCP_TIME_WAIT`, `TCP_CLOSE` and `TCP_LISTEN`.
+const INACTIVE_STATES: [&str; 3] = ["06", "07", "0A"];
 
-/// Blocks unencrypted traffic to the last known members until the agent runs. Returns their number; 0 if the
-/// agent creates no network interface.
+/// Blocks unencrypted traffic to the last known members until the agent runs.
+///
+/// Returns the number of protected addresses, which is 0 if the agent creates no network interface.
+///
+/// # Errors
+///
+/// Fails if the machine's key and description cannot be loaded, or if the kernel rejects the protection.
 pub fn hold_firewall(home: &Home, settings: &InterfaceSettings) -> Result<usize, AgentFailure> {
     let (key, file) = initialise::load(home)?;
     let own = key.node_id().address();
@@ -34,7 +39,8 @@ pub fn hold_firewall(home: &Home, settings: &InterfaceSettings) -> Result<usize,
     if !has_interface {
         return Ok(0);
     }
-    let members = members(home, file.peers.iter().map(|peer| peer.id.address()));
+
+    let members = member_addresses(home, file.peers.iter().map(|peer| peer.id.address()));
     let mut protection =
         AddressProtection::new(own, &settings.name).map_err(AgentFailure::System)?;
     let ProtectedIpv4 { range, own, .. } = storage::load_ipv4(home);
@@ -43,34 +49,42 @@ pub fn hold_firewall(home: &Home, settings: &InterfaceSettings) -> Result<usize,
     Ok(members.len())
 }
 
-/// Removes the protection and returns 0. If programs still have connections to members, which would continue
-/// unencrypted, it stays until the next boot; returns the number of these connections.
+/// Removes the protection that [`hold_firewall`] or an agent installed, and returns 0.
+///
+/// If processes still have connections to members, those would continue unencrypted. In that case the protection
+/// stays until the next boot, and the function returns the number of connections.
+///
+/// # Errors
+///
+/// Fails if the machine's key and description cannot be loaded, or if the protection cannot be listed or removed.
 pub fn release_firewall(home: &Home) -> Result<usize, AgentFailure> {
     // A killed agent leaves the address translation behind. It may also be absent.
     let _ = dns_redirect::release();
     metadata_filter::release();
+
     let (key, file) = initialise::load(home)?;
     let own = key.node_id().address();
-    let known = members(home, file.peers.iter().map(|peer| peer.id.address()));
+    let known = member_addresses(home, file.peers.iter().map(|peer| peer.id.address()));
     let protected: BTreeSet<_> =
         address_protection::protected().map_err(AgentFailure::System)?.into_iter().collect();
     let is_held = address_protection::is_filtered(own) || !known.is_disjoint(&protected);
     if !is_held {
         return Ok(0);
     }
+
     // Connections over IPv4 do not count: they can send nothing without the interface's address.
     let addresses = protected.into_iter().chain([own.into()]).collect();
     let sockets = SOCKETS.map(|path| std::fs::read_to_string(path).unwrap_or_default());
-    let open = sockets.iter().map(|sockets| connections(sockets, &addresses)).sum();
+    let open = sockets.iter().map(|sockets| count_connections(sockets, &addresses)).sum();
     if open == 0 {
         address_protection::release(own, &known).map_err(AgentFailure::System)?;
-        // A gateway that was killed has left them.
+        // A gateway that was killed leaves its nftables rules behind.
         raptor_gateway::network_rules::release();
     }
     Ok(open)
 }
 
-fn members(home: &Home, introducers: impl Iterator<Item = Ipv6Addr>) -> BTreeSet<IpAddr> {
+fn member_addresses(home: &Home, introducers: impl Iterator<Item = Ipv6Addr>) -> BTreeSet<IpAddr> {
     let ipv6 =
         storage::load_peers(home).into_iter().map(|peer| peer.id.address()).chain(introducers);
     ipv6.map(IpAddr::V6)
@@ -78,21 +92,29 @@ fn members(home: &Home, introducers: impl Iterator<Item = Ipv6Addr>) -> BTreeSet
         .collect()
 }
 
-/// Number of active sockets with one of the `addresses`.
-fn connections(sockets: &str, addresses: &BTreeSet<IpAddr>) -> usize {
-    let speaks = |line: &&str| {
+/// Counts the active sockets whose local or remote address is in `addresses`. `sockets` is the text of a file in
+/// [`SOCKETS`].
+fn count_connections(sockets: &str, addresses: &BTreeSet<IpAddr>) -> usize {
+    let mut count = 0;
+    for line in sockets.lines().skip(1) {
         let mut words = line.split_whitespace().skip(1);
-        let ends = [words.next(), words.next()].map(|end| end.and_then(address));
-        let is_silent = words.next().is_none_or(|state| SILENT.contains(&state));
-        !is_silent && ends.iter().flatten().any(|end| addresses.contains(end))
-    };
-    sockets.lines().skip(1).filter(speaks).count()
+        let ends = [words.next(), words.next()].map(|end| end.and_then(parse_address));
+        let is_inactive = words.next().is_none_or(|state| INACTIVE_STATES.contains(&state));
+        if !is_inactive && ends.iter().flatten().any(|end| addresses.contains(end)) {
+            count += 1;
+        }
+    }
+    count
 }
 
-/// Parses an address as the kernel prints it: four words in the machine's byte order, and the port.
-fn address(text: &str) -> Option<IpAddr> {
+/// Parses an address as the kernel prints it: four 32-bit words in the machine's byte order, followed by the port.
+fn parse_address(text: &str) -> Option<IpAddr> {
     let (digits, _) = text.split_once(':')?;
-    let number = u128::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 32)?;
+    if digits.len() != 32 {
+        return None;
+    }
+
+    let number = u128::from_str_radix(digits, 16).ok()?;
     let mut octets = [0; 16];
     for (place, word) in octets.chunks_exact_mut(4).zip(number.to_be_bytes().chunks_exact(4)) {
         let word = u32::from_be_bytes(*word.first_chunk::<4>()?);
@@ -118,9 +140,9 @@ mod tests {
         let other = "B80D0120000000000000000001000000";
         let head = "  sl  local_address remote_address st\n";
         let text = [head, &line(member, "01"), &line(member, "06"), &line(other, "01")].concat();
-        let one = |text: &str| BTreeSet::from([text.parse().unwrap()]);
-        assert_eq!(connections(&text, &one("fc12::2")), 1);
-        assert_eq!(connections(&text, &one("fc12::1")), 2);
-        assert_eq!(connections(&text, &one("fc12::3")), 0);
+        let only = |address: &str| BTreeSet::from([address.parse().unwrap()]);
+        assert_eq!(count_connections(&text, &only("fc12::2")), 1);
+        assert_eq!(count_connections(&text, &only("fc12::1")), 2);
+        assert_eq!(count_connections(&text, &only("fc12::3")), 0);
     }
 }

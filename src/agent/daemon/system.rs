@@ -1,4 +1,4 @@
-//! The real machine.
+//! Implements [`Host`] with the real operating system. The simulation has its own implementation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -136,6 +136,7 @@ fn tasks_directory(home: &Home) -> PathBuf {
     home.services_folder().join("tasks")
 }
 
+/// The sources of [`HostEvent`]s: signals, address changes and clock jumps.
 struct Watches {
     terminate: Signal,
     interrupt: Signal,

@@ -23,19 +23,19 @@ mod peer_requests;
 mod view;
 mod workers;
 
-/// Much longer than anything here takes.
-const LIMIT: Duration = Duration::from_secs(60);
+/// The timeout of every wait, which is much longer than any test should need.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const INTERVAL: Duration = Duration::from_millis(20);
 
 struct Machine {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     node: NodeId,
     context: Option<AgentContext>,
     task: Option<JoinHandle<Result<(), AgentFailure>>>,
 }
 
-/// An agent that ran on would take processor time from the next ones, and write into a deleted folder.
+/// Stops the agent, which would otherwise take CPU time from later tests and write into a deleted directory.
 impl Drop for Machine {
     fn drop(&mut self) {
         if let Some(task) = &self.task {
@@ -46,7 +46,7 @@ impl Drop for Machine {
 
 impl Machine {
     fn new(name: &str, founds: bool) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let cluster = "default".parse().unwrap();
         let request = InitRequest {
             description: MachineDescription {
@@ -60,15 +60,19 @@ impl Machine {
             },
             force: false,
             challenge: None,
-            found: founds.then_some(NewCluster { cluster, nonce: 1, recovery: None }),
+            found: if founds {
+                Some(NewCluster { cluster, nonce: 1, recovery: None })
+            } else {
+                None
+            },
         };
-        let home = Home::new(folder.path());
+        let home = Home::new(directory.path());
         let node = initialise::initialise(&home, &request).unwrap().node_id;
-        Self { folder, node, context: None, task: None }
+        Self { directory, node, context: None, task: None }
     }
 
     fn home(&self) -> Home {
-        Home::new(self.folder.path())
+        Home::new(self.directory.path())
     }
 
     async fn start(&mut self) {
@@ -83,7 +87,8 @@ impl Machine {
     }
 
     fn serve(&self) -> ApiClient {
-        let (listener, agent) = (routes::listen(&self.home()).unwrap(), self.context.clone());
+        let listener = routes::listen(&self.home()).unwrap();
+        let agent = self.context.clone();
         tokio::spawn(routes::serve(listener, agent.unwrap(), std::future::pending()));
         ApiClient::new(&self.home().socket_file()).unwrap()
     }
@@ -92,7 +97,7 @@ impl Machine {
         self.context.as_ref().unwrap().handle()
     }
 
-    /// Like a power failure: without goodbyes and without finishing any work.
+    /// Stops the agent as a power failure would, without telling other members or finishing any work.
     async fn crash(&mut self) {
         let task = self.task.take().unwrap();
         task.abort();
@@ -100,7 +105,7 @@ impl Machine {
     }
 
     async fn ended(&mut self) -> Result<(), AgentFailure> {
-        timeout(LIMIT, self.task.take().unwrap()).await.unwrap().unwrap()
+        timeout(TIMEOUT, self.task.take().unwrap()).await.unwrap().unwrap()
     }
 
     async fn join_through(&self, other: &Self, name: &str) {
@@ -147,10 +152,10 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
             tokio::time::sleep(INTERVAL.max(begun.elapsed() * 3)).await;
         }
     };
-    timeout(LIMIT, waiting).await.unwrap_or_else(|_| panic!("not within {LIMIT:?}: {what}"));
+    timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("not within {TIMEOUT:?}: {what}"));
 }
 
-/// `count` machines that see each other. The first one created the cluster.
+/// Starts `count` machines and waits until they see each other. The first machine founds the cluster.
 async fn cluster(count: usize) -> Vec<Machine> {
     let mut machines = vec![Machine::new("m0", true)];
     machines[0].start().await;
@@ -287,19 +292,20 @@ async fn members_find_each_other_after_the_member_they_joined_through_leaves() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copy_of_a_member_stops_and_the_original_keeps_running() {
     let mut machines = cluster(3).await;
-    let folder = tempfile::tempdir().unwrap();
-    let disk = machines[2].folder.path().join(".");
-    // Files that come and go while it runs make `cp` fail.
+    let directory = tempfile::tempdir().unwrap();
+    let disk = machines[2].directory.path().join(".");
+    // `cp` fails if files appear and disappear, so the agent must not be running.
     machines[2].crash().await;
-    let copied = std::process::Command::new("cp").arg("-a").arg(disk).arg(folder.path()).status();
+    let copied =
+        std::process::Command::new("cp").arg("-a").arg(disk).arg(directory.path()).status();
     assert!(copied.unwrap().success());
-    let mut copy = Machine { folder, node: machines[2].node, context: None, task: None };
-    // The members only talk to one of the two at a time. The other one must notice soon.
+    let mut copy = Machine { directory, node: machines[2].node, context: None, task: None };
+    // The members talk to only one of the two machines at a time. Short timers let the other notice that soon.
     let mut short_timers = AgentSettings::default();
     short_timers.mesh.ping_interval = Duration::from_millis(100);
     short_timers.mesh.link_timeout = Duration::from_millis(600);
     machines[2].start_with(short_timers.clone()).await;
-    // Both have the same hardware, so the start decides, which is known to the millisecond.
+    // Both have the same hardware, so their start times decide. Those are compared in milliseconds.
     let started_at = wall_clock();
     until("the clock has moved on", async || wall_clock() > started_at).await;
     copy.start_with(short_timers).await;
@@ -336,7 +342,7 @@ async fn single_use_ticket_admits_one_machine_even_if_it_asks_twice() {
         if left.is_ok() { (&newcomers[0], right) } else { (&newcomers[1], left) };
     let refused = refused.unwrap_err().to_string();
     assert!(refused.contains("used up"), "{refused}");
-    // If the answer was lost, a repeated request gets it again.
+    // A repeated request succeeds, because the first response may have been lost.
     join(admitted).await.unwrap();
     // Checking a ticket does not use it up.
     check_ticket(&ticket, Some(admitted.node)).await.unwrap();
@@ -379,21 +385,22 @@ async fn watch_waits_for_a_change_of_the_apps_on_the_coordinator_and_on_other_me
     let clients: Vec<ApiClient> = machines.iter().map(Machine::serve).collect();
     let first = clients[0].call(&WatchApps::default()).await.unwrap();
     let request = WatchApps { app: None, after: Some(first.version) };
-    let watches = futures_util::future::join_all(clients.iter().map(|one| one.call(&request)));
+    let watches =
+        futures_util::future::join_all(clients.iter().map(|client| client.call(&request)));
     let mut watches = std::pin::pin!(watches);
     assert!(timeout(Duration::from_millis(1500), &mut watches).await.is_err());
 
     let app = json!({"desired": "0123abcd", "revisions": {"0123abcd": r#"{"name":"shop"}"#}});
     machines[0].set("apps.shop", app).await.unwrap();
-    for answer in watches.await {
-        assert_eq!(answer.unwrap().apps[0].app, "shop");
+    for response in watches.await {
+        assert_eq!(response.unwrap().apps[0].app, "shop");
     }
     for client in &clients {
         // Only the coordinator's report names the revision.
         let is_reported = |apps: Vec<raptor_api::AppStatus>| {
             (json!(apps[0].revision) == "0123abcd").then_some(())
         };
-        timeout(LIMIT, client.wait_until(None, Duration::ZERO, is_reported))
+        timeout(TIMEOUT, client.wait_until(None, Duration::ZERO, is_reported))
             .await
             .unwrap()
             .unwrap();

@@ -11,10 +11,10 @@ use crate::cluster::view::ClusterView;
 use crate::hooks::HookRunner;
 use crate::journal::JournalHandle;
 
-/// Pause while the disk or a configuration file has a problem. The status names both.
+/// The longest delay between retries while the disk or a configuration file has a problem. `raptor status` shows both.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Runs the hooks of one user event in each run.
+/// The controller that runs the `user_event` hooks, for one event per run.
 pub(crate) struct EventHooks {
     pub(crate) journal: JournalHandle,
     pub(crate) runner: HookRunner,
@@ -38,7 +38,7 @@ impl Controller for EventHooks {
 }
 
 impl JournalHandle {
-    /// Returns false if no event waits.
+    /// Runs the hooks of the next unhandled user event. Returns `false` if there is no such event.
     async fn handle_next(&self, runner: &HookRunner) -> Result<bool, AgentError> {
         let now = self.view().await?.now;
         let next = self.with_store(move |_, store| {
@@ -46,14 +46,17 @@ impl JournalHandle {
             Ok(Some(store.read(&[key])?))
         });
         let Some(mut events) = next.await? else { return Ok(false) };
-        // Its record was damaged.
+        // The event is missing if its record was damaged.
         let Some(event) = events.pop() else { return Ok(true) };
+
         let view = self.view().await?;
-        let was_member = self.own(&view)?.added_at <= event.header.members_until;
+        let was_member = self.own_member(&view)?.added_at <= event.header.members_until;
         let hooks = if was_member { runner.load().await? } else { Hooks::new() };
-        // Before it runs: a hook that reboots the machine must not run at each boot.
+
+        // Mark the event first, so that a hook that reboots the machine does not run again at every boot.
         let id = event.content.id.clone();
         self.with_store(move |_, store| Ok(store.mark_handled(&id)?)).await?;
+
         let Event { time, member, content } = view.event(event);
         let details = json!({
             "id": content.id,

@@ -1,6 +1,7 @@
-//! Brings events to all members. New ones are pushed from neighbour to neighbour. A member pulls from another
-//! one when it learns that it may lack something: by a gap, by a hint, or by the digest that travels with
-//! each comparison of the documents.
+//! Replicates journal events to all members.
+//!
+//! New events are pushed from neighbour to neighbour. A member pulls events when it learns that it may lack some:
+//! from a gap in a series, from a neighbour's hint, or from the journal digest that accompanies each document sync.
 
 use std::collections::btree_map::Entry;
 use std::time::Duration;
@@ -19,27 +20,28 @@ use crate::journal::JournalHandle;
 use crate::peers::PeerRequest;
 use crate::peers::client::{EXCHANGE_TIMEOUT, read, within, write};
 
-/// Largest message of events, in bytes.
+/// The maximum size of a message with events, in bytes.
 pub(crate) const MESSAGE_SIZE_MAX: usize = 512 * 1024;
 
-/// So many of the largest events fit into a message.
-const MESSAGE_EVENTS: usize = 100;
+/// The number of events in each message of a pull. That many events of the largest size fit into a message.
+const EVENTS_PER_MESSAGE: usize = 100;
 
-/// A neighbour for which more waits gets a hint instead.
+/// The maximum size of the events queued for one neighbour, in bytes. Beyond that, the neighbour is told to pull.
 const OUTBOX_SIZE_MAX: usize = 64 * 1024;
 
-/// A slow member must not keep this one from asking others. What has arrived by then stays.
+/// The timeout of a whole pull, so that a slow member cannot block pulls from others. Received events are kept.
 pub(crate) const PULL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The answer to a push whose events are on disk.
+/// The response to a push whose events are on disk.
 const STORED: &[u8] = &[1];
 
+/// The events that wait to be pushed to one neighbour.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     message: Vec<u8>,
-    /// True if the neighbour must pull. It gets an empty message.
+    /// Whether the neighbour must pull the events instead. An empty message tells it so.
     is_hint: bool,
-    /// Writers that wait for a copy of their event.
+    /// The writers to notify once the neighbour has stored a copy of their events.
     writers: Vec<mpsc::Sender<()>>,
 }
 
@@ -48,7 +50,7 @@ impl JournalHandle {
         self.0.state.borrow().digest
     }
 
-    /// `node` has a journal with this digest.
+    /// Compares the journal `digest` of `node` with this member's, and schedules a pull if they differ.
     pub(crate) fn compare(&self, node: NodeId, digest: u64) {
         if digest == self.digest() {
             self.update(|state| state.is_damaged = false);
@@ -57,7 +59,8 @@ impl JournalHandle {
         }
     }
 
-    pub(crate) fn pass_on(
+    /// Queues `events` for all neighbours except `source`. `writer` is signalled when a full member has stored them.
+    pub(crate) fn push_to_neighbours(
         &self,
         view: &JournalView,
         events: &[SignedEvent],
@@ -68,17 +71,21 @@ impl JournalHandle {
             return;
         }
         let message = pack(events);
-        self.tell_neighbours(view, source, |role, outbox| {
+        self.update_outboxes(view, source, |role, outbox| {
             if outbox.is_hint || outbox.message.len() + message.len() > OUTBOX_SIZE_MAX {
                 *outbox = Outbox { is_hint: true, ..Outbox::default() };
             } else {
                 outbox.message.extend(&message);
-                outbox.writers.extend(writer.filter(|_| role == Role::Full).cloned());
+                if role == Role::Full
+                    && let Some(writer) = writer
+                {
+                    outbox.writers.push(writer.clone());
+                }
             }
         });
     }
 
-    fn tell_neighbours(
+    fn update_outboxes(
         &self,
         view: &JournalView,
         source: Option<NodeId>,
@@ -107,7 +114,7 @@ impl JournalHandle {
                 read(&mut receive).await
             });
             match pushing.await {
-                Ok(answer) if answer == STORED => {
+                Ok(response) if response == STORED => {
                     for writer in &outbox.writers {
                         let _ = writer.try_send(());
                     }
@@ -130,7 +137,7 @@ impl JournalHandle {
         Some(std::mem::take(outbox.get_mut()))
     }
 
-    /// Takes a push of `source`, and returns the answer.
+    /// Handles events that `source` has pushed, and returns the response. An empty message is a hint to pull.
     pub(crate) async fn pushed(
         &self,
         source: NodeId,
@@ -143,8 +150,9 @@ impl JournalHandle {
         Ok(&[])
     }
 
-    /// Returns the number of new events. `None` if pushed ones must wait for earlier ones, so that hooks run
-    /// in order.
+    /// Validates and stores events from `source`, and returns how many were new.
+    ///
+    /// Returns `None`, and stores nothing, if pushed events follow a gap. This keeps hooks running in order.
     async fn receive(
         &self,
         source: NodeId,
@@ -153,33 +161,38 @@ impl JournalHandle {
     ) -> Result<Option<usize>, AgentError> {
         let view = self.view().await?;
         if !view.members.contains_key(source.as_bytes()) {
-            // The events come with the next comparison of the documents.
+            // The next document sync will trigger a pull of these events.
             return Err(crate::cluster::not_synced());
         }
-        // An evicted key can date its events as it likes, so only members are heard.
+        // An evicted member could backdate its events, so only current members may send any.
         if view.role(source) != Some(Role::Full) {
             return Err(self.refuse(EventError::Unauthorized));
         }
         self.with_store(move |this, store| {
-            let (journal, cluster) = (store.journal(), this.0.cluster);
-            let (new, refused) =
-                journal.screen(&message, cluster, view.cutoff, |key| view.writer(key));
-            if let Some(error) = refused.into_iter().map(|it| this.refuse(it)).reduce(|it, _| it) {
+            let journal = store.journal();
+            let (new, rejections) =
+                journal.screen(&message, this.0.cluster, view.cutoff, |key| view.writer(key));
+
+            // Every rejection is counted, but only the first is logged.
+            let errors: Vec<_> = rejections.into_iter().map(|error| this.refuse(error)).collect();
+            if let Some(error) = errors.first() {
                 tracing::warn!(node = %source.short(), %error, "an event was refused");
             }
+
             if is_pushed && journal.lacks_earlier(&new) {
                 return Ok(None);
             }
             let added = this.add(store, new)?;
             if is_pushed {
-                this.pass_on(&view, &added, Some(source), None);
+                this.push_to_neighbours(&view, &added, Some(source), None);
             }
             Ok(Some(added.len()))
         })
         .await
     }
 
-    /// One member is asked at a time: a newcomer would else get the whole journal from each neighbour.
+    /// Queues a pull from `node`. Pulls run one at a time, or a new member would fetch the whole journal from every
+    /// neighbour.
     fn pull_soon(&self, node: NodeId) {
         let mut pulls = lock(&self.0.pulls);
         if pulls.is_empty() {
@@ -198,11 +211,11 @@ impl JournalHandle {
             if let Err(error) = within(PULL_TIMEOUT, self.pull(node, &mut new)).await {
                 tracing::debug!(node = %node.short(), %error, "events were not pulled");
             }
-            // Most neighbours have these events, unless a split has just ended.
+            // Most neighbours have these events already, unless a network partition has just healed.
             if new > 0
                 && let Ok(view) = self.view().await
             {
-                self.tell_neighbours(&view, Some(node), |_, outbox| {
+                self.update_outboxes(&view, Some(node), |_, outbox| {
                     *outbox = Outbox { is_hint: true, ..Outbox::default() };
                 });
             }
@@ -241,7 +254,7 @@ impl JournalHandle {
         }
     }
 
-    /// Answers the pull of a member whose journal has this `digest`.
+    /// Sends the missing events to a member that pulls, and whose journal has this `digest`.
     pub(crate) async fn serve_pull(
         &self,
         digest: u64,
@@ -249,13 +262,15 @@ impl JournalHandle {
         receive: &mut RecvStream,
     ) -> Result<(), AgentError> {
         let summary = self.with_store(move |_, store| {
-            Ok((store.journal().digest() != digest).then(|| store.journal().summary()))
+            let journal = store.journal();
+            if journal.digest() == digest { Ok(None) } else { Ok(Some(journal.summary())) }
         });
         let Some(summary) = summary.await? else { return write(send, &[]).await };
         write(send, &summary).await?;
+
         let request = read(receive).await?;
         let keys = self.with_store(move |_, store| Ok(store.journal().lacking(&request))).await?;
-        for keys in keys.ok_or_else(malformed)?.chunks(MESSAGE_EVENTS) {
+        for keys in keys.ok_or_else(malformed)?.chunks(EVENTS_PER_MESSAGE) {
             let keys = keys.to_vec();
             let message = self.with_store(move |_, store| Ok(pack(&store.read(&keys)?))).await?;
             if !message.is_empty() {

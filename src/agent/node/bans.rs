@@ -1,4 +1,4 @@
-//! What bans need of the event loop: the members' addresses.
+//! Collects the members' addresses, which bans must never block.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,17 @@ use crate::node::Core;
 
 impl Core {
     pub(crate) fn ban_view(&self) -> Result<BanView, AgentError> {
-        let (me, admissions) = (self.me(), &self.document_members().members);
+        let me = self.me();
+        let admissions = &self.document_members().members;
         let own = admissions.get(&me).ok_or_else(not_synced)?;
         let bound = self.parts.socket.local_address();
         let bound = bound.map_err(|error| AgentError::Unavailable(error.to_string()))?;
         let links = self.parts.mesh.report().links;
-        let (mut addresses, mut members) = (BTreeMap::new(), Vec::new());
+
+        let mut addresses = BTreeMap::new();
+        let mut members = Vec::new();
         for (node, admission) in admissions {
-            // The facts also have the address of its NAT, as its neighbours see it.
+            // The facts also contain the member's public address behind a NAT, as its neighbours see it.
             let announced = self.parts.gossip.facts(*node).map(|facts| &facts.endpoints);
             let known = [announced, self.parts.remembered.get(node), Some(&admission.endpoints)];
             let linked = links.iter().filter(|link| link.peer == *node).map(|link| &link.endpoint);
@@ -32,6 +35,7 @@ impl Core {
             let status = if *node == me { Some(Status::Alive) } else { self.status_of(*node) };
             members.push((*node, admission.name.clone(), status.unwrap_or(Status::Booting)));
         }
+
         Ok(BanView {
             cluster: self.parts.genesis.cluster_id(),
             role: own.role,

@@ -1,4 +1,4 @@
-//! Answers requests from the API and from other members.
+//! Handles the commands that the API, the controllers and other members send to the event loop.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -33,12 +33,13 @@ use crate::process::program::CONFINED;
 
 const TICKET_TTL_MS_MAX: u64 = 7 * 24 * 3600 * 1000;
 
-const TICKET_KEPT: Duration = Duration::from_secs(24 * 3600);
+/// How long an expired ticket stays in the document.
+const TICKET_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// How long a machine may see no other member before that is reported.
 const ALONE_AFTER: Duration = Duration::from_secs(30);
 
-/// Shown by `raptor status` if the machine cannot create namespaces.
+/// The text that `raptor status` shows if the machine cannot create namespaces.
 const CONFINED_IN_PART: &str =
     "partly: systemd cannot create namespaces here (a container without nesting)";
 
@@ -47,33 +48,37 @@ impl Core {
         match command {
             // An evicted machine cannot pass changes on, so the caller must use another member.
             Command::Status(reply) if self.is_evicted() => {
-                answer(reply, Err(AgentError::stopping()));
+                send_reply(reply, Err(AgentError::stopping()));
             }
             Command::Write(_, reply) if self.is_evicted() => {
-                answer(reply, Err(AgentError::stopping()));
+                send_reply(reply, Err(AgentError::stopping()));
             }
-            Command::Status(reply) => answer(reply, Ok(self.status())),
-            Command::Members(reply) => answer(reply, self.synced_members()),
+            Command::Status(reply) => send_reply(reply, Ok(self.status())),
+            Command::Members(reply) => send_reply(reply, self.synced_members()),
             Command::Admit(request, reply) => {
                 self.admit(&request, Vec::new(), BOOTSTRAP_PEERS_MAX, reply);
             }
             Command::Introduce(bootstrap, reply) => self.add_bootstrap_peers(&bootstrap, reply),
             Command::Evict(name, reply) => self.evict(&name, reply),
-            Command::DeliverEviction(proof, reply) => answer(reply, Ok(self.receive_proof(&proof))),
+            Command::DeliverEviction(proof, reply) => {
+                send_reply(reply, Ok(self.receive_proof(&proof)));
+            }
             Command::Rejoin(reply) => {
                 self.rejoin();
-                answer(reply, Ok(()));
+                send_reply(reply, Ok(()));
             }
-            Command::Document(reply) => answer(reply, Ok(self.parts.document.value())),
+            Command::Document(reply) => send_reply(reply, Ok(self.parts.document.value())),
             Command::Write(request, reply) => self.handle_write(&request, reply),
             Command::WriteIfCurrent { request, expected, reply } => {
                 self.write_if_current(request, expected, reply);
             }
-            Command::Flush(reply) => self.when_stored(Box::new(|_, result| answer(reply, result))),
-            Command::Fleet(reply) => answer(reply, Ok(self.fleet_inputs())),
-            Command::Journal(reply) => answer(reply, Ok(self.journal_view())),
-            Command::StagedApps(reply) => answer(reply, Ok(Arc::clone(&self.staged.apps))),
-            Command::BanView(reply) => answer(reply, self.ban_view()),
+            Command::Flush(reply) => {
+                self.when_stored(Box::new(|_, result| send_reply(reply, result)));
+            }
+            Command::Fleet(reply) => send_reply(reply, Ok(self.fleet_inputs())),
+            Command::Journal(reply) => send_reply(reply, Ok(self.journal_view())),
+            Command::StagedApps(reply) => send_reply(reply, Ok(Arc::clone(&self.staged.apps))),
+            Command::BanView(reply) => send_reply(reply, self.ban_view()),
             Command::SetFact(fact, reply) => {
                 match fact {
                     Fact::Drives { scopes, is_complete } => self.set_drives(scopes, is_complete),
@@ -85,37 +90,40 @@ impl Core {
                     Fact::ModuleReports(reports) => self.set_module_reports(reports),
                     Fact::Upgrade(progress) => self.set_upgrade_progress(progress),
                 }
-                answer(reply, Ok(()));
+                send_reply(reply, Ok(()));
             }
             Command::DocumentText(sections, reply) => {
                 let done = move |core: &mut Self, outcome: Result<(), AgentError>| {
-                    answer(reply, outcome.map(|()| core.parts.document.text_of(sections.as_ref())));
+                    send_reply(
+                        reply,
+                        outcome.map(|()| core.parts.document.text_of(sections.as_ref())),
+                    );
                 };
                 self.when_stored(Box::new(done));
             }
             Command::Log { limit, only_config, reply } => self.log(limit, only_config, reply),
-            Command::Entry(id, reply) => self.with_history(move |folder| {
+            Command::Entry(id, reply) => self.with_history(move |directory| {
                 let missing = || format!("the history of this member has no change {id:?}");
-                let entry = find_entry(folder, &id);
-                answer(reply, entry.ok_or_else(|| AgentError::NotFound(missing())));
+                let entry = find_entry(directory, &id);
+                send_reply(reply, entry.ok_or_else(|| AgentError::NotFound(missing())));
             }),
-            Command::Authorship(reply) => answer(reply, Ok(self.authorship())),
-            Command::Tickets(reply) => answer(reply, Ok(self.tickets())),
+            Command::Authorship(reply) => send_reply(reply, Ok(self.authorship())),
+            Command::Tickets(reply) => send_reply(reply, Ok(self.tickets())),
             Command::CreateTicket(request, reply) => self.create_ticket(&request, reply),
             Command::RevokeTicket(id, reply) => self.revoke_ticket(&id, reply),
-            Command::SshInfo(name, reply) => answer(reply, self.ssh_info(&name)),
-            Command::Find(name, reply) => answer(reply, self.find(&name)),
-            Command::Mesh(reply) => answer(reply, Ok(self.mesh_view())),
-            Command::Graph(reply) => answer(reply, Ok(self.mesh_graph())),
-            Command::Metrics(reply) => answer(reply, Ok(self.metrics())),
+            Command::SshInfo(name, reply) => send_reply(reply, self.ssh_info(&name)),
+            Command::Find(name, reply) => send_reply(reply, self.find(&name)),
+            Command::Mesh(reply) => send_reply(reply, Ok(self.mesh_view())),
+            Command::Graph(reply) => send_reply(reply, Ok(self.mesh_graph())),
+            Command::Metrics(reply) => send_reply(reply, Ok(self.metrics())),
             Command::Echo(request, reply) => self.echo(&request, reply),
-            Command::Upgrade(reply) => answer(reply, Ok(self.upgrade_observation())),
+            Command::Upgrade(reply) => send_reply(reply, Ok(self.upgrade_observation())),
             Command::Restart(reply) => {
-                answer(reply, Ok(()));
+                send_reply(reply, Ok(()));
                 self.leave(StopReason::Restart, false);
             }
             Command::Stop { leave, reply } => {
-                answer(reply, Ok(()));
+                send_reply(reply, Ok(()));
                 self.leave(StopReason::Asked, leave);
             }
             from_peer => self.handle_peer_command(from_peer),
@@ -130,12 +138,12 @@ impl Core {
             Command::Exchange { source, request, reply } => {
                 self.add_new_members();
                 let outcome = self.parts.gossip.handle_exchange_request(now, source, &request);
-                answer(reply, outcome.map_err(|error| invalid(&error)));
+                send_reply(reply, outcome.map_err(|error| invalid(&error)));
             }
             Command::ExchangeAnswer { source, answer: bytes, reply } => {
                 self.add_new_members();
                 let outcome = self.parts.gossip.handle_exchange_response(now, source, &bytes);
-                answer(reply, outcome.map_err(|error| invalid(&error)));
+                send_reply(reply, outcome.map_err(|error| invalid(&error)));
             }
             Command::Push { source, batches, reply } => self.push(source, batches, reply),
             Command::Apply { source, batches, reply } => self.apply(source, batches, reply),
@@ -143,28 +151,29 @@ impl Core {
         }
     }
 
-    /// Answers the steps of a comparison with another member's document.
+    /// Handles the commands that make up a document sync with another member.
     fn handle_compare(&mut self, command: Command) {
-        let (document, clock) = (&self.parts.document, self.document_clock());
+        let document = &self.parts.document;
+        let clock = self.document_clock();
         let invalid = |error: SyncError| AgentError::Invalid(chain(&error));
         match command {
-            Command::Offer(reply) => answer(reply, Ok(document.offer(clock))),
+            Command::Offer(reply) => send_reply(reply, Ok(document.offer(clock))),
             Command::Summarise { offer, reply } => {
                 let salt = clock::random().map(u64::from_le_bytes);
                 let salt = salt.map_err(|error| AgentError::Unavailable(error.to_string()));
-                answer(
+                send_reply(
                     reply,
                     salt.and_then(|salt| document.summarise(&offer, clock, salt).map_err(invalid)),
                 );
             }
             Command::Compare { summary, reply } => {
-                answer(reply, document.request(&summary).map_err(invalid));
+                send_reply(reply, document.request(&summary).map_err(invalid));
             }
             Command::Answer { request, reply } => {
-                answer(reply, document.answer(&request).map_err(invalid));
+                send_reply(reply, document.answer(&request).map_err(invalid));
             }
             Command::Wanted { wanted, reply } => {
-                answer(reply, document.wanted(&wanted).map_err(invalid));
+                send_reply(reply, document.wanted(&wanted).map_err(invalid));
             }
             _ => {}
         }
@@ -179,7 +188,11 @@ impl Core {
             .links
             .into_iter()
             .map(|link| LinkStatus {
-                name: self.document_members().members.get(&link.peer).map(|it| it.name.clone()),
+                name: self
+                    .document_members()
+                    .members
+                    .get(&link.peer)
+                    .map(|member| member.name.clone()),
                 node: link.peer,
                 endpoint: link.endpoint,
                 rtt_ms: link.rtt_ms,
@@ -219,18 +232,19 @@ impl Core {
         status
     }
 
-    /// Reports that no member answers, after enough time has passed. An eviction is a possible reason, because
-    /// members that only dial out no longer dial an evicted machine.
+    /// Returns a problem if no other member is reachable [`ALONE_AFTER`] the start. The cause may be an eviction,
+    /// because members that only make outgoing connections no longer contact an evicted machine.
     pub(crate) fn isolation_problem(&self) -> Option<Problem> {
         let others = self.document_members().members.len().saturating_sub(1);
         let is_early = self.now() < Moment::at(ALONE_AFTER);
         if others == 0 || is_early || !self.living().is_empty() {
             return None;
         }
-        // Members that said goodbye explain the silence, and each is reported by itself.
+        // Members that have left explain the isolation, and each of them is reported separately.
         if self.members().iter().filter(|member| member.status == Status::Left).count() == others {
             return None;
         }
+
         let mut places = self.parts.remembered.iter().filter(|(node, _)| **node != self.me());
         let place = places.find_map(|(_, endpoints)| endpoints.first());
         let place = place.map(|place| format!(", for example {place},")).unwrap_or_default();
@@ -267,11 +281,11 @@ impl Core {
         // `FieldPath::join` does not check the limits of a path, and the agent's own requests are never parsed.
         for path in request.changes.iter().map(FieldChange::path) {
             if let Err(error) = FieldPath::from_keys(path.keys()) {
-                return answer(reply, Err(AgentError::Invalid(format!("{path}: {error}"))));
+                return send_reply(reply, Err(AgentError::Invalid(format!("{path}: {error}"))));
             }
         }
 
-        let done = move |_: &mut Self, outcome| answer(reply, outcome);
+        let done = move |_: &mut Self, outcome| send_reply(reply, outcome);
         self.write(&request.note, &request.changes, Box::new(done));
     }
 
@@ -282,7 +296,7 @@ impl Core {
             .chain(evicted)
             .map(|(node, admission)| (*node, admission.name.clone()))
             .collect();
-        self.with_history(move |folder| {
+        self.with_history(move |directory| {
             let line = |entry: HistoryEntry| DocumentLogLine {
                 id: entry.id,
                 time: entry.time,
@@ -295,9 +309,9 @@ impl Core {
                 let mut paths = entry.changes.iter().map(|change| &change.path);
                 !only_config || paths.any(|path| path.split('.').next() == Some(CONFIG))
             };
-            answer(
+            send_reply(
                 reply,
-                Ok(read_history(folder, limit, is_wanted).into_iter().map(line).collect()),
+                Ok(read_history(directory, limit, is_wanted).into_iter().map(line).collect()),
             );
         });
     }
@@ -309,7 +323,7 @@ impl Core {
         reply: ReplySender<Option<Stamp>>,
     ) {
         if self.staged.stamp != expected {
-            return answer(reply, Ok(None));
+            return send_reply(reply, Ok(None));
         }
 
         let (stored, is_stored) = oneshot::channel();
@@ -317,19 +331,20 @@ impl Core {
         let stamp = self.staged.stamp;
         spawn(async move {
             if let Ok(result) = is_stored.await {
-                answer(reply, result.map(|()| Some(stamp)));
+                send_reply(reply, result.map(|()| Some(stamp)));
             }
         });
     }
 
-    /// Calls `read` with the folder of the history, once that has every acknowledged write. Nobody waits for
-    /// these files but the caller.
+    /// Calls `read` with the history's directory on the blocking pool, once the history contains every acknowledged
+    /// write. The event loop does not wait for that.
     fn with_history(&self, read: impl FnOnce(&Path) + Send + 'static) {
-        let (folder, recorded) = (self.parts.home.document_folder(), self.parts.storage.recorded());
+        let directory = self.parts.home.document_folder();
+        let recorded = self.parts.storage.recorded();
         spawn(async move {
-            // After a crash of the thread, the files have all that they will get.
+            // If the storage thread has crashed, the files will not get any more complete.
             let _ = recorded.await;
-            let _ = spawn_blocking(move || read(&folder)).await;
+            let _ = spawn_blocking(move || read(&directory)).await;
         });
     }
 
@@ -354,12 +369,13 @@ impl Core {
     fn create_ticket(&mut self, request: &TicketRequest, reply: ReplySender<IssuedTicket>) {
         if !(1..=TICKET_TTL_MS_MAX).contains(&request.ttl_ms) {
             let reason = "a ticket is valid for at most 7 days".to_owned();
-            return answer(reply, Err(AgentError::Invalid(reason)));
+            return send_reply(reply, Err(AgentError::Invalid(reason)));
         }
         if !(1..=TICKET_USES_MAX).contains(&request.uses) {
             let reason = format!("a ticket is valid for 1 to {TICKET_USES_MAX} machines");
-            return answer(reply, Err(AgentError::Invalid(reason)));
+            return send_reply(reply, Err(AgentError::Invalid(reason)));
         }
+
         let mut refused = None;
         let key = SecretKey::generate(|seed| match clock::random() {
             Ok(random) => *seed = random,
@@ -370,8 +386,9 @@ impl Core {
             }
         });
         if let Some(reason) = refused {
-            return answer(reply, Err(AgentError::Unavailable(reason)));
+            return send_reply(reply, Err(AgentError::Unavailable(reason)));
         }
+
         let now = wall_clock();
         let ticket = Ticket {
             genesis: self.parts.genesis.clone(),
@@ -389,22 +406,24 @@ impl Core {
             "uses_left": request.uses,
             "role": request.role,
         });
-        let made = IssuedTicket {
+        let issued = IssuedTicket {
             id: id.clone(),
             ticket: ticket.to_text(&self.parts.key),
             expires_at: ticket.expires_at,
         };
+
         let path = fields::ticket(&id).path().clone();
         let done = move |_: &mut Self, outcome: Result<(), AgentError>| {
-            answer(reply, outcome.map(|()| made));
+            send_reply(reply, outcome.map(|()| issued));
         };
-        let mut changes = self.ended_tickets(now);
+        let mut changes = self.expired_ticket_removals(now);
         changes.push(FieldChange::Set { path, value: record });
         self.write(&format!("create ticket {id}"), &changes, Box::new(done));
     }
 
-    fn ended_tickets(&self, now: Timestamp) -> Vec<FieldChange> {
-        let is_over = |ticket: &TicketRecord| ticket.expires_at.after(TICKET_KEPT) < now;
+    /// Returns the changes that remove the tickets that expired more than [`TICKET_RETENTION`] ago.
+    fn expired_ticket_removals(&self, now: Timestamp) -> Vec<FieldChange> {
+        let is_over = |ticket: &TicketRecord| ticket.expires_at.after(TICKET_RETENTION) < now;
         let over = self.staged.tickets.iter().filter(|(_, ticket)| is_over(ticket));
         over.map(|(id, _)| fields::ticket(id).unset()).collect()
     }
@@ -416,10 +435,10 @@ impl Core {
             Some(ticket) => member_overview::ticket_fault(ticket, now),
         };
         if let Some(reason) = fault {
-            return answer(reply, Err(AgentError::NotFound(reason)));
+            return send_reply(reply, Err(AgentError::NotFound(reason)));
         }
         let change = fields::ticket(id).revoked_at().set(&now);
-        let done = move |_: &mut Self, outcome| answer(reply, outcome);
+        let done = move |_: &mut Self, outcome| send_reply(reply, outcome);
         self.write(&format!("revoke ticket {id}"), &[change], Box::new(done));
     }
 
@@ -427,16 +446,18 @@ impl Core {
         let member = self.find(name)?;
         let facts = self.parts.gossip.facts(member.id);
         // A machine whose host keys were known in advance was created by a driver.
-        let made =
-            self.staged.machines.iter().find_map(|(request_id, record)| match &record.access {
-                Some(MachineAccess::Ssh { host_keys, .. })
-                    if record.node == Some(member.id) && !host_keys.is_empty() =>
-                {
-                    Some((*request_id, host_keys.clone()))
-                }
-                _ => None,
-            });
-        let (request_id, host_keys) = made.unzip();
+        let mut request_id = None;
+        let mut host_keys = None;
+        for (id, record) in self.staged.machines.iter() {
+            if let Some(MachineAccess::Ssh { host_keys: keys, .. }) = &record.access
+                && record.node == Some(member.id)
+                && !keys.is_empty()
+            {
+                request_id = Some(*id);
+                host_keys = Some(keys.clone());
+                break;
+            }
+        }
 
         // A worker could announce another machine's address, and so have the user's command run there.
         let hosts = if member.role.is_worker() && host_keys.is_none() {
@@ -450,21 +471,23 @@ impl Core {
             node: member.id,
             name: member.name,
             port: facts.and_then(|facts| facts.ssh_port),
-            user: facts.and_then(|facts| facts.ssh_user.clone()).filter(|user| is_login(user)),
+            user: facts
+                .and_then(|facts| facts.ssh_user.clone())
+                .filter(|user| is_valid_login(user)),
             hosts,
             labels: member.labels,
         })
     }
 }
 
-/// True if the text is a plain user name. `ssh` gets it as an argument.
-fn is_login(name: &str) -> bool {
+/// Returns whether `name` is a plain user name that is safe to pass to `ssh` as an argument.
+fn is_valid_login(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=32).contains(&name.len()) && !name.starts_with('-') && name.bytes().all(is_allowed)
 }
 
-/// Sends an answer. The caller may have stopped waiting.
-fn answer<T>(reply: ReplySender<T>, outcome: Result<T, AgentError>) {
+/// Sends the reply to a command, unless the caller has stopped waiting.
+fn send_reply<T>(reply: ReplySender<T>, outcome: Result<T, AgentError>) {
     let _ = reply.send(outcome);
 }
 
@@ -474,9 +497,9 @@ mod tests {
 
     #[test]
     fn login_name_cannot_be_an_option_or_contain_special_characters() {
-        assert!(is_login("root") && is_login("ec2-user") && is_login("a.b_c"));
+        assert!(is_valid_login("root") && is_valid_login("ec2-user") && is_valid_login("a.b_c"));
         for name in ["", "-oProxyCommand=x", "a b", "a@b", "a\nb", &"x".repeat(33)] {
-            assert!(!is_login(name), "{name:?}");
+            assert!(!is_valid_login(name), "{name:?}");
         }
     }
 }

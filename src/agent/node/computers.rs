@@ -1,4 +1,4 @@
-//! Collects what the members' facts and machine records say about the computers that they run on.
+//! Works out which members share a host, from their facts and machine records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::node::Core;
 use crate::node::fleet::drives_of;
 
-/// Key in the facts: see [`Location::root`].
+/// The key in a member's facts that identifies its root directory. See [`Location::root`].
 const ROOT: &str = "root";
 
 pub(super) fn root_fact() -> (String, Value) {
@@ -40,7 +40,7 @@ impl Core {
         }
 
         for (node, admission) in &self.document_members().members {
-            // A worker that lies could make two computers look like one, and so steer the copies.
+            // A lying worker could make two hosts look like one, and so influence where copies are placed.
             if admission.role.is_worker() {
                 continue;
             }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use raptor_model::{NodeId, Status, Timestamp};
 
-/// Has an entry for each member that this agent has seen alive.
+/// The time at which contact was lost with each member that this agent has seen alive.
 #[derive(Debug, Default)]
 pub(crate) struct Contacts {
-    /// The value is `None` while the member is alive.
+    /// The time of the first suspicion of each member, or `None` while the member is alive.
     lost_at: BTreeMap<NodeId, Option<Timestamp>>,
 }
 
@@ -21,7 +21,7 @@ impl Contacts {
         }
     }
 
-    /// Returns `None` if `node` is alive, or if this agent has never seen it alive.
+    /// Returns when contact with `node` was lost, or `None` if it is alive or was never seen alive.
     pub(crate) fn lost_at(&self, node: NodeId) -> Option<Timestamp> {
         self.lost_at.get(&node).copied().flatten()
     }

@@ -18,7 +18,7 @@ use crate::cluster::handle::ReplySender;
 use crate::net::dns::answer::DnsZone;
 use crate::node::Core;
 
-const QUESTIONS_MAX: usize = 256;
+const PENDING_PINGS_MAX: usize = 256;
 
 impl Core {
     pub(crate) fn mesh_view(&self) -> MeshView {
@@ -44,9 +44,9 @@ impl Core {
         MeshGraph { ring: ring.collect(), links: links.collect() }
     }
 
-    /// Tells the clients that watch the cluster to look again.
+    /// Signals the clients that watch the cluster to read it again.
     pub(crate) fn wake_watchers(&self) {
-        // Does nothing without a receiver.
+        // Sending fails only if no client is watching.
         let _ = self.parts.features.watchers.send(());
     }
 
@@ -72,12 +72,12 @@ impl Core {
         for (node, admission) in &self.document_members().members {
             let facts = self.parts.gossip.facts(*node);
             let endpoints = facts.map_or(&admission.endpoints, |facts| &facts.endpoints);
-            let at = if self.parts.is_external {
+            let addresses = if self.parts.is_external {
                 endpoints.iter().map(|endpoint| endpoint.ip().to_canonical()).collect()
             } else {
                 self.mesh_addresses(*node)
             };
-            zone.add(&admission.name, node.address(), at);
+            zone.add(&admission.name, node.address(), addresses);
         }
         for (app, record) in self.committed.apps.iter() {
             let services = record.observed.nodes.keys().map(|name| name.to_ascii_lowercase());
@@ -94,21 +94,23 @@ impl Core {
             .with(|zone| zone.services.get(app).is_some_and(|names| names.contains(service)))
     }
 
-    /// Pings a member. The answer goes to `reply`; it may never come.
+    /// Pings a member and sends the result to `reply`. If the member does not respond, nothing is sent.
     pub(crate) fn echo(&mut self, request: &EchoRequest, reply: ReplySender<EchoReport>) {
         let found = self.find(&request.node);
         let member = match found {
             Ok(member) => member,
             Err(error) => return drop(reply.send(Err(error))),
         };
+
         let ttl = request.ttl.unwrap_or(ECHO_TTL_MAX).clamp(1, ECHO_TTL_MAX);
         self.pending_pings.retain(|_, waiting| !waiting.is_closed());
-        if self.pending_pings.len() >= QUESTIONS_MAX {
+        if self.pending_pings.len() >= PENDING_PINGS_MAX {
             let reason = "too many pings are waiting for an answer".to_owned();
             return drop(reply.send(Err(AgentError::Unavailable(reason))));
         }
+
         let now = self.now();
-        let refused = match self.parts.mesh.echo(now, member.id, ttl) {
+        let report = match self.parts.mesh.echo(now, member.id, ttl) {
             Ok(token) => {
                 self.pending_pings.insert(token, reply);
                 return;
@@ -123,7 +125,7 @@ impl Core {
             }
             Err(error) => EchoReport { answer: None, error: Some(error.to_string()) },
         };
-        let _ = reply.send(Ok(refused));
+        let _ = reply.send(Ok(report));
     }
 
     pub(crate) fn echo_finished(
@@ -185,8 +187,8 @@ impl Core {
         let mut statuses =
             MetricFamily::new("raptor_members", MetricKind::Gauge, "Members by status.");
         for status in Status::ALL {
-            let of = members.values().filter(|known| known.status == status).count();
-            statuses = statuses.with(&[("status", &status.to_string())], count(of as u64));
+            let total = members.values().filter(|known| known.status == status).count();
+            statuses = statuses.with(&[("status", &status.to_string())], count(total as u64));
         }
         families.push(statuses);
         families.extend(self.mesh_metrics(&members));
@@ -202,6 +204,7 @@ impl Core {
         let reached = report.routes.iter().filter(|route| members.contains_key(&route.destination));
         let routes = count(reached.count() as u64);
         let others = count(members.len().saturating_sub(1) as u64);
+
         let mut rtt =
             family("raptor_link_rtt_seconds", Gauge, "Smoothed round-trip time of a link.");
         let mut loss = family(
@@ -212,9 +215,9 @@ impl Core {
         let mut sent = family("raptor_link_sent_bytes_total", Counter, "Bytes sent on a link.");
         let mut received =
             family("raptor_link_received_bytes_total", Counter, "Bytes received on a link.");
-        let mut out =
+        let mut sent_packets =
             family("raptor_link_sent_packets_total", Counter, "Datagrams sent on a link.");
-        let mut into =
+        let mut received_packets =
             family("raptor_link_received_packets_total", Counter, "Datagrams received on a link.");
         for link in &report.links {
             let Some(known) = members.get(&link.peer) else { continue };
@@ -227,9 +230,10 @@ impl Core {
             }
             sent = sent.with(&labels, count(link.bytes_sent));
             received = received.with(&labels, count(link.bytes_received));
-            out = out.with(&labels, count(link.packets_sent));
-            into = into.with(&labels, count(link.packets_received));
+            sent_packets = sent_packets.with(&labels, count(link.packets_sent));
+            received_packets = received_packets.with(&labels, count(link.packets_received));
         }
+
         let links = count(report.links.len() as u64);
         let mut families = vec![
             family("raptor_links", Gauge, "Working links.").with(&[], links),
@@ -241,8 +245,8 @@ impl Core {
             loss,
             sent,
             received,
-            out,
-            into,
+            sent_packets,
+            received_packets,
         ];
         families.extend(link_state_metrics(&report.flood));
         families

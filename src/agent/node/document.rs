@@ -26,23 +26,25 @@ use crate::node::{Core, CoreEvent};
 /// just one of them (decision 68). This also bounds the updates that wait for a slow neighbour.
 const PUSH_SIZE_MAX: usize = 32 * 1024;
 
-/// Limits for updates that wait for the disk. Beyond them new changes are refused.
+/// The limits on the number and total size of writes that wait for the disk. Further changes are rejected.
 const PENDING_COUNT_MAX: usize = 256;
 const PENDING_SIZE_MAX: usize = 64 * 1024 * 1024;
 
-/// Changes of the settings within this time cause a single export.
+/// The delay before the settings are exported to disk, so that several changes cause a single export.
 const EXPORT_DELAY: Duration = Duration::from_millis(200);
 
 const CORRECTION_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Most problems about the document that `raptor status` shows.
+/// The maximum number of warnings about the document that `raptor status` shows.
 const NOTICES_MAX: usize = 20;
 
-/// How long each is shown.
-const NOTICE_KEPT: Duration = Duration::from_secs(24 * 3600);
+/// How long `raptor status` shows a warning about the document.
+const NOTICE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
+/// The callback that runs on the event loop when a write is on disk or has failed.
 pub type WriteCallback = Box<dyn FnOnce(&mut Core, Result<(), AgentError>) + Send>;
 
+/// A write that is staged in memory and waits for the disk.
 pub struct PendingWrite {
     batches: Vec<Batch>,
     bytes: usize,
@@ -57,7 +59,7 @@ pub struct PendingWrite {
 #[derive(Debug)]
 pub enum UnsentUpdates {
     Batches(Vec<Batch>),
-    /// The neighbour is notified, and pulls what it lacks.
+    /// The updates are too large to push, so the neighbour is told to pull them.
     TooLarge,
 }
 
@@ -77,7 +79,7 @@ fn size(batches: &[Batch]) -> usize {
 }
 
 impl Core {
-    /// The clock for the document: the own one, unless most neighbours disagree with it.
+    /// Returns the time with which changes are dated: this machine's time, unless most neighbours disagree with it.
     pub(crate) fn document_clock(&self) -> Timestamp {
         agreed(wall_clock(), self.neighbours_clocks())
     }
@@ -91,6 +93,7 @@ impl Core {
         if let Err(error) = checked.and_then(|()| self.check_all_can_read(changes)) {
             return done(self, Err(error));
         }
+
         let now = self.document_clock();
         match self.parts.document.write(&self.parts.key, now, note, changes) {
             Ok(batch) => self.store(batch.into_iter().collect(), None, done),
@@ -117,8 +120,8 @@ impl Core {
         Err(AgentError::Unavailable("the disk is too slow; try again later".to_owned()))
     }
 
-    /// Accepts updates only from members: an evicted member could otherwise re-add itself. Until this machine
-    /// has the list of members, it also accepts those that were named when it joined.
+    /// Fails unless `source` may send updates. Only members may, because an evicted member could otherwise re-add
+    /// itself. Until this machine has the member list, it also accepts the peers that were named when it joined.
     fn check_source(&self, source: NodeId) -> Result<(), AgentError> {
         let DocumentMembers { members, evicted, .. } = self.document_members();
         let is_introduced = self.introduced.contains_key(&source) && !evicted.contains_key(&source);
@@ -128,9 +131,10 @@ impl Core {
         Err(AgentError::Forbidden(format!("{} is not a member", source.short())))
     }
 
-    /// Handles updates that `source` sends by itself. They may build on others that have not arrived, such as
-    /// an eviction before a removal. If those were lost, half of a change would stay, so the documents are
-    /// compared.
+    /// Handles updates that `source` has pushed.
+    ///
+    /// They may build on updates that have not arrived, such as the eviction before a removal. Applying them could
+    /// leave half of a change in place, so the documents are synced instead.
     pub(crate) fn push(&mut self, source: NodeId, batches: Vec<Batch>, reply: ReplySender<usize>) {
         if self.check_source(source).is_ok() && self.parts.document.lacks_earlier(&batches) {
             self.sync_with(source);
@@ -140,19 +144,21 @@ impl Core {
         self.apply(source, batches, reply);
     }
 
-    /// Applies updates from `source` in one step. Answers when the new ones are on disk, with the number of
-    /// those that are too far ahead of this machine's clock; their author keeps them.
+    /// Applies updates from `source` atomically, and replies when the new updates are on disk. The reply counts the
+    /// batches dated too far ahead of this machine's clock, which are left with their author.
     pub(crate) fn apply(&mut self, source: NodeId, batches: Vec<Batch>, reply: ReplySender<usize>) {
         if let Err(error) = self.check_backlog().and_then(|()| self.check_source(source)) {
             let _ = reply.send(Err(error));
             return;
         }
+
         let now = self.document_clock();
         let received = self.parts.document.receive(batches, now);
         for error in received.refused {
             tracing::warn!(node = %source.short(), %error, "an update was refused");
         }
         self.report_reverted(&received.reverted);
+
         let ahead = received.ahead;
         let done = move |_: &mut Self, outcome: Result<(), AgentError>| {
             let _ = reply.send(outcome.map(|()| ahead));
@@ -160,7 +166,7 @@ impl Core {
         self.store(received.batches, Some(source), Box::new(done));
     }
 
-    /// Calls `done` when all that this machine shows is on disk.
+    /// Calls `done` once all staged writes are on disk.
     pub(crate) fn when_stored(&mut self, done: WriteCallback) {
         self.store(Vec::new(), None, done);
     }
@@ -173,7 +179,7 @@ impl Core {
             self.update_staged();
         }
 
-        // What makes no difference to a change that waits for the disk must wait with it.
+        // Even an empty write is queued, because its result may depend on a write that still waits for the disk.
         if self.parts.storage.append(batches.clone()) {
             self.pending.push_back(PendingWrite {
                 bytes: size(&batches),
@@ -191,7 +197,7 @@ impl Core {
         }
     }
 
-    /// Tries a disk again that refused a change, so that a repaired one is used without a new change.
+    /// Rewrites the document after a disk failure, so that a repaired disk is noticed even without a new change.
     pub(crate) fn retry_storage(&mut self) {
         if self.disk_problem.is_some() && self.pending.is_empty() {
             self.rewrite();
@@ -203,6 +209,7 @@ impl Core {
         self.parts.storage.rewrite(|| document.snapshot());
     }
 
+    /// Handles a result from the storage thread.
     pub fn stored(&mut self, stored: StorageResult) {
         let had_problem = self.disk_problem.is_some();
         match stored {
@@ -217,7 +224,7 @@ impl Core {
         self.drain_outputs();
     }
 
-    /// The oldest pending write has ended.
+    /// Commits the oldest pending write, or rolls the document back if the disk has rejected it.
     fn appended(&mut self, outcome: Result<(), StorageError>, is_rewrite_due: bool) {
         let Some(write) = self.pending.pop_front() else { return };
         self.disk_problem = outcome.as_ref().err().cloned();
@@ -230,11 +237,11 @@ impl Core {
                 if !write.batches.is_empty() {
                     self.commit_view(write.view);
                 }
-                self.pass_on(&write.batches, write.source);
+                self.push_to_neighbours(&write.batches, write.source);
                 Ok(())
             }
             Err(error) => {
-                // All that waits builds on this change. The thread refuses it, too.
+                // All pending writes build on this change, so the storage thread rejects them too.
                 if write.attempt == self.parts.storage.attempt() {
                     self.parts.document.abort();
                     self.parts.storage.resume();
@@ -247,6 +254,7 @@ impl Core {
                 )))
             }
         };
+
         if is_rewrite_due {
             self.rewrite();
         }
@@ -258,7 +266,7 @@ impl Core {
         }
     }
 
-    fn pass_on(&mut self, batches: &[Batch], source: Option<NodeId>) {
+    fn push_to_neighbours(&mut self, batches: &[Batch], source: Option<NodeId>) {
         if batches.is_empty() {
             return;
         }
@@ -275,7 +283,9 @@ impl Core {
         }
         let Some(outgoing) = self.outbox.remove(&node) else { return };
         self.pushing.insert(node);
-        let (client, inbox) = (self.client.clone(), self.inbox.clone());
+
+        let client = self.client.clone();
+        let inbox = self.inbox.clone();
         spawn(async move {
             let event = match outgoing {
                 UnsentUpdates::Batches(batches) => {
@@ -300,7 +310,7 @@ impl Core {
         self.finish_push(node);
     }
 
-    /// Updates were sent, or sending failed. `ahead` of them are too far ahead of `node`'s clock.
+    /// Handles the end of a push to `node`. `ahead` counts the batches dated too far ahead of that member's clock.
     pub fn pushed(&mut self, node: NodeId, ahead: usize) {
         self.report_ahead(node, ahead);
         self.finish_push(node);
@@ -312,9 +322,9 @@ impl Core {
         self.push_to(node);
     }
 
-    /// Reports updates that `node` does not take yet because of their time.
+    /// Records whether `node` has deferred updates because they are dated too far ahead of its clock.
     pub(crate) fn report_ahead(&mut self, node: NodeId, ahead: usize) {
-        self.ahead_of = (ahead > 0).then_some(node);
+        self.ahead_of = if ahead > 0 { Some(node) } else { None };
     }
 
     pub(crate) fn ahead_problem(&self) -> Option<Problem> {
@@ -327,10 +337,10 @@ impl Core {
         Some(self.own_problem(Reason::ChangesDatedAhead, message, &remedy))
     }
 
-    /// Dates back what was written while this machine's clock was ahead.
+    /// Corrects the timestamps of the changes that were written while this machine's clock was ahead.
     pub(crate) fn redate(&mut self) {
         let now = self.document_clock();
-        // While the neighbours' clocks are unknown, the own one may be behind.
+        // Without the neighbours' clocks, it could be that this machine's clock is now behind.
         if self.neighbours_clocks().is_empty() {
             return;
         }
@@ -371,8 +381,8 @@ impl Core {
         }
     }
 
-    /// For a machine that may have gone back in time: the same keys with the same counters would reveal what
-    /// is sent.
+    /// Replaces all session keys, because this machine may have been restored to an earlier state. Reusing a key with
+    /// the same counters would reveal the traffic.
     pub fn renew_keys(&mut self) {
         match clock::random() {
             Ok(seed) => {
@@ -387,7 +397,7 @@ impl Core {
     fn report_lost(&mut self, lost: &[LostUpdate]) {
         let config = FieldPath::root().join(CONFIG);
         for lost in lost {
-            // Members' own records are corrected by themselves.
+            // Only lost settings are reported. Members correct their own records themselves.
             let Some(path) = lost.path.relative_to(&config) else { continue };
             let value = lost.value.as_ref().map_or("its removal", |value| value.as_str());
             let text = format!(
@@ -402,10 +412,10 @@ impl Core {
         }
     }
 
-    /// What happened to the document in the last day.
+    /// Returns the warnings about the document from the last day.
     pub(crate) fn recent_notices(&self) -> impl Iterator<Item = Problem> {
         let now = wall_clock();
-        let recent = self.notices.iter().filter(move |(at, _)| now.since(*at) < NOTICE_KEPT);
+        let recent = self.notices.iter().filter(move |(at, _)| now.since(*at) < NOTICE_LIFETIME);
         recent.map(|(_, problem)| problem.clone())
     }
 

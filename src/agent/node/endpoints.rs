@@ -1,5 +1,7 @@
-//! Endpoints: those of this machine (its own addresses, and those that others see), those that a new member
-//! gets when it joins, and those of the other members that are saved for the next start.
+//! Tracks the UDP endpoints at which members are reachable.
+//!
+//! This covers this machine's own endpoints (local, and as seen from outside), the endpoints that a new member gets
+//! when it joins, and the other members' endpoints, which are saved for the next start.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,45 +18,45 @@ use crate::host::Socket;
 use crate::net::port_mapping::{MappingError, MappingReport};
 use crate::node::{Core, storage};
 
-/// Minimum time between two updates of the addresses that others see. Each update goes to all members, behind
-/// some routers these addresses keep changing, and a neighbour may lie.
+/// The minimum time between two announcements of this machine's public addresses. Each announcement goes to all
+/// members, some routers keep changing these addresses, and a neighbour may lie about them.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Limit of published endpoints. A machine with many bridges has more.
+/// The maximum number of endpoints that a member publishes. A machine with many bridges has more addresses.
 const ENDPOINTS_MAX: usize = 16;
 
-/// The kernel reports one change in several messages.
+/// The delay between an address change and the scan, because the kernel reports one change in several messages.
 const SCAN_DELAY: Duration = Duration::from_millis(20);
 
-/// How often to check the own addresses even if the kernel reports no change.
+/// How often this machine's addresses are scanned even if the kernel reports no change.
 const SCAN_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The default route appears after the address, so check again.
+/// The delay before a second scan after an address change, because the default route appears after the address.
 const RESCAN_DELAY: Duration = Duration::from_millis(230);
 
-/// Limit of endpoints sent through the API or SSH. It covers all machines of one batch, so that the new
-/// member can reach at least one of them.
+/// The maximum number of peers that a new member is told about through the API or SSH. It covers all machines of one
+/// batch, so that the new member can reach at least one of them.
 pub(super) const BOOTSTRAP_PEERS_MAX: usize = 100;
 
-/// Limit of endpoints in the single packet that answers a join request.
+/// The maximum number of peers in the response to a join request, which must fit into one packet.
 pub(super) const JOIN_PEERS_MAX: usize = 5;
 
 /// How long introduced members are trusted before the document lists them.
 const INTRODUCED_FOR: Duration = Duration::from_secs(60);
 
-/// Changes are collected for this long, because many machines may join at once.
+/// The delay before changed endpoints are saved, because many machines may join at once.
 const SAVE_DELAY: Duration = Duration::from_secs(1);
 
-/// Limit of own addresses that are saved, the current ones first.
+/// The maximum number of this machine's current and former endpoints that are saved.
 const OWN_ENDPOINTS_MAX: usize = 24;
 
-/// The first address of each member: the one that others use.
+/// Returns the first address of each member, which is the address that other members use.
 pub(crate) fn first_addresses(members: &BTreeMap<NodeId, Vec<SocketAddr>>) -> Vec<IpAddr> {
     members.values().filter_map(|endpoints| endpoints.first()).map(SocketAddr::ip).collect()
 }
 
-/// The endpoints of this machine, as far as it knows them itself. `members` are its last known addresses of
-/// others.
+/// Returns the endpoints on this machine's own interfaces. `members` holds the last known addresses of the other
+/// members.
 pub(crate) fn own_endpoints(
     socket: &dyn Socket,
     file: &MachineFile,
@@ -66,20 +68,21 @@ pub(crate) fn own_endpoints(
         LocalEndpoints::default()
     });
     if file.description.is_local() && bound.ip().is_unspecified() {
-        // Machines that share a computer use the loopback interface.
+        // Members that share a host reach each other over loopback.
         let own = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), bound.port());
         endpoints.main.insert(0, own);
     }
     endpoints
 }
 
+/// The state of the detection of this machine's local and public endpoints.
 #[derive(Debug, Default)]
 pub(crate) struct EndpointTracker {
     pub(crate) kind: NatKind,
     pub(crate) scan_at: Option<Moment>,
-    /// True if a second check follows.
+    /// Whether a second scan must follow the next scan.
     is_rescan_due: bool,
-    /// Whether the kernel reports changes, and the time of the last check.
+    /// Whether the kernel reports address changes.
     are_watched: bool,
     scanned_at: Moment,
     external: Vec<SocketAddr>,
@@ -90,8 +93,8 @@ pub(crate) struct EndpointTracker {
 }
 
 impl Core {
-    /// Endpoints of this machine, best first: its own addresses, those that others see, and last those of
-    /// container networks.
+    /// Returns this machine's endpoints, best first: its main addresses, its public addresses as others see them,
+    /// and finally its addresses in container networks.
     pub(crate) fn endpoints(&self) -> Vec<SocketAddr> {
         let own = &self.parts.own_endpoints;
         let mut endpoints = own.main.clone();
@@ -108,8 +111,8 @@ impl Core {
         self.endpoint_tracker.are_watched = are_watched;
     }
 
-    /// Checks the own addresses if the kernel does not report changes, and rarely otherwise. Always checks
-    /// what the neighbours see.
+    /// Scans this machine's addresses if the kernel does not report changes, or if the last scan is old. Always checks
+    /// the addresses that the neighbours see.
     pub(crate) fn poll_addresses(&mut self) {
         let tracker = &self.endpoint_tracker;
         if tracker.are_watched && self.now() < tracker.scanned_at + SCAN_INTERVAL {
@@ -125,12 +128,13 @@ impl Core {
         self.endpoint_tracker.is_rescan_due = true;
     }
 
-    /// Checks now and once more later. Contacts the neighbours even if the addresses are the same, because
-    /// most private networks use the same ones.
+    /// Scans the addresses after a reported change, and schedules a second scan. The neighbours are contacted even if
+    /// the addresses are unchanged, because most private networks use the same addresses.
     pub(crate) fn scan_after_change(&mut self) {
         let now = self.now();
-        let again = std::mem::take(&mut self.endpoint_tracker.is_rescan_due);
-        self.endpoint_tracker.scan_at = again.then(|| now + RESCAN_DELAY);
+        let is_rescan_due = std::mem::take(&mut self.endpoint_tracker.is_rescan_due);
+        self.endpoint_tracker.scan_at = if is_rescan_due { Some(now + RESCAN_DELAY) } else { None };
+
         self.scan_addresses();
         self.parts.interface.scan();
         self.refresh_interface();
@@ -152,14 +156,16 @@ impl Core {
         self.endpoint_tracker.scanned_at = self.now();
         let members = first_addresses(&self.parts.remembered);
         let mut own = own_endpoints(&*self.parts.socket, &self.parts.file, &members);
-        let is_nowhere = own.main.is_empty() && own.inner.is_empty();
-        let mapped = self
-            .endpoint_tracker
-            .mapped
-            .filter(|endpoint| !is_nowhere && !own.main.contains(endpoint));
-        own.main.extend(mapped);
+        let has_no_address = own.main.is_empty() && own.inner.is_empty();
+        if let Some(mapped) = self.endpoint_tracker.mapped
+            && !has_no_address
+            && !own.main.contains(&mapped)
+        {
+            own.main.push(mapped);
+        }
+
         // Without any address, for example between two networks, the old endpoints stay published.
-        if !is_nowhere && own != self.parts.own_endpoints {
+        if !has_no_address && own != self.parts.own_endpoints {
             tracing::info!(endpoints = ?own, "this machine's addresses have changed");
             let now = self.now();
             self.parts.mesh.set_local_endpoints(now, own.all());
@@ -177,11 +183,12 @@ impl Core {
         let is_external = self.parts.is_external;
         seen.external.retain(|endpoint| !is_external && interfaces::is_dialable(endpoint));
         // Without neighbours there is no information, so the last result stays.
-        let nothing = seen.kind == NatKind::Unknown && seen.external.is_empty();
+        let is_unknown = seen.kind == NatKind::Unknown && seen.external.is_empty();
         let tracker = &self.endpoint_tracker;
-        if nothing || (seen.kind == tracker.kind && seen.external == tracker.external) {
+        if is_unknown || (seen.kind == tracker.kind && seen.external == tracker.external) {
             return;
         }
+
         let now = self.now();
         if tracker.announced_at.is_some_and(|last| now < last + ANNOUNCE_INTERVAL) {
             // `scan_addresses` tries again.
@@ -194,45 +201,49 @@ impl Core {
         self.refresh_soon();
     }
 
-    /// The data for a new member: this member first, then others that answer, then members that are still
-    /// starting.
+    /// Returns what a new member needs to join. Its list of peers starts with this member, followed by the reachable
+    /// members and then by those that are still booting.
     pub(crate) fn bootstrap(&self, name: Name, peers_max: usize) -> BootstrapInfo {
         let me = BootstrapPeer { id: self.me(), endpoints: self.endpoints() };
         let living = self.living();
-        let is_coming = |status| !matches!(status, Some(Status::Failed | Status::Left));
+        let may_be_booting = |status| !matches!(status, Some(Status::Failed | Status::Left));
         let admissions = &self.document_members().members;
-        let coming = admissions.iter().filter(|(node, _)| {
-            **node != me.id && !living.contains(node) && is_coming(self.parts.gossip.status(**node))
+        let booting = admissions.iter().filter(|(node, _)| {
+            **node != me.id
+                && !living.contains(node)
+                && may_be_booting(self.parts.gossip.status(**node))
         });
-        let coming = coming.map(|(node, _)| *node);
-        let others = living.iter().copied().chain(coming).filter_map(|id| {
+        let booting = booting.map(|(node, _)| *node);
+        let others = living.iter().copied().chain(booting).filter_map(|id| {
             let facts = self.parts.gossip.facts(id).map(|facts| facts.endpoints.clone());
             let admitted = || admissions.get(&id).map(|admission| admission.endpoints.clone());
             let endpoints = facts.or_else(admitted)?;
-            (!endpoints.is_empty()).then_some(BootstrapPeer { id, endpoints })
+            if endpoints.is_empty() { None } else { Some(BootstrapPeer { id, endpoints }) }
         });
         let peers = std::iter::once(me.clone()).chain(others).take(peers_max).collect();
         BootstrapInfo { genesis: self.parts.genesis.clone(), name, peers }
     }
 
-    /// Adds endpoints of members, from whoever added this machine to the cluster or found it alone. These
-    /// members are trusted for a while even if the document does not list them, because it may be outdated.
-    /// The caller could admit them as well.
+    /// Adds the peers that a user supplies after adding this machine to the cluster or finding it isolated.
+    ///
+    /// These peers are trusted for a while even if the document does not list them, because the document may be
+    /// outdated. That grants nothing new, because the caller could admit them anyway.
     pub(crate) fn add_bootstrap_peers(
         &mut self,
         bootstrap: &BootstrapInfo,
         reply: ReplySender<()>,
     ) {
         if bootstrap.genesis != self.parts.genesis {
-            let why = format!(
+            let reason = format!(
                 "this machine belongs to another cluster, {} ({}); `raptor clean` on it removes it \
                  from there",
                 self.parts.genesis.name,
                 self.parts.genesis.cluster_id()
             );
-            let _ = reply.send(Err(AgentError::Conflict(why)));
+            let _ = reply.send(Err(AgentError::Conflict(reason)));
             return;
         }
+
         let me = self.me();
         let until = self.now() + INTRODUCED_FOR;
         for peer in bootstrap.peers.iter().filter(|peer| peer.id != me).take(BOOTSTRAP_PEERS_MAX) {
@@ -241,6 +252,7 @@ impl Core {
             known.push(peer.clone());
             self.introduced.insert(peer.id, until);
         }
+
         let surplus = self.parts.file.peers.len().saturating_sub(BOOTSTRAP_PEERS_MAX);
         self.parts.file.peers.drain(..surplus);
         while self.introduced.len() > BOOTSTRAP_PEERS_MAX {
@@ -266,6 +278,7 @@ impl Core {
                 }
             }
         }
+
         // After a power failure another member may get this machine's old address.
         let mut own = self.endpoints();
         for earlier in remembered.get(&me).into_iter().flatten() {
@@ -275,11 +288,12 @@ impl Core {
         }
         own.truncate(OWN_ENDPOINTS_MAX);
         remembered.insert(me, own);
+
         if remembered != self.parts.remembered {
             let has_new = remembered.keys().any(|node| !self.parts.remembered.contains_key(node));
             self.parts.remembered = remembered;
-            // At the next boot only the addresses of saved members are protected, so each is saved at once,
-            // also without endpoints.
+            // At the next boot, the firewall protects only the addresses of saved members. A new member is therefore
+            // saved at once, even without endpoints.
             if has_new { self.write_peer_cache() } else { self.schedule_peer_cache() }
         }
     }
@@ -292,8 +306,11 @@ impl Core {
 
     pub(crate) fn write_peer_cache(&mut self) {
         let peers = self.parts.remembered.iter();
-        let peers = peers.map(|(id, at)| BootstrapPeer { id: *id, endpoints: at.clone() });
-        if !self.parts.storage.remember(|| (peers.collect(), self.protected_ipv4.clone())) {
+        let peers =
+            peers.map(|(id, endpoints)| BootstrapPeer { id: *id, endpoints: endpoints.clone() });
+        let contents =
+            || storage::PeerCache { peers: peers.collect(), ipv4: self.protected_ipv4.clone() };
+        if !self.parts.storage.save_peer_cache(contents) {
             self.schedule_peer_cache();
         }
     }

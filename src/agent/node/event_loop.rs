@@ -22,7 +22,7 @@ use crate::node::{Core, CoreEvent, StopReason};
 /// Timers that are due within this time are handled together, because each wakeup costs CPU time.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Limit of requests that are handled before the socket is read again.
+/// The maximum number of commands that are handled before the socket is read again.
 const COMMAND_BATCH: usize = 32;
 
 /// How often the main thread shows the event loop that it is running.
@@ -34,6 +34,7 @@ const HEARTBEAT_LATE: Duration = Duration::from_millis(1500);
 /// If the main thread is blocked for this long, the event loop stops too, so that other members take over.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The channels from which the event loop receives its work.
 pub struct EventSources {
     pub commands: mpsc::Receiver<Command>,
     pub stored: mpsc::UnboundedReceiver<StorageResult>,
@@ -42,9 +43,10 @@ pub struct EventSources {
     pub clock: Clock,
 }
 
+/// The state that the event loop hands back when it exits, and the reason for exiting.
 pub struct LoopExit {
     pub core: Core,
-    pub why: std::io::Result<StopReason>,
+    pub reason: std::io::Result<StopReason>,
 }
 
 /// Runs the event loop on `thread` until the agent stops. The caller's thread counts as the main thread.
@@ -52,8 +54,8 @@ pub async fn run_on(thread: &RuntimeThread, mut core: Core, sources: EventSource
     let (heartbeat, last_heartbeat) = watch::channel(Instant::now());
     let mut task = thread.enter(|| {
         spawn(async move {
-            let why = run(&mut core, sources, last_heartbeat).await;
-            LoopExit { core, why }
+            let reason = run(&mut core, sources, last_heartbeat).await;
+            LoopExit { core, reason }
         })
     });
 
@@ -78,8 +80,8 @@ async fn run(
     let mut lag = LagMeter::default();
 
     loop {
-        if let Some(why) = core.stopping() {
-            return Ok(why);
+        if let Some(reason) = core.stopping() {
+            return Ok(reason);
         }
 
         if last_heartbeat.borrow_and_update().elapsed() > HEARTBEAT_TIMEOUT {
@@ -91,10 +93,10 @@ async fn run(
         }
 
         let now = core.now();
-        let due = at_tick(core.next_timeout(), now);
+        let due = round_up_to_tick(core.next_timeout(), now);
         core.set_lag_factor(lag.factor(now));
 
-        let (socket, channel, interface) = core.waits();
+        let (socket, channel, interface) = core.packet_sources();
         tokio::select! {
             readable = socket.ready() => match readable {
                 Ok(()) => core.receive_packets(),
@@ -132,7 +134,7 @@ async fn run(
                     tracing::info!(?jump, "the clock has jumped; taking new session keys");
                     core.renew_keys();
                 }
-                HostEvent::Terminate => core.end(),
+                HostEvent::Terminate => core.handle_termination_signal(),
             },
         }
 
@@ -141,8 +143,8 @@ async fn run(
     }
 }
 
-/// When to handle a timer that is due at `due`: at the end of its tick, or now if it is late.
-fn at_tick(due: Moment, now: Moment) -> Moment {
+/// Returns when to handle a timer that is due at `due`: at the end of its [`TICK`], or at once if it is overdue.
+fn round_up_to_tick(due: Moment, now: Moment) -> Moment {
     if due <= now {
         return due;
     }
@@ -158,7 +160,7 @@ mod tests {
     #[test]
     fn timers_still_lie_in_the_future_after_500_days() {
         let now = Moment::at(Duration::from_secs(500 * 24 * 3600));
-        assert_eq!(at_tick(now + Duration::from_millis(1), now), now + TICK);
+        assert_eq!(round_up_to_tick(now + Duration::from_millis(1), now), now + TICK);
     }
 
     #[test]
@@ -171,7 +173,7 @@ mod tests {
             (29_999, 29_999, 29_999),
             (5, 1_000_000, 5),
         ] {
-            assert_eq!(at_tick(at(due), at(now)), at(expected), "{due} at {now}");
+            assert_eq!(round_up_to_tick(at(due), at(now)), at(expected), "{due} at {now}");
         }
     }
 }

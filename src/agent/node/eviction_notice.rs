@@ -57,7 +57,8 @@ impl Admission {
         let (signer, signature) = proof.split_first_chunk()?;
         let signer = NodeId::from_bytes(signer).ok()?;
         let signature = Signature::from_bytes(signature.try_into().ok()?);
-        signer.verify(SigningDomain::Eviction, &self.signed_bytes(), &signature).then_some(signer)
+        let is_valid = signer.verify(SigningDomain::Eviction, &self.signed_bytes(), &signature);
+        if is_valid { Some(signer) } else { None }
     }
 }
 
@@ -85,19 +86,19 @@ pub(super) fn notices(evicted: &BTreeMap<NodeId, MemberRecord>) -> BTreeMap<Node
 }
 
 impl Core {
-    /// Returns `None` unless the document lists `node` as a member.
+    /// Returns the current admission of `node`, or `None` if the document does not list it as a member.
     pub(crate) fn admission_of(&self, node: NodeId) -> Option<Admission> {
         let added_at = self.document_members().members.get(&node)?.added_at;
         Some(Admission { cluster: self.parts.genesis.cluster_id(), node, added_at })
     }
 
-    /// Handles a proof that the command line has carried here. Returns whether this member is evicted.
+    /// Handles a proof of eviction that a user's command has delivered. Returns whether this member is evicted.
     pub(crate) fn receive_proof(&mut self, proof: &DeliverEviction) -> bool {
         let notice = encode_notice(proof.added_at, Some(&proof.eviction_proof));
         self.receive_eviction_notice(None, &notice)
     }
 
-    /// Returns whether this member believes the notice, and leaves.
+    /// Verifies an eviction notice, and starts to leave the cluster if it is valid. Returns whether it is valid.
     pub(crate) fn receive_eviction_notice(
         &mut self,
         sender: Option<NodeId>,
@@ -135,7 +136,7 @@ mod tests {
         }
     }
 
-    /// Whether the member with `admission(10)` believes a notice.
+    /// Returns whether the member with `admission(10)` accepts a notice from `sender`.
     fn is_believed(sender: u64, added_ms: u64, proof: Option<&Value>) -> bool {
         let notice = encode_notice(Timestamp::from_millis(added_ms), proof);
         admission(10)

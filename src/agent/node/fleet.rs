@@ -1,5 +1,5 @@
-//! What this agent knows about the fleet for its controller, what it publishes for the other controllers, and
-//! the problems that it sees with members and with its own clock.
+//! Builds the [`FleetObservation`] for this agent's controllers, publishes this member's capacity in its facts, and
+//! reports problems with missing members and with this machine's clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,69 +33,88 @@ use crate::node::membership::INSTANCE;
 use crate::node::versions::is_switching;
 use crate::node::workers::accept_of;
 
-/// Key in the facts: the compute types whose driver works on this member, and the scope of each.
+/// The key in a member's facts that maps each compute type whose driver works there to its scope.
 const DRIVES: &str = "drives";
 
-/// Key in the facts: the member's [`Capacity`].
+/// The key in a member's facts that holds its [`Capacity`].
 const CAPACITY: &str = "capacity";
 
-/// Key in the facts: the agent stops, and its init system starts it again.
+/// The key in a member's facts that is set while its agent stops and expects to be restarted by the init system.
 const IS_RESTARTING: &str = "is_restarting";
 
-/// Key in the facts: the agent has just started. Its start time cannot tell that, because clocks may be wrong.
+/// The key in a member's facts that is set just after its agent has started. The start time is not enough, because
+/// clocks may be wrong.
 const IS_STARTING: &str = "is_starting";
-/// A smaller difference is not reported.
+
+/// The largest difference between two clocks that is not reported.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 /// How long after its start an agent reports a clock that went backwards.
 const SET_BACK_REPORTED_FOR: Duration = Duration::from_secs(600);
 
-/// A machine that joined so long before a failure was noticed may still be its replacement.
+/// How long before a failure was noticed a machine may have joined and still count as the replacement.
 const REPLACEMENT_LEAD: Duration = Duration::from_secs(10);
 
 const UNKNOWN_DATA: &str = "possibly; too few members are reachable to tell";
 
-/// See [`last_copies`].
+/// Adds to `data` the members that have the last copy of a volume. See [`last_copies`].
 fn with_last_copies(
     mut data: BTreeMap<NodeId, String>,
     apps: &AppRecords,
     members: &BTreeMap<NodeId, SeenMember>,
 ) -> BTreeMap<NodeId, String> {
-    let answers = |node| members.get(&node).is_some_and(|member| member.status == Status::Alive);
-    for (node, copy) in last_copies(apps, answers) {
+    let is_reachable =
+        |node| members.get(&node).is_some_and(|member| member.status == Status::Alive);
+    for (node, copy) in last_copies(apps, is_reachable) {
         data.entry(node).or_insert(copy);
     }
     data
 }
 
 impl Core {
-    pub(crate) fn fleet_inputs(&mut self) -> FleetObservation {
+    /// Describes each member of the committed document, from its record, its facts and its gossip status.
+    fn seen_members(&self) -> BTreeMap<NodeId, SeenMember> {
         let now = self.now();
         let me = self.me();
         let statuses = self.statuses();
-        let (mut members, mut accepts) = (BTreeMap::new(), BTreeMap::new());
-        let workers = &self.committed.workers;
+
+        let mut members = BTreeMap::new();
         for (node, admission) in &self.committed.admissions.members {
             let facts = self.parts.gossip.facts(*node);
-            let text = |field: fn(&Facts) -> &String| facts.map(field).cloned().unwrap_or_default();
-            let Description { compute_type, server_type, labels } =
-                workers.get(node).cloned().unwrap_or_else(|| Description {
-                    compute_type: text(|facts| &facts.compute_type),
-                    server_type: text(|facts| &facts.server_type),
-                    labels: facts.map(|facts| facts.labels.clone()).unwrap_or_default(),
-                });
-            accepts.extend(facts.map(|facts| (*node, accept_of(facts))));
+            let description = match (self.committed.workers.get(node), facts) {
+                (Some(recorded), _) => recorded.clone(),
+                (None, Some(facts)) => Description {
+                    compute_type: facts.compute_type.clone(),
+                    server_type: facts.server_type.clone(),
+                    labels: facts.labels.clone(),
+                },
+                (None, None) => Description::default(),
+            };
             let seen = SeenMember {
-                compute_type,
-                server_type,
-                labels,
-                drives: facts.and_then(drives_of).filter(|_| !admission.role.is_worker()),
+                compute_type: description.compute_type,
+                server_type: description.server_type,
+                labels: description.labels,
+                drives: if admission.role.is_worker() { None } else { facts.and_then(drives_of) },
                 capacity: facts.and_then(capacity_of).unwrap_or_default(),
                 is_restarting: facts.is_some_and(is_restarting),
                 ..seen_member(me, *node, admission, &statuses, now)
             };
             members.insert(*node, seen);
         }
+        members
+    }
+
+    pub(crate) fn fleet_inputs(&mut self) -> FleetObservation {
+        let me = self.me();
+        let mut members = self.seen_members();
+
+        let mut accepts = BTreeMap::new();
+        for node in members.keys() {
+            if let Some(facts) = self.parts.gossip.facts(*node) {
+                accepts.insert(*node, accept_of(facts));
+            }
+        }
+
         let mut unable_to_plan = self.members_with(&[Subsystem::Document, Subsystem::FullDisk]);
         let mut full = self.members_with(&[Subsystem::FullDockerDisk]);
         full.extend(&unable_to_plan);
@@ -108,6 +127,7 @@ impl Core {
         if !members.iter().any(can_plan) {
             unable_to_plan.clear();
         }
+
         for (_, seen) in members.iter_mut().filter(|(node, _)| unable_to_plan.contains(*node)) {
             seen.drives = None;
         }
@@ -116,6 +136,7 @@ impl Core {
                 seen.capacity.guest_memory_bytes = 0;
             }
         }
+
         let not_synced = self.not_synced_reason(&members);
         let is_settled = self.is_settled(&members);
         let clocks = self.neighbours_clocks();
@@ -171,7 +192,7 @@ impl Core {
         }
     }
 
-    /// The members that may have run while this agent was stopped or suspended.
+    /// Returns the members that may have run while this agent was stopped or suspended.
     ///
     /// Facts are kept only in memory, and are passed on to every agent that starts. If the facts of a member
     /// are missing, no running agent has heard from it, not even through others.
@@ -202,7 +223,7 @@ impl Core {
     }
 
     fn is_settled(&mut self, members: &BTreeMap<NodeId, SeenMember>) -> bool {
-        // Their labels decide where tasks may run.
+        // The facts contain the members' labels, which decide where tasks may run.
         let has_facts = members.keys().all(|node| self.parts.gossip.facts(*node).is_some());
         self.is_ready()
             && members.contains_key(&self.me())
@@ -210,11 +231,13 @@ impl Core {
                 || has_facts && self.initial_sync.has_asked_all(self.me(), members))
     }
 
-    /// By the facts, also for this member, so that all members agree.
-    pub(crate) fn members_with(&self, problems: &[Subsystem]) -> BTreeSet<NodeId> {
-        let has_one = |facts: &Facts| problems.iter().any(|problem| problem.has_fault(facts));
+    /// Returns the members whose facts report a fault in one of `subsystems`. This member is judged by its published
+    /// facts too, so that all members agree.
+    pub(crate) fn members_with(&self, subsystems: &[Subsystem]) -> BTreeSet<NodeId> {
+        let has_fault =
+            |facts: &Facts| subsystems.iter().any(|subsystem| subsystem.has_fault(facts));
         let members = self.document_members().members.keys().copied();
-        members.filter(|node| self.parts.gossip.facts(*node).is_some_and(has_one)).collect()
+        members.filter(|node| self.parts.gossip.facts(*node).is_some_and(has_fault)).collect()
     }
 
     fn not_synced_reason(&mut self, members: &BTreeMap<NodeId, SeenMember>) -> Option<String> {
@@ -224,25 +247,30 @@ impl Core {
         if let Some(error) = &self.disk_problem {
             return Some(format!("changes cannot be saved to disk: {}", chain(error)));
         }
+
         let running_for = self.suspension.running_time(self.now());
-        let is_early = !self.initial_sync.is_over(running_for, members);
-        is_early.then(|| {
-            let left = observations::INITIAL_SYNC_MAX.saturating_sub(running_for).as_secs().max(1);
-            format!("this agent has just started; automatic repair starts within {left} s")
-        })
+        if self.initial_sync.is_over(running_for, members) {
+            return None;
+        }
+        let left = observations::INITIAL_SYNC_MAX.saturating_sub(running_for).as_secs().max(1);
+        Some(format!("this agent has just started; automatic repair starts within {left} s"))
     }
 
-    /// The current problems with members, and what happens to members that do not answer.
+    /// Returns the problems of the members that are not alive, including whether each has been replaced.
     pub(crate) fn member_problems(&self) -> Vec<Problem> {
         let mut members = self.members();
-        let alive: Vec<Member> = members.extract_if(.., |it| it.status == Status::Alive).collect();
+        let alive: Vec<Member> =
+            members.extract_if(.., |member| member.status == Status::Alive).collect();
+
         let config = &self.committed.config;
         // The controller ignores single invalid rules, so the others still replace members.
-        let rules = config.get("rules").filter(|_| !members.is_empty());
-        let rules =
-            rules.map(|_| of_document(config, &["rules", "fleet"]).rules).unwrap_or_default();
+        let mut rules = BTreeMap::new();
+        if config.get("rules").is_some() && !members.is_empty() {
+            rules = of_document(config, &["rules", "fleet"]).rules;
+        }
+
         let statuses = self.parts.gossip.statuses();
-        let is_short = |rule: &ScalingRule| {
+        let is_below_minimum = |rule: &ScalingRule| {
             alive.iter().filter(|other| rule.counts(*other)).count() < rule.min as usize
         };
         let has_successor = |rule: &ScalingRule, member: &Member| {
@@ -261,7 +289,9 @@ impl Core {
         let describe = |member: Member| {
             let own_rules: Vec<_> = rules.values().filter(|rule| rule.counts(&member)).collect();
             let is_replaced = !own_rules.is_empty()
-                && own_rules.iter().all(|rule| !is_short(rule) && has_successor(rule, &member));
+                && own_rules
+                    .iter()
+                    .all(|rule| !is_below_minimum(rule) && has_successor(rule, &member));
             let needs_force = may_be_cut_off || self.committed.data.contains_key(&member.id);
             MissingMember { member, is_replaced, needs_force }
         };
@@ -269,7 +299,7 @@ impl Core {
         member_overview::member_problems(&missing, wall_clock())
     }
 
-    /// Why the machine of a request cannot join: it was destroyed meanwhile.
+    /// Returns an error if the requested machine cannot join because it has been destroyed in the meantime.
     pub(crate) fn withdrawn(&self, request_id: RequestId) -> Option<AgentError> {
         let tombstone = self.committed.tombstones.get(&request_id)?;
         Some(AgentError::Conflict(format!(
@@ -308,24 +338,26 @@ impl Core {
     }
 
     pub(crate) fn fleet_facts(&self) -> serde_json::Map<String, Value> {
-        let drives = self.drives.iter().flat_map(|drives| {
-            [(DRIVES.to_owned(), json!(drives)), (CAPACITY.to_owned(), json!(self.capacity))]
-        });
-        let restarts = self.announces_restart().then(|| (IS_RESTARTING.to_owned(), json!(true)));
-        let is_starting = self.now().elapsed() < observations::INITIAL_SYNC_MAX;
-        let starts = is_starting.then(|| (IS_STARTING.to_owned(), json!(true)));
-        let instance = (INSTANCE.to_owned(), json!(self.instance));
-        let problems =
-            self.published_faults().to_json().map(|faults| (FAULTS_KEY.to_owned(), faults));
-        drives
-            .chain(restarts)
-            .chain(starts)
-            .chain(problems)
-            .chain(self.module_facts())
-            .chain(self.family_facts())
-            .chain(self.accept_facts())
-            .chain([instance, root_fact(), self.upgrade_facts()])
-            .collect()
+        let mut facts = serde_json::Map::new();
+        if let Some(drives) = &self.drives {
+            facts.insert(DRIVES.to_owned(), json!(drives));
+            facts.insert(CAPACITY.to_owned(), json!(self.capacity));
+        }
+        if self.announces_restart() {
+            facts.insert(IS_RESTARTING.to_owned(), json!(true));
+        }
+        if self.now().elapsed() < observations::INITIAL_SYNC_MAX {
+            facts.insert(IS_STARTING.to_owned(), json!(true));
+        }
+        if let Some(faults) = self.published_faults().to_json() {
+            facts.insert(FAULTS_KEY.to_owned(), faults);
+        }
+
+        let optional_facts = [self.module_facts(), self.family_facts(), self.accept_facts()];
+        facts.extend(optional_facts.into_iter().flatten());
+        facts.insert(INSTANCE.to_owned(), json!(self.instance));
+        facts.extend([root_fact(), self.upgrade_facts()]);
+        facts
     }
 
     /// Passes the wall clock to the mesh, because it may have been changed.
@@ -359,7 +391,8 @@ pub(super) fn is_restarting(facts: &Facts) -> bool {
     facts.rest.get(IS_RESTARTING) == Some(&Value::Bool(true)) || is_switching(facts)
 }
 
-/// Guests may use half of the memory, so that the other half is left for the member's own tasks.
+/// Returns the capacity before any driver is checked. Guests may use half of the memory, so that the other half is
+/// left for the member's own tasks.
 pub(super) fn initial_capacity() -> Capacity {
     Capacity {
         guest_memory_bytes: total_memory().map_or(0, |bytes| bytes / 2),
@@ -371,33 +404,35 @@ fn capacity_of(facts: &Facts) -> Option<Capacity> {
     Capacity::deserialize(facts.rest.get(CAPACITY)?).ok()
 }
 
-/// The compute types in a member's facts. Invalid facts count as none.
+/// Returns the scope of each compute type that a member can drive, or `None` if its facts have no valid list.
 pub(super) fn drives_of(facts: &Facts) -> Option<BTreeMap<String, String>> {
     let drives = facts.rest.get(DRIVES)?.as_object()?;
     let pair = |(name, scope): (&String, &Value)| Some((name.clone(), scope.as_str()?.to_owned()));
     Some(drives.iter().filter_map(pair).collect())
 }
 
-/// Compares the own clock with those of the neighbours. No message if at least half of them agree with it.
+/// Returns a problem if the time `own` differs by more than [`CLOCK_SKEW_MAX`] from most of the neighbours' `clocks`.
 fn skew_problem(name: &Name, own: Timestamp, mut clocks: Vec<Timestamp>) -> Option<Problem> {
-    let off = |theirs: &Timestamp| own.since(*theirs).max(theirs.since(own));
-    let agreeing = clocks.iter().filter(|theirs| off(theirs) <= CLOCK_SKEW_MAX).count();
+    let offset = |theirs: &Timestamp| own.since(*theirs).max(theirs.since(own));
+    let agreeing = clocks.iter().filter(|theirs| offset(theirs) <= CLOCK_SKEW_MAX).count();
     if agreeing * 2 >= clocks.len() {
         return None;
     }
+
     clocks.sort_unstable();
     let theirs =
-        clocks.get(clocks.len() / 2).copied().filter(|theirs| off(theirs) > CLOCK_SKEW_MAX)?;
+        clocks.get(clocks.len() / 2).copied().filter(|theirs| offset(theirs) > CLOCK_SKEW_MAX)?;
     let side = if own > theirs { "ahead of" } else { "behind" };
     let whose = match clocks.len() {
         1 => "its neighbour's, so one of them is wrong",
         _ => "those of its neighbours",
     };
-    let message = format!("{name}'s clock is {} {side} {whose}", rounded(off(&theirs)));
+    let message =
+        format!("{name}'s clock is {} {side} {whose}", format_whole_minutes(offset(&theirs)));
     Some(wrong_clock(Reason::ClockSkewed, name, message))
 }
 
-/// Reports that the clock showed an earlier time at this start than during the previous run.
+/// Returns a problem if the clock showed an earlier time at this start than during the previous run.
 fn set_back_problem(name: &Name, started_at: Timestamp, last_ran_at: Timestamp) -> Option<Problem> {
     let behind = last_ran_at.since(started_at);
     if behind <= CLOCK_SKEW_MAX {
@@ -406,7 +441,7 @@ fn set_back_problem(name: &Name, started_at: Timestamp, last_ran_at: Timestamp) 
 
     let message = format!(
         "when the agent started, {name}'s clock was {} behind the time of its previous run",
-        rounded(behind)
+        format_whole_minutes(behind)
     );
     Some(wrong_clock(Reason::ClockSetBack, name, message))
 }
@@ -416,7 +451,7 @@ fn wrong_clock(reason: Reason, name: &Name, message: String) -> Problem {
     Problem::new(reason, [Subject::member(name)], message, remedy)
 }
 
-fn rounded(time: Duration) -> humantime::FormattedDuration {
+fn format_whole_minutes(time: Duration) -> humantime::FormattedDuration {
     humantime::format_duration(Duration::from_secs(time.as_secs() / 60 * 60))
 }
 

@@ -8,15 +8,15 @@ use raptor_planner::machines::SeenMember;
 
 use crate::cluster::observations::INITIAL_SYNC_MAX;
 
-/// Minimum wait, so that the document is up to date.
+/// The shortest time that a starting agent waits before it acts, so that its document is up to date.
 const INITIAL_SYNC_MIN: Duration = Duration::from_secs(3);
 
-/// The first sync with the other members. It is complete when all members were alive at the same time, so
-/// that a member that is missing later has really gone.
+/// Tracks a starting agent's first contact with the other members. The phase is over once all members have been alive
+/// at the same time, so that a member that is missing later has really gone.
 #[derive(Debug, Default)]
 pub struct InitialSync {
     is_over: bool,
-    /// The members with which the document was compared meanwhile.
+    /// The members with which the document has been synced since the start.
     compared: BTreeSet<NodeId>,
 }
 
@@ -27,21 +27,21 @@ impl InitialSync {
         }
     }
 
-    /// True if all other members are alive and have been asked, so that waiting would bring nothing new.
+    /// Returns whether all other members are alive and synced, so that waiting longer would bring nothing new.
     pub fn has_asked_all(&self, me: NodeId, members: &BTreeMap<NodeId, SeenMember>) -> bool {
         let mut others = members.iter().filter(|(node, _)| **node != me);
         others.all(|(node, member)| member.status == Status::Alive && self.compared.contains(node))
     }
 
-    /// True if an agent may act after running for this long, with these `members`. Once true, it stays true.
+    /// Returns whether an agent that has run for `running_for` may act. Once the phase is over, it stays over.
     pub fn is_over(
         &mut self,
         running_for: Duration,
         members: &BTreeMap<NodeId, SeenMember>,
     ) -> bool {
-        let are_all_there = || members.values().all(|member| member.status == Status::Alive);
+        let are_all_alive = || members.values().all(|member| member.status == Status::Alive);
         self.is_over |=
-            running_for >= INITIAL_SYNC_MAX || running_for >= INITIAL_SYNC_MIN && are_all_there();
+            running_for >= INITIAL_SYNC_MAX || running_for >= INITIAL_SYNC_MIN && are_all_alive();
         // There are no other members to wait for.
         self.is_over || members.len() <= 1
     }
@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn nobody_is_left_to_ask_when_the_document_was_compared_with_all_members() {
-        let (all, me) = (members(&[Status::Alive; 3]), key(1).node_id());
+        let all = members(&[Status::Alive; 3]);
+        let me = key(1).node_id();
         let mut sync = InitialSync::default();
         sync.note_comparison(key(2).node_id());
         assert!(!sync.has_asked_all(me, &all));

@@ -1,5 +1,4 @@
-//! The members' IPv4 addresses (decision 28): corrects them in the document, and says which addresses lead to
-//! a member.
+//! Keeps the members' IPv4 addresses in the document valid, and decides which addresses reach a member (decision 28).
 
 use std::net::IpAddr;
 
@@ -9,19 +8,22 @@ use serde_json::{Value, json};
 use crate::cluster::faults::{CHANGE_RANGE, some_names};
 use crate::node::Core;
 
-/// Key in the facts: the family of addresses that the member's interface cannot have, if there is one.
-const WITHOUT: &str = "without";
+/// The key in a member's facts that lists the address families that its interface cannot use.
+const MISSING_FAMILIES_KEY: &str = "without";
 
 impl Core {
-    /// Gives an address to members that have none, lost theirs after a split, or have one outside the range.
-    /// The living member with the lowest key does it.
+    /// Assigns IPv4 addresses to the members that have none, lost theirs after a network partition, or have an address
+    /// outside the range. Only the reachable full member with the lowest id writes the change.
     pub(crate) fn correct_ipv4_addresses(&mut self) {
-        let (document, me) = (self.document_members(), self.me());
+        let document = self.document_members();
+        let me = self.me();
         if document.ipv4.corrections.is_empty() || self.disk_problem.is_some() {
             return;
         }
-        let may_write =
-            |node: &NodeId| document.members.get(node).is_some_and(|it| it.role == Role::Full);
+
+        let may_write = |node: &NodeId| {
+            document.members.get(node).is_some_and(|member| member.role == Role::Full)
+        };
         if self.living().into_iter().chain([me]).filter(may_write).min() == Some(me) {
             let changes = document.ipv4.corrections.clone();
             self.write_correction("give IPv4 addresses to members", &changes);
@@ -32,33 +34,49 @@ impl Core {
         let document = self.document_members();
         let left_out = document.ipv4.left_out.iter().filter_map(|node| document.members.get(node));
         let names: Vec<_> = left_out.map(|admission| admission.name.clone()).collect();
-        (!names.is_empty()).then(|| {
-            let subjects = names.iter().map(Subject::member);
-            let (range, names) = (document.ipv4.range, some_names(&names));
-            let message = format!("the range {range} is used up, so {names} got no IPv4 address");
-            let remedy = format!("{CHANGE_RANGE}; in a wider one the members keep their addresses");
-            Problem::new(Reason::Ipv4RangeExhausted, subjects, message, remedy).warning()
-        })
+        if names.is_empty() {
+            return None;
+        }
+
+        let subjects = names.iter().map(Subject::member);
+        let range = document.ipv4.range;
+        let names = some_names(&names);
+        let message = format!("the range {range} is used up, so {names} got no IPv4 address");
+        let remedy = format!("{CHANGE_RANGE}; in a wider one the members keep their addresses");
+        Some(Problem::new(Reason::Ipv4RangeExhausted, subjects, message, remedy).warning())
     }
 
     pub(crate) fn family_facts(&self) -> Option<(String, Value)> {
         let interface = &self.parts.interface;
-        let has_no_ipv6 = interface.is_up() && !interface.addresses().iter().any(IpAddr::is_ipv6);
-        let lacks = [(interface.overlap().is_some(), "ipv4"), (has_no_ipv6, "ipv6")];
-        let families: Vec<_> = lacks.iter().filter(|it| it.0).map(|it| it.1).collect();
-        (!families.is_empty()).then(|| (WITHOUT.to_owned(), json!(families)))
+        let mut missing = Vec::new();
+        if interface.overlap().is_some() {
+            missing.push("ipv4");
+        }
+        if interface.is_up() && !interface.addresses().iter().any(IpAddr::is_ipv6) {
+            missing.push("ipv6");
+        }
+
+        if missing.is_empty() {
+            None
+        } else {
+            Some((MISSING_FAMILIES_KEY.to_owned(), json!(missing)))
+        }
     }
 
-    /// The mesh addresses of `node`, IPv6 first, without a family that its interface or this machine's lacks.
-    /// Programs would wait in vain for such an address, or reach a stranger.
+    /// Returns the mesh addresses of `node`, IPv6 first. A family that its interface or this machine's interface lacks
+    /// is omitted, because connections to such an address would time out or reach an unrelated host.
     pub(crate) fn mesh_addresses(&self, node: NodeId) -> Vec<IpAddr> {
-        let without = self.parts.gossip.facts(node).and_then(|it| it.rest.get(WITHOUT)?.as_array());
-        let (interface, own) = (&self.parts.interface, self.parts.interface.addresses());
+        let facts = self.parts.gossip.facts(node);
+        let missing_there =
+            facts.and_then(|facts| facts.rest.get(MISSING_FAMILIES_KEY)?.as_array());
+        let interface = &self.parts.interface;
+        let own_addresses = interface.addresses();
+
         let works = |address: &IpAddr| {
             let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
-            let is_here =
-                !interface.is_up() || own.iter().any(|it| it.is_ipv4() == address.is_ipv4());
-            is_here && !without.into_iter().flatten().any(|it| it == family)
+            let works_here = !interface.is_up()
+                || own_addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4());
+            works_here && !missing_there.into_iter().flatten().any(|missing| missing == family)
         };
         let ipv4 = self.document_members().ipv4.members.get(&node).copied().map(IpAddr::V4);
         [node.address().into()].into_iter().chain(ipv4).filter(works).collect()

@@ -1,4 +1,4 @@
-//! How a machine joins the cluster with a ticket: the join request, its answer, and the client that sends it.
+//! How a machine joins the cluster with a ticket: the join request, its response, and the client that sends it.
 //!
 //! Tickets are signed, expiring invitations that fit on one line. Each has its own secret key, whose public
 //! half is in the document. Members only accept join requests with this key. They ignore it after the ticket
@@ -23,7 +23,7 @@ use zeroize::Zeroizing;
 
 /// A machine's join request. It is sent under the ticket's key and also proves the machine's own key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct JoinRequest {
+pub(crate) struct JoinRequest {
     pub node: NodeId,
     pub name: Name,
     pub endpoints: Vec<SocketAddr>,
@@ -31,9 +31,10 @@ pub struct JoinRequest {
     proof: String,
 }
 
-/// Why a member refuses a request. It is sent as a sentence, which builds that do not know the reason print.
+/// The reason why a member rejects a join request. It is serialised as a sentence, so that a version that does not
+/// know the reason can still print it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum JoinRefusal {
+pub(crate) enum JoinRefusal {
     #[error("the join request is not valid")]
     #[serde(rename = "the join request is not valid")]
     Malformed,
@@ -46,26 +47,26 @@ pub enum JoinRefusal {
     Other(String),
 }
 
-/// Asks whether a ticket is valid, before anything changes on the new machine. This does not use up the
-/// ticket.
+/// A request that checks whether a ticket is valid, before anything changes on the new machine. It does not use up
+/// the ticket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TicketCheck {
+pub(crate) struct TicketCheck {
     /// The new machine's key, if it has one. A machine can join again with a ticket that it used up.
     pub newcomer: Option<NodeId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum JoinResponse {
+pub(crate) enum JoinResponse {
     Admitted(BootstrapInfo),
-    /// The answer to a [`TicketCheck`]: the ticket is valid.
+    /// The ticket in a [`TicketCheck`] is valid.
     Holds,
     Refused(JoinRefusal),
 }
 
 impl JoinRequest {
-    /// A request to join `cluster` with the ticket `invitation`.
+    /// Creates a request to join `cluster` with the ticket whose public key is `invitation`.
     pub fn new(
         key: &SecretKey,
         name: Name,
@@ -78,7 +79,7 @@ impl JoinRequest {
     }
 
     pub fn write(&self) -> Vec<u8> {
-        // Encoding cannot fail; an empty request would be refused.
+        // Encoding cannot fail, and an empty request would be rejected.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
@@ -122,27 +123,50 @@ fn proof_message(cluster: &ClusterId, invitation: NodeId) -> Vec<u8> {
     [b"enter\0".as_slice(), cluster.as_bytes(), invitation.as_bytes()].concat()
 }
 
-/// Time limit for joining. It allows several attempts at each address.
-const ENTER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The timeout for joining. It allows several attempts at each address.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The reason why a machine could not join a cluster with a ticket.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
+    /// The ticket is malformed, altered or expired.
     #[error(transparent)]
     Ticket(#[from] InvalidTicket),
+    /// No UDP socket could be opened.
     #[error(transparent)]
     Socket(#[from] SocketError),
+    /// The operating system provides no random numbers.
     #[error(transparent)]
     Random(#[from] RandomError),
+    /// Reading from the socket failed.
     #[error("the network failed")]
     System(#[source] std::io::Error),
+    /// The member that issued the ticket rejected the request.
     #[error("cluster {cluster} refused: {reason}")]
-    Refused { cluster: Name, reason: String },
+    Refused {
+        /// The name of the ticket's cluster.
+        cluster: Name,
+        /// The explanation for users, such as that the ticket is used up.
+        reason: String,
+    },
+    /// The member that issued the ticket did not respond in time.
     #[error("no answer from {host} within {seconds} s at {endpoints}")]
-    NoAnswer { host: String, seconds: u64, endpoints: String },
+    NoAnswer {
+        /// The short id of the member that issued the ticket.
+        host: String,
+        /// The timeout that expired, in seconds.
+        seconds: u64,
+        /// The endpoints that were tried, separated by commas.
+        endpoints: String,
+    },
 }
 
-/// Requests to join with `ticket`, for the machine with this `key` and preferably as `name`. A failed request
-/// does not use up the ticket.
+/// Asks the issuer of `ticket` to admit the machine that has `key`, under `name` if that name is free.
+///
+/// # Errors
+///
+/// Fails if the ticket has expired, or if its issuer is unreachable or rejects the request. A failed request does not
+/// use up the ticket.
 pub async fn join_with_ticket(
     ticket: Ticket,
     key: &SecretKey,
@@ -150,7 +174,7 @@ pub async fn join_with_ticket(
 ) -> Result<BootstrapInfo, JoinError> {
     let request =
         JoinRequest::new(key, name, Vec::new(), &ticket.genesis.cluster_id(), ticket.id());
-    match ask(&ticket, key, request.write()).await? {
+    match send_to_issuer(&ticket, key, request.write()).await? {
         JoinResponse::Admitted(bootstrap) if bootstrap.genesis == ticket.genesis => Ok(bootstrap),
         JoinResponse::Admitted(_) | JoinResponse::Holds => {
             Err(refused(&ticket, "it answered for another cluster".to_owned()))
@@ -159,11 +183,16 @@ pub async fn join_with_ticket(
     }
 }
 
-/// Checks that `ticket` is valid for a machine, whose key is `newcomer` if it has one.
+/// Asks the issuer of `ticket` whether it is valid, without using it up. `newcomer` is the id of the joining machine,
+/// if it already has a key.
+///
+/// # Errors
+///
+/// Fails if the ticket has expired, is used up or was revoked, or if its issuer is unreachable.
 pub async fn check_ticket(ticket: &Ticket, newcomer: Option<NodeId>) -> Result<(), JoinError> {
-    let question = TicketCheck { newcomer };
-    match ask(ticket, &ticket.key, question.write()).await? {
-        // An earlier build cannot read the question, and calls it malformed.
+    let check = TicketCheck { newcomer };
+    match send_to_issuer(ticket, &ticket.key, check.write()).await? {
+        // An older version cannot parse the check, and rejects it as malformed.
         JoinResponse::Refused(JoinRefusal::Malformed)
         | JoinResponse::Holds
         | JoinResponse::Admitted(_) => Ok(()),
@@ -175,13 +204,14 @@ fn refused(ticket: &Ticket, reason: String) -> JoinError {
     JoinError::Refused { cluster: ticket.genesis.name.clone(), reason }
 }
 
-/// Sends `request` to the member that made the ticket, and waits for the answer.
-async fn ask(
+/// Sends `request` to the member that issued the ticket, and waits for the response.
+async fn send_to_issuer(
     ticket: &Ticket,
     key: &SecretKey,
     request: Vec<u8>,
 ) -> Result<JoinResponse, JoinError> {
     ticket.check_time(wall_clock())?;
+
     let clock = Clock::start();
     let mut socket = MeshSocket::bind(None)?;
     let mut mesh = Mesh::new(
@@ -196,19 +226,21 @@ async fn ask(
         let own = local_endpoints(bound, &[]).unwrap_or_default();
         mesh.set_local_endpoints(clock.now(), own.all());
     }
-    let (host, endpoints) = (ticket.host, &ticket.endpoints);
+
+    let host = ticket.host;
+    let endpoints = &ticket.endpoints;
     mesh.request_join(clock.now(), &ticket.key, host, endpoints.clone(), request);
-    match timeout(ENTER_TIMEOUT, wait(&mut mesh, &mut socket, clock)).await {
-        Ok(answer) => answer.map_err(JoinError::System),
+    match timeout(JOIN_TIMEOUT, wait_for_response(&mut mesh, &mut socket, clock)).await {
+        Ok(response) => response.map_err(JoinError::System),
         Err(_) => Err(JoinError::NoAnswer {
             host: host.short(),
-            seconds: ENTER_TIMEOUT.as_secs(),
+            seconds: JOIN_TIMEOUT.as_secs(),
             endpoints: endpoints.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
         }),
     }
 }
 
-async fn wait(
+async fn wait_for_response(
     mesh: &mut Mesh,
     socket: &mut MeshSocket,
     clock: Clock,
@@ -220,14 +252,15 @@ async fn wait(
                     socket.send(destination, &datagram);
                 }
                 MeshOutput::JoinAnswered { response } => {
-                    if let Some(answer) = JoinResponse::read(&response) {
-                        return Ok(answer);
+                    if let Some(response) = JoinResponse::read(&response) {
+                        return Ok(response);
                     }
                 }
                 _ => {}
             }
         }
         socket.flush();
+
         let due = mesh.poll_timeout().map(|due| clock.instant(due));
         tokio::select! {
             ready = socket.ready() => {
@@ -242,24 +275,29 @@ async fn wait(
     }
 }
 
-/// Later than every timeout in this module.
+/// Returns an instant that is later than every timeout in this module.
 fn far_future() -> Instant {
-    Instant::now() + ENTER_TIMEOUT * 2
+    Instant::now() + JOIN_TIMEOUT * 2
 }
 
-/// Start of every ticket. The digit is the version of the format.
+/// The prefix of every ticket. The digit is the version of the format.
 const PREFIX: &str = "raptor1-";
 
 const TEXT_LENGTH_MAX: usize = 4096;
 
-pub const ENDPOINTS_MAX: usize = 8;
+/// The maximum number of endpoints in a ticket.
+const ENDPOINTS_MAX: usize = 8;
 
+/// A signed, expiring invitation to join a cluster. Users pass it around as one line of text.
 #[derive(Clone)]
 pub struct Ticket {
+    /// The founding record that identifies the cluster.
     pub genesis: Genesis,
-    /// The member that accepts the join request.
+    /// The member that issued the ticket. No other member accepts the join request.
     pub host: NodeId,
+    /// The UDP endpoints at which `host` is reachable.
     pub endpoints: Vec<SocketAddr>,
+    /// The time after which the ticket is rejected.
     pub expires_at: Timestamp,
     /// The secret key for the join request.
     pub key: SecretKey,
@@ -274,15 +312,19 @@ struct TicketBody {
     seed: [u8; 32],
 }
 
+/// The reason why a ticket is rejected without contacting its issuer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTicket {
+    /// The text cannot be decoded as a ticket.
     #[error("this is not a complete ticket: copy all of it, starting with \"raptor1-\"")]
     Malformed,
     /// The ticket was changed after it was signed.
     #[error("this ticket was altered: its signature does not match")]
     Forged,
+    /// The ticket's lifetime is over, according to this machine's clock.
     #[error("this ticket expired at {at}; this machine's clock shows {now}")]
     Expired {
+        /// The time at which the ticket expired.
         at: Timestamp,
         /// The time of this machine's clock, which may be wrong.
         now: Timestamp,
@@ -290,11 +332,12 @@ pub enum InvalidTicket {
 }
 
 impl Ticket {
+    /// Returns the ticket's public key, which identifies it in the document.
     pub fn id(&self) -> NodeId {
         self.key.node_id()
     }
 
-    /// The ticket as text, signed by `issuer`, which must be the ticket's host.
+    /// Encodes the ticket as one line of text, signed by `issuer`, which must be the key of the ticket's host.
     pub fn to_text(&self, issuer: &SecretKey) -> String {
         let body = TicketBody {
             genesis: self.genesis.clone(),
@@ -303,13 +346,18 @@ impl Ticket {
             expires_at: self.expires_at,
             seed: *self.key.to_seed(),
         };
-        // Encoding cannot fail; an empty ticket would be refused.
+        // Encoding cannot fail, and an empty ticket would be rejected.
         let mut bytes = Zeroizing::new(postcard::to_allocvec(&body).unwrap_or_default());
         let signature = issuer.sign(SigningDomain::Ticket, &bytes);
         bytes.extend_from_slice(&signature.to_bytes());
         format!("{PREFIX}{}", BASE32_NOPAD.encode(&bytes).to_ascii_lowercase())
     }
 
+    /// Checks that the ticket is still valid at the time `now`.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`InvalidTicket::Expired`] if `now` is after the expiry time.
     pub fn check_time(&self, now: Timestamp) -> Result<(), InvalidTicket> {
         let at = self.expires_at;
         if now > at { Err(InvalidTicket::Expired { at, now }) } else { Ok(()) }
@@ -331,16 +379,15 @@ impl FromStr for Ticket {
         if text.len() > TEXT_LENGTH_MAX {
             return Err(InvalidTicket::Malformed);
         }
+
         let bytes = Zeroizing::new(
             BASE32_NOPAD
                 .decode(digits.to_ascii_uppercase().as_bytes())
                 .map_err(|_| InvalidTicket::Malformed)?,
         );
-        let (body, signature) = bytes
-            .len()
-            .checked_sub(Signature::LENGTH)
-            .map(|length| bytes.split_at(length))
-            .ok_or(InvalidTicket::Malformed)?;
+        let body_length =
+            bytes.len().checked_sub(Signature::LENGTH).ok_or(InvalidTicket::Malformed)?;
+        let (body, signature) = bytes.split_at(body_length);
         let signature: [u8; Signature::LENGTH] =
             signature.try_into().map_err(|_| InvalidTicket::Malformed)?;
         let (read, rest): (TicketBody, _) =
@@ -348,10 +395,12 @@ impl FromStr for Ticket {
         if !rest.is_empty() || read.endpoints.len() > ENDPOINTS_MAX {
             return Err(InvalidTicket::Malformed);
         }
+
         let signature = Signature::from_bytes(signature);
         if !read.host.verify(SigningDomain::Ticket, body, &signature) {
             return Err(InvalidTicket::Forged);
         }
+
         let seed = Zeroizing::new(read.seed);
         let key = SecretKey::from_seed(&seed).map_err(|_| InvalidTicket::Malformed)?;
         Ok(Self {
@@ -373,7 +422,9 @@ mod tests {
 
     #[test]
     fn join_request_must_be_signed_with_the_key_of_its_node() {
-        let (newcomer, other, ticket) = (key(1), key(2), key(3).node_id());
+        let newcomer = key(1);
+        let other = key(2);
+        let ticket = key(3).node_id();
         let name: Name = "new".parse().unwrap();
         let cluster =
             Genesis { founder: other.node_id(), nonce: 1, name: name.clone() }.cluster_id();

@@ -1,4 +1,4 @@
-//! What the journal needs to know about members and time.
+//! Provides the journal with the members and the time, and expires old events.
 
 use raptor_model::{NodeId, Timestamp};
 use raptor_store::document::MemberRecord;
@@ -15,7 +15,7 @@ impl Core {
         let journal = &self.parts.features.journal;
         journal.maintain(self.journal_cutoff());
         // The fault has no cause: the disk's error may differ each time, and new facts go to all members.
-        let fault = journal.is_incomplete().then_some(Fault::JournalIncomplete);
+        let fault = if journal.is_incomplete() { Some(Fault::JournalIncomplete) } else { None };
         self.set_faults(Subsystem::Journal, fault);
     }
 
@@ -34,7 +34,8 @@ impl Core {
         }
     }
 
-    /// Events are old only if the own clock and those of the neighbours agree on that.
+    /// Returns the time before which events expire. Both this machine's clock and the neighbours' clocks must agree
+    /// that an event is that old.
     fn journal_cutoff(&self) -> Timestamp {
         cutoff(self.document_clock().min(wall_clock()))
     }

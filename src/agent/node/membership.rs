@@ -1,4 +1,6 @@
-//! Who is a member. Applies the document's members to mesh, gossip and streams, admits and evicts members,
+//! Manages who is a member of the cluster.
+//!
+//! This module applies the document's member list to the mesh, gossip and streams. It also admits and evicts members,
 //! leaves gracefully, and detects a second machine with this machine's key.
 
 use std::cmp::Reverse;
@@ -34,21 +36,22 @@ use crate::node::{Core, CoreEvent, StopReason};
 /// facts to its neighbours, which may know no other member. It usually leaves within a second.
 const EVICTION_GRACE: Duration = Duration::from_secs(10);
 
-/// How long after the start an old member may take to answer.
+/// How long after this agent's start a previously known member may take to respond before it counts as failed.
 const MISSING_AFTER: Duration = Duration::from_secs(10);
 
 const PEER_ENDPOINTS_MAX: usize = 24;
 
-/// Limit for passing everything on. A machine that is being destroyed is killed after a while. Unit tests run
-/// many agents in one process, and must not depend on its speed.
+/// How long a leaving agent may take to hand its state to its neighbours. The time is short because a machine that is
+/// being destroyed is soon killed. Unit tests get longer, because they run many agents in one process.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 8 } else { 2 });
 
-/// How long an evicted grantor stays for an owner that has no other. It is longer than the interval between an
-/// owner's requests, and shorter than [`EVICTION_GRACE`].
+/// How long an evicted member keeps running if it is the last reachable grantor of a volume's lease. The time is longer
+/// than the interval between the owner's requests, and shorter than [`EVICTION_GRACE`].
 const LEASE_RELEASE_TIME: Duration = Duration::from_secs(7);
 
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The key in a member's facts that holds its [`AgentInstance`].
 pub(super) const INSTANCE: &str = "instance";
 
 impl Core {
@@ -65,6 +68,7 @@ impl Core {
             // Finish sending updates first: one of them may be the eviction itself.
             return self.leave(StopReason::Evicted, false);
         }
+
         let admissions = &document.members;
         let mut roles: BTreeMap<NodeId, Role> =
             admissions.iter().map(|(node, admission)| (*node, admission.role)).collect();
@@ -72,8 +76,9 @@ impl Core {
             .iter()
             .map(|(node, admission)| (*node, admission.endpoints.clone()))
             .collect();
-        let is_out = |node: &&NodeId| document.evicted.contains_key(*node);
-        let evicted: BTreeSet<NodeId> = self.introduced.keys().filter(is_out).copied().collect();
+        let is_evicted = |node: &&NodeId| document.evicted.contains_key(*node);
+        let evicted: BTreeSet<NodeId> =
+            self.introduced.keys().filter(is_evicted).copied().collect();
         let invitations = self.invitations();
         if !admissions.contains_key(&me) {
             // Without the document, or without our own admission in it, the only known members are those that
@@ -84,29 +89,35 @@ impl Core {
             }
             roles.insert(me, Role::Full);
         }
+
         self.introduced.retain(|node, until| *until > now && !evicted.contains(node));
         for (node, until) in &self.introduced {
             roles.entry(*node).or_insert(Role::Worker);
             peers.entry(*node).or_default();
             self.refresh_at = Some(self.refresh_at.map_or(*until, |due| due.min(*until)));
         }
+
         // After a restart there are no facts yet, so use the first known addresses.
         for peer in &self.parts.file.peers {
             if let Some(known) = peers.get_mut(&peer.id) {
                 known.extend(&peer.endpoints);
             }
         }
+
         self.keep_evicted_neighbours();
         // A thief gets no grace period, only the eviction notice.
         let mut recent = std::mem::take(&mut self.recently_evicted);
         let evicted = &self.document_members().evicted;
-        recent.retain(|node, until| *until > now && evicted.get(node).is_none_or(|it| !it.stolen));
+        recent.retain(|node, until| {
+            *until > now && evicted.get(node).is_none_or(|member| !member.stolen)
+        });
         self.recently_evicted = recent;
         for (node, until) in &self.recently_evicted {
             roles.entry(*node).or_insert(Role::Worker);
             peers.entry(*node).or_default();
             self.refresh_at = Some(self.refresh_at.map_or(*until, |due| due.min(*until)));
         }
+
         self.publish_facts();
         self.update_peer_cache();
         self.parts.gossip.set_members(now, &roles.keys().copied().collect());
@@ -122,6 +133,7 @@ impl Core {
         self.parts.gossip.set_flapping_members(&flapping);
         self.parts.peer_table.replace(roles);
         self.parts.streams.drop_untrusted();
+
         self.refresh_interface();
         self.publish_names();
         self.correct_ipv4_addresses();
@@ -131,10 +143,10 @@ impl Core {
         self.drain_outputs();
     }
 
-    /// Keeps talking to neighbours that were evicted just now, for a short time.
+    /// Starts the grace period of the neighbours that have just been evicted.
     fn keep_evicted_neighbours(&mut self) {
         let is_new = |node: &NodeId| {
-            // Gossip forgets it when that time is over.
+            // Gossip forgets a member after its grace period, so the period does not start twice.
             self.parts.gossip.status(*node).is_some() && !self.recently_evicted.contains_key(node)
         };
         let evicted = self.document_members().evicted.keys().copied();
@@ -142,16 +154,20 @@ impl Core {
         if leaving.is_empty() {
             return;
         }
-        let (neighbours, until) = (self.neighbours(), self.now() + EVICTION_GRACE);
+
+        let neighbours = self.neighbours();
+        let until = self.now() + EVICTION_GRACE;
         let leaving = leaving.into_iter().filter(|node| neighbours.contains(node));
         self.recently_evicted.extend(leaving.map(|node| (node, until)));
     }
 
-    /// The ticket keys that may request to join here. Only the member that created a ticket accepts it,
-    /// because only that one can count its uses. A used ticket is still answered, either with an error or
-    /// with the same admission again.
+    /// Returns the public keys of the tickets that this member accepts join requests for.
+    ///
+    /// Only the issuer accepts a ticket, because only the issuer can count its uses. A used-up ticket still gets a
+    /// response, which is either an error or the same admission again.
     fn invitations(&self) -> BTreeSet<NodeId> {
-        let (me, wall) = (self.me(), wall_clock());
+        let me = self.me();
+        let wall = wall_clock();
         let tickets = self.staged.tickets.values();
         tickets
             .filter(|ticket| ticket.created_by == me && ticket.expires_at >= wall)
@@ -159,7 +175,7 @@ impl Core {
             .collect()
     }
 
-    /// A member as the mesh needs it: the addresses from its own facts first, then those from the document.
+    /// Describes a member for the mesh. The endpoints from its facts come before those in `announced` and the cache.
     fn peer(&self, id: NodeId, announced: &[SocketAddr]) -> Peer {
         let facts = self.parts.gossip.facts(id);
         let mut endpoints = facts.map(|facts| facts.endpoints.clone()).unwrap_or_default();
@@ -175,7 +191,7 @@ impl Core {
         Peer { id, endpoints, alive: !gone, link_mode }
     }
 
-    /// The only member that this machine links to in the link mode `leaf`. Never the machine itself.
+    /// Returns the only member that this machine links to in the link mode `leaf`. It is never this machine itself.
     pub(crate) fn parent(&self) -> Option<NodeId> {
         let me = self.me();
         self.parts
@@ -213,6 +229,7 @@ impl Core {
         if last == Some(&facts) && !self.facts_outdated {
             return;
         }
+
         self.facts_version = wall_clock().as_millis().max(self.facts_version.saturating_add(1));
         facts.version = self.facts_version;
         self.facts_outdated = false;
@@ -226,6 +243,7 @@ impl Core {
         }
     }
 
+    /// Returns the other members that gossip considers alive.
     pub(crate) fn living(&self) -> Vec<NodeId> {
         let me = self.me();
         self.parts
@@ -237,8 +255,8 @@ impl Core {
             .collect()
     }
 
-    /// The status of a member. If an old member has not answered since this agent started, it is missing, not
-    /// booting.
+    /// Returns the status of a member. A previously known member that has not responded since this agent started
+    /// counts as failed instead of booting.
     pub(crate) fn status_of(&self, node: NodeId) -> Option<Status> {
         let status = self.parts.gossip.status(node)?;
         if self.awaited_restarts.contains(&node) {
@@ -259,9 +277,11 @@ impl Core {
         let names: BTreeMap<NodeId, Name> =
             admissions.iter().map(|(node, admission)| (*node, admission.name.clone())).collect();
         let report = self.parts.mesh.report();
-        let (me, now) = (self.me(), self.now());
+        let me = self.me();
+        let now = self.now();
         let statuses = self.parts.gossip.statuses();
         let computers = self.computers();
+
         let mut members: Vec<Member> = admissions
             .iter()
             .filter(|(node, _)| is_wanted(**node))
@@ -272,7 +292,7 @@ impl Core {
                 let observed = ObservedMember {
                     status: if *node == me { Some(Status::Alive) } else { self.status_of(*node) },
                     facts,
-                    restarting_for: since.filter(|_| facts.is_some_and(is_restarting)),
+                    restarting_for: if facts.is_some_and(is_restarting) { since } else { None },
                     last_seen_at: self.contacts.lost_at(*node),
                     via: route.map(|route| route.first_hop).filter(|hop| hop != node),
                     rtt_ms: route.map(|route| route.rtt_ms),
@@ -310,12 +330,16 @@ impl Core {
         let members = self.members();
         let count =
             |status: Status| members.iter().filter(|member| member.status == status).count();
-        let (alive, failed) = (count(Status::Alive), count(Status::Failed));
-        MemberCount { all: members.len(), alive, failed }
+        MemberCount {
+            all: members.len(),
+            alive: count(Status::Alive),
+            failed: count(Status::Failed),
+        }
     }
 
-    /// Admits a key and returns endpoints of up to `peers_max` members. A repeated request gets the same
-    /// answer.
+    /// Admits a machine, and replies with the endpoints of up to `peers_max` members. The request is idempotent.
+    ///
+    /// `ticket_use` holds the changes that count the use of a ticket, and is empty if no ticket is used up.
     pub(crate) fn admit(
         &mut self,
         request: &AdmitRequest,
@@ -328,28 +352,16 @@ impl Core {
             let _ = reply.send(Err(refusal));
             return;
         }
-        let (admissions, is_self_named) =
-            (&self.document_members().members, !ticket_use.is_empty());
+
+        let admissions = &self.document_members().members;
+        let is_self_named = !ticket_use.is_empty();
         let name = match admissions.get(&request.node) {
             Some(known) => known.name.clone(),
             None => member_overview::free_name(&request.name, &|name| {
-                // Files may name a former full member, and must not give its apps to whoever has a ticket.
-                let is_reserved = |gone: &MemberRecord| {
-                    is_self_named
-                        && request.role.is_worker()
-                        && !gone.role.is_worker()
-                        && gone.name == *name
-                };
-                // Commands accept a name or an id, so this name would attract another member's commands.
-                let is_other_id = |id: &NodeId| {
-                    name.as_str().len() >= ID_PREFIX_LENGTH_MIN
-                        && id.to_string().starts_with(name.as_str())
-                };
-                admissions.values().any(|admission| admission.name == *name)
-                    || admissions.keys().any(is_other_id)
-                    || self.document_members().evicted.values().any(is_reserved)
+                self.is_name_taken(name, request.role, is_self_named)
             }),
         };
+
         let mut changes = ticket_use;
         let record = fields::member(request.node);
         if admissions.contains_key(&request.node) {
@@ -378,6 +390,7 @@ impl Core {
         if let Some(request_id) = request.request_id {
             changes.push(fields::machine(request_id).node().set(&Some(request.node)));
         }
+
         let bootstrap = self.bootstrap(name.clone(), peers_max);
         let note = format!("admit {name}");
         self.write(
@@ -389,7 +402,28 @@ impl Core {
         );
     }
 
-    /// A key keeps its role: that of a full member can write for ever, and that of a worker was less guarded.
+    /// Returns whether a new member with `role` must not get `name`. `is_self_named` means that the machine chose the
+    /// name itself, because it joins with a ticket.
+    fn is_name_taken(&self, name: &Name, role: Role, is_self_named: bool) -> bool {
+        let DocumentMembers { members, evicted, .. } = self.document_members();
+
+        // Compose files may name a former full member, and must not give its apps to whoever has a ticket.
+        let is_reserved = |former: &MemberRecord| {
+            is_self_named && role.is_worker() && !former.role.is_worker() && former.name == *name
+        };
+        // Commands accept a name or an id, so this name would attract another member's commands.
+        let is_other_id = |id: &NodeId| {
+            name.as_str().len() >= ID_PREFIX_LENGTH_MIN && id.to_string().starts_with(name.as_str())
+        };
+
+        members.values().any(|member| member.name == *name)
+            || members.keys().any(is_other_id)
+            || evicted.values().any(is_reserved)
+    }
+
+    /// Returns an error if the key in `request` was stolen, or was admitted with another role before.
+    ///
+    /// A key must keep its role. A full member's key can sign changes forever, and a worker's key was less protected.
     fn role_conflict(&self, request: &AdmitRequest) -> Option<AgentError> {
         let DocumentMembers { members, evicted, .. } = self.document_members();
         let known = members.get(&request.node).or_else(|| evicted.get(&request.node));
@@ -399,20 +433,23 @@ impl Core {
                  on it"
             )));
         }
+
         let was_full = self.parts.document.is_admitted(request.node);
         let role = if was_full { Role::Full } else { known?.role };
+        if role == request.role {
+            return None;
+        }
+
         let name = known.map_or(&request.name, |known| &known.name);
         let kind = if role.is_worker() { "worker" } else { "full member" };
-        (role != request.role).then(|| {
-            AgentError::Conflict(format!(
-                "{name} has the key of a {kind}, and another role needs a new key: run `raptor clean` on it \
-                 and add it again, or keep its role with `--role {role}`"
-            ))
-        })
+        Some(AgentError::Conflict(format!(
+            "{name} has the key of a {kind}, and another role needs a new key: run `raptor clean` on it \
+             and add it again, or keep its role with `--role {role}`"
+        )))
     }
 
-    /// Records on which machines `evicted` may have put data that it could not report. A later removal of such a
-    /// machine then checks its disk.
+    /// Returns the changes that mark the machines on which `evicted` may have put data that it could not report. A later
+    /// removal of such a machine then checks its disk.
     fn unknown_data_marks(&self, evicted: &Member) -> Vec<FieldChange> {
         let records = &self.committed;
         let limits = FleetLimits::deserialize(&records.config["fleet"]).unwrap_or_default();
@@ -436,7 +473,7 @@ impl Core {
         changes
     }
 
-    /// Evicts a member: removes its key from the document and informs it.
+    /// Marks a member as evicted in the document, and informs it.
     pub(crate) fn evict(&mut self, name_or_id: &str, reply: ReplySender<Member>) {
         let member = match self.check_full_role().and_then(|()| self.find(name_or_id)) {
             Ok(member) => member,
@@ -445,29 +482,32 @@ impl Core {
                 return;
             }
         };
-        // It is contacted a little longer, so that it learns about it from the document.
+
+        // Stay in contact for a grace period, so that the member learns of its eviction from the document.
         if member.id != self.me() {
             self.recently_evicted.insert(member.id, self.now() + EVICTION_GRACE);
         }
+
         let record = fields::member(member.id);
         let mut changes = vec![record.evicted().set(&true)];
         if let Some(admission) = self.admission_of(member.id) {
             let value = admission.sign_eviction(&self.parts.key);
             changes.push(FieldChange::Set { path: record.path().join(EVICTION_PROOF), value });
         }
-        // Its facts go with it, but a later `destroy` must know who runs inside its machine.
+        // The member's facts disappear with it, but a later `destroy` must know which guests run inside its machine.
         if let Some((machine, guests)) =
             self.computers().unrecorded_guests(member.id, &self.committed.machines)
         {
             changes.push(fields::machine(machine).guests().set(&guests));
         }
         changes.extend(self.unknown_data_marks(&member));
+
         let note = format!("evict {}", member.name);
         self.write(
             &note,
             &changes,
             Box::new(move |core, outcome| {
-                // Best effort: the others refuse it in any case.
+                // This is only a courtesy, because the other members reject the evicted member in any case.
                 if outcome.is_ok() && member.id != core.me() {
                     core.sync_with(member.id);
                 }
@@ -489,42 +529,50 @@ impl Core {
             let refusal = JoinRefusal::Other("the ticket was revoked".to_owned());
             return self.refuse_join_request(join_request, refusal);
         };
+
         if let Some(TicketCheck { newcomer }) = TicketCheck::read(request) {
-            let known =
+            let is_member =
                 newcomer.is_some_and(|node| self.document_members().members.contains_key(&node));
-            let fault = member_overview::ticket_fault(&ticket, wall_clock()).filter(|_| !known);
-            let answer =
-                fault.map(JoinRefusal::Other).map_or(JoinResponse::Holds, JoinResponse::Refused);
-            return self.answer_join_request(join_request, &answer);
+            let response = match member_overview::ticket_fault(&ticket, wall_clock()) {
+                Some(reason) if !is_member => JoinResponse::Refused(JoinRefusal::Other(reason)),
+                _ => JoinResponse::Holds,
+            };
+            return self.answer_join_request(join_request, &response);
         }
-        let asked = match JoinRequest::read(request, &self.parts.genesis.cluster_id(), invitation) {
-            Ok(asked) => asked,
-            Err(refusal) => return self.refuse_join_request(join_request, refusal),
-        };
-        let known = self.document_members().members.contains_key(&asked.node);
-        if let Some(why) = member_overview::ticket_fault(&ticket, wall_clock()).filter(|_| !known) {
-            return self.refuse_join_request(join_request, JoinRefusal::Other(why));
+
+        let verified =
+            match JoinRequest::read(request, &self.parts.genesis.cluster_id(), invitation) {
+                Ok(verified) => verified,
+                Err(refusal) => return self.refuse_join_request(join_request, refusal),
+            };
+        let is_member = self.document_members().members.contains_key(&verified.node);
+        if let Some(reason) = member_overview::ticket_fault(&ticket, wall_clock())
+            && !is_member
+        {
+            return self.refuse_join_request(join_request, JoinRefusal::Other(reason));
         }
+
         let uses_left = ticket.uses_left.saturating_sub(1);
         let used = fields::ticket(&id).uses_left().set(&uses_left);
-        let ticket_use = if known { Vec::new() } else { vec![used] };
+        let ticket_use = if is_member { Vec::new() } else { vec![used] };
         let admit = AdmitRequest {
-            node: asked.node,
-            name: asked.name,
+            node: verified.node,
+            name: verified.name,
             role: ticket.role,
-            endpoints: asked.endpoints,
+            endpoints: verified.endpoints,
             request_id: None,
         };
-        let (reply, answer) = tokio::sync::oneshot::channel();
+        let (reply, admission) = tokio::sync::oneshot::channel();
         self.admit(&admit, ticket_use, JOIN_PEERS_MAX, reply);
+
         let inbox = self.inbox.clone();
         spawn(async move {
-            let answer = match answer.await {
+            let response = match admission.await {
                 Ok(Ok(bootstrap)) => JoinResponse::Admitted(bootstrap),
                 Ok(Err(error)) => JoinResponse::Refused(JoinRefusal::Other(error.to_string())),
                 Err(_) => return,
             };
-            let _ = inbox.send(CoreEvent::JoinDecided(join_request, answer)).await;
+            let _ = inbox.send(CoreEvent::JoinDecided(join_request, response)).await;
         });
     }
 
@@ -535,47 +583,51 @@ impl Core {
     pub(crate) fn answer_join_request(
         &mut self,
         join_request: JoinRequestId,
-        answer: &JoinResponse,
+        response: &JoinResponse,
     ) {
         let now = self.now();
-        self.parts.mesh.answer_join(now, join_request, answer.write());
+        self.parts.mesh.answer_join(now, join_request, response.write());
         self.flush_mesh();
     }
 }
 
+/// The progress of a graceful stop.
 #[derive(Debug)]
 pub(crate) struct LeaveState {
-    why: StopReason,
+    reason: StopReason,
+    /// Whether to announce that this member has left for good.
     leave: bool,
-    /// True if a signal started it.
+    /// Whether a termination signal has been received. A second signal stops the agent at once.
     is_signalled: bool,
     deadline: Moment,
-    /// The agent stays until then, even if everything has been passed on.
+    /// The time until which the agent keeps running, even if the neighbours already have all its state.
     earliest_stop: Moment,
     check_at: Moment,
-    /// Neighbours that still need everybody's facts. They get the document first, because they drop facts
-    /// about members that it does not name.
+    /// The neighbours that still need the facts of all members. They get the document first, because they drop facts
+    /// about members that their document does not list.
     unconfirmed: BTreeSet<NodeId>,
 }
 
-/// The graceful leave. Before the goodbyes the machine passes on what it knows, because a member that
-/// joined through it may know no other.
+/// The graceful stop. Before it closes its links, the agent hands its state to its neighbours, because a member that
+/// joined through this member may know no other.
 impl Core {
-    /// Leaves once each neighbour has all members, their endpoints and the document.
-    pub(crate) fn leave(&mut self, why: StopReason, leave: bool) {
+    /// Starts a graceful stop, which ends once each neighbour has the document and the endpoints of all members.
+    pub(crate) fn leave(&mut self, reason: StopReason, leave: bool) {
         if let Some(leaving) = &mut self.leaving {
             leaving.leave |= leave;
-            if why == StopReason::Evicted || leaving.why == StopReason::Restart {
-                leaving.why = why;
+            if reason == StopReason::Evicted || leaving.reason == StopReason::Restart {
+                leaving.reason = reason;
             }
             return;
         }
+
         let now = self.now();
-        let (unconfirmed, deadline) = (self.neighbours(), now + HAND_OVER_TIMEOUT);
+        let unconfirmed = self.neighbours();
+        let deadline = now + HAND_OVER_TIMEOUT;
         let neighbours = unconfirmed.clone();
-        let must_release = why == StopReason::Evicted && self.is_last_grantor(&neighbours);
+        let must_release = reason == StopReason::Evicted && self.is_last_grantor(&neighbours);
         self.leaving = Some(LeaveState {
-            why,
+            reason,
             leave,
             is_signalled: false,
             deadline,
@@ -583,6 +635,7 @@ impl Core {
             check_at: now,
             unconfirmed,
         });
+
         // The neighbours also get the facts about the restart.
         self.publish_facts();
         for node in neighbours {
@@ -609,25 +662,25 @@ impl Core {
         })
     }
 
-    /// Handles a signal: the first one leaves gracefully, the second one stops at once.
-    pub fn end(&mut self) {
+    /// Starts a graceful stop on the first termination signal, and stops at once on the second.
+    pub fn handle_termination_signal(&mut self) {
         self.leave(StopReason::Asked, false);
         let Some(leaving) = &mut self.leaving else { return };
         if std::mem::replace(&mut leaving.is_signalled, true) {
-            let (why, leave) = (leaving.why, leaving.leave);
-            self.stop(why, leave);
+            let LeaveState { reason, leave, .. } = *leaving;
+            self.stop(reason, leave);
         }
     }
 
     pub(crate) fn is_evicted(&self) -> bool {
-        self.leaving.as_ref().is_some_and(|leaving| leaving.why == StopReason::Evicted)
+        self.leaving.as_ref().is_some_and(|leaving| leaving.reason == StopReason::Evicted)
     }
 
-    /// True if the machine's init system will start the agent again, now or at the next boot. No init system
-    /// does that for machines that are processes.
+    /// Returns whether the agent is stopping, but its init system will start it again, now or at the next boot.
+    /// Local members are plain processes, which no init system restarts.
     pub(crate) fn announces_restart(&self) -> bool {
         let leaving = self.leaving.as_ref();
-        leaving.is_some_and(|leaving| leaving.why == StopReason::Asked && !leaving.leave)
+        leaving.is_some_and(|leaving| leaving.reason == StopReason::Asked && !leaving.leave)
             && !self.parts.file.description.is_local()
     }
 
@@ -638,25 +691,34 @@ impl Core {
         }
     }
 
-    /// Sends everybody's facts to a neighbour that has the document, if this machine is leaving. A running
-    /// exchange only covers what was known when it began, so this waits for its end.
+    /// Sends the facts of all members to the neighbour `node`, if this agent is stopping and has not done so yet.
+    ///
+    /// A running exchange covers only what was known when it began, so this does nothing until that has finished.
     pub(crate) fn send_last_facts(&mut self, node: NodeId) {
-        let is_free = !self.exchanging.contains(&node);
-        let leaving = self.leaving.as_mut().filter(|_| is_free);
-        if leaving.is_some_and(|leaving| leaving.unconfirmed.remove(&node)) {
+        if !self.exchanging.contains(&node)
+            && let Some(leaving) = &mut self.leaving
+            && leaving.unconfirmed.remove(&node)
+        {
             self.exchange_with(node);
         }
     }
 
+    /// Returns when [`Self::check_leave`] is next due, or `None` unless a graceful stop is in progress.
     pub(crate) fn leave_check(&self) -> Option<Moment> {
-        self.leaving.as_ref().filter(|_| self.stopping.is_none()).map(|leaving| leaving.check_at)
+        if self.stopping.is_some() {
+            return None;
+        }
+        self.leaving.as_ref().map(|leaving| leaving.check_at)
     }
 
-    /// Stops if everything was passed on or the time is over. Neighbours that have left are ignored.
+    /// Finishes a graceful stop once the neighbours have all state or the deadline has passed. Neighbours that have
+    /// left are ignored.
     pub(crate) fn check_leave(&mut self) {
-        let Some(leaving) = self.leaving.as_ref().filter(|_| self.stopping.is_none()) else {
+        if self.stopping.is_some() {
             return;
-        };
+        }
+        let Some(leaving) = &self.leaving else { return };
+
         let now = self.now();
         let is_busy = |node: &NodeId| {
             self.exchanging.contains(node)
@@ -664,15 +726,15 @@ impl Core {
                 || self.pushing.contains(node)
         };
         let is_done = self.pending.is_empty() && !self.neighbours().iter().any(is_busy);
-        let (why, leave) = (leaving.why, leaving.leave);
+        let LeaveState { reason, leave, .. } = *leaving;
         if now >= leaving.earliest_stop && (is_done || now >= leaving.deadline) {
-            self.stop(why, leave);
+            self.stop(reason, leave);
         } else if let Some(leaving) = &mut self.leaving {
             leaving.check_at = now + LEAVE_POLL_INTERVAL;
         }
     }
 
-    /// Members with a link to this one.
+    /// Returns the members that have a direct link to this member.
     pub(crate) fn neighbours(&self) -> BTreeSet<NodeId> {
         self.parts.mesh.neighbours().collect()
     }
@@ -683,9 +745,9 @@ impl Core {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentInstance {
     id: u64,
-    /// True if it runs on the machine that was admitted, judged by the hardware.
+    /// Whether the hardware shows that this run is on the machine that was admitted, rather than on a copy.
     is_original: bool,
-    /// Id of another run with the same key, if one was seen.
+    /// The id of another run with the same key that this run has seen and thereby acknowledges.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     answers: Option<u64>,
 }
@@ -695,15 +757,15 @@ impl AgentInstance {
         Self { id, is_original, answers: None }
     }
 
-    /// Records another run with the same key. Returns true if that run has answered this one: then it is
-    /// running, and one of the two must stop. Both always answer, whichever sees the other first.
+    /// Acknowledges another run with the same key. Returns whether that run has acknowledged this run too, which
+    /// proves that both are running and that one must stop. It does not matter which run sees the other first.
     fn meet(&mut self, other: &Self) -> bool {
         self.answers = Some(other.id);
         other.answers == Some(self.id)
     }
 
-    /// True if this run keeps the key. Both runs get the same result: the admitted machine wins, otherwise
-    /// the one that has run longer.
+    /// Returns whether this run keeps the key. Both runs reach the same verdict: the admitted machine wins, and
+    /// otherwise the run that started first.
     fn outranks(&self, started_at: Timestamp, other: &Self, others_start: Timestamp) -> bool {
         let rank = |instance: &Self, start| (instance.is_original, Reverse(start), instance.id);
         rank(self, started_at) > rank(other, others_start)
@@ -711,14 +773,17 @@ impl AgentInstance {
 }
 
 impl Core {
-    /// Handles facts with this machine's key that this run did not publish last.
+    /// Handles facts that are signed with this machine's key, but are not the latest facts of this run. They come from
+    /// an earlier run or from a copy of this machine.
     pub(crate) fn meet_own_facts(&mut self, facts: &Facts) {
         let instance =
             facts.rest.get(INSTANCE).cloned().map(serde_json::from_value::<AgentInstance>);
         let other = instance.and_then(Result::ok).filter(|other| other.id != self.instance.id);
         let answered = self.instance.answers;
-        // Earlier runs of this machine never answer.
-        if let Some(other) = other.filter(|other| self.instance.meet(other)) {
+        // Earlier runs of this machine never acknowledge this run.
+        if let Some(other) = other
+            && self.instance.meet(&other)
+        {
             if !self.instance.outranks(self.started_at, &other, facts.started_at) {
                 tracing::warn!("another machine uses the same key and keeps it; this one stops");
                 return self.stop(StopReason::Copied, false);
@@ -727,7 +792,8 @@ impl Core {
                 tracing::warn!("another machine uses the same key and must stop");
             }
         }
-        // The members keep the latest facts only, and the other machine has to read this one's answer.
+
+        // The members keep only the latest facts, and the other machine has to read this run's acknowledgement.
         // Versions are milliseconds, so both runs can publish the same one. The members then keep whichever
         // came first, and this run must publish again too.
         if facts.version >= self.facts_version || self.instance.answers != answered {
@@ -744,7 +810,8 @@ mod tests {
 
     #[test]
     fn two_agents_with_the_same_key_agree_which_one_keeps_running() {
-        let (early, late) = (Timestamp::from_millis(1), Timestamp::from_millis(2));
+        let early = Timestamp::from_millis(1);
+        let late = Timestamp::from_millis(2);
         let runs = [
             (AgentInstance::new(1, true), late),
             (AgentInstance::new(2, false), early),

@@ -1,4 +1,4 @@
-//! What the modules on all members report. Members tell each other in their facts.
+//! Collects the health reports of the modules on all members, which members publish in their facts.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use crate::cluster::facts::{Level, ModuleReport};
 use crate::node::Core;
 
-/// Key in the facts: a list of [`ModuleReport`].
+/// The key in a member's facts that holds its list of [`ModuleReport`]s.
 const MODULES: &str = "modules";
 
-/// Of one member.
+/// The maximum number of module reports that are read from one member's facts.
 const REPORTS_MAX: usize = 32;
 
 impl Core {
@@ -25,39 +25,51 @@ impl Core {
     }
 
     pub(crate) fn module_facts(&self) -> Option<(String, Value)> {
-        (!self.module_reports.is_empty()).then(|| (MODULES.to_owned(), json!(self.module_reports)))
+        if self.module_reports.is_empty() {
+            return None;
+        }
+        Some((MODULES.to_owned(), json!(self.module_reports)))
     }
 
-    /// Those of this member and of all that answer.
+    /// Returns the module reports of this member and of all reachable members.
     fn reports_by_member(&self) -> BTreeMap<NodeId, Vec<ModuleReport>> {
-        let told = |node| {
-            let list = self.parts.gossip.facts(node)?.rest.get(MODULES)?.as_array()?;
-            let reports = list.iter().filter_map(|it| ModuleReport::deserialize(it).ok());
-            Some((node, reports.take(REPORTS_MAX).collect()))
-        };
-        let own = (self.me(), self.module_reports.clone());
-        self.living().into_iter().filter_map(told).chain([own]).collect()
+        let mut by_member = BTreeMap::new();
+        for node in self.living() {
+            let facts = self.parts.gossip.facts(node);
+            let Some(list) = facts.and_then(|facts| facts.rest.get(MODULES)?.as_array()) else {
+                continue;
+            };
+            let reports = list.iter().filter_map(|report| ModuleReport::deserialize(report).ok());
+            by_member.insert(node, reports.take(REPORTS_MAX).collect());
+        }
+        by_member.insert(self.me(), self.module_reports.clone());
+        by_member
     }
 
-    /// Members that say the same share an entry.
+    /// Returns the healthy modules and the modules' problems. Members with identical reports share an entry.
     pub(crate) fn module_status(&self) -> (Vec<ModuleHealth>, Vec<Problem>) {
-        let mut told = BTreeMap::<(ModuleReport, Role), Vec<Name>>::new();
+        let mut members_by_report = BTreeMap::<(ModuleReport, Role), Vec<Name>>::new();
         for (node, reports) in self.reports_by_member() {
-            // Not the name in its facts, with which it could blame another.
+            // Use the name from the document. With the name in its facts, a member could blame another member.
             let Some(member) = self.document_members().members.get(&node) else { continue };
             for report in reports {
                 let key = (report, member.role);
-                told.entry(key).or_default().push(member.name.clone());
+                members_by_report.entry(key).or_default().push(member.name.clone());
             }
         }
-        let (mut health, mut problems) = (Vec::new(), Vec::new());
-        for ((report, role), mut members) in told {
+
+        let mut health = Vec::new();
+        let mut problems = Vec::new();
+        for ((report, role), mut members) in members_by_report {
             match report.level {
                 // A worker must not attract the clients of a module.
                 Level::Ok if !role.is_worker() => {
                     members.sort();
-                    let (module, summary) = (report.module, report.text);
-                    health.push(ModuleHealth { module, summary, members });
+                    health.push(ModuleHealth {
+                        module: report.module,
+                        summary: report.text,
+                        members,
+                    });
                 }
                 Level::Problem | Level::Warning => problems.push(report.problem(&members, role)),
                 Level::Ok | Level::Data => {}
@@ -66,48 +78,55 @@ impl Core {
         (health, problems)
     }
 
-    /// Writes into the records of machines whether a module has data there. The facts would not do: rules
-    /// also decide about machines that nobody has heard of since the agents started.
+    /// Records in the document which machines have a module's data. The facts are not enough, because rules also
+    /// decide about machines that nobody has heard from since the agents started.
     pub(crate) fn record_module_data(&mut self) {
-        let (me, members) = (self.me(), &self.document_members().members);
+        let me = self.me();
+        let members = &self.document_members().members;
         let role = |node: &NodeId| members.get(node).map(|member| member.role);
         let reports = self.reports_by_member();
         let is_writer = |node: &&NodeId| role(node) == Some(Role::Full);
-        let first = reports.keys().find(is_writer).copied();
+        let first_full_member = reports.keys().find(is_writer).copied();
+
         let mut changes = Vec::new();
         for (id, machine) in self.committed.machines.iter() {
-            let Some((node, reports)) = machine.node.and_then(|it| reports.get_key_value(&it))
+            let Some((node, reports)) = machine.node.and_then(|node| reports.get_key_value(&node))
             else {
                 continue;
             };
+            // A worker cannot write to the document, so a full member writes on its behalf.
             let is_full = is_writer(&node);
-            if Some(me) != if is_full { Some(*node) } else { first } {
+            let writer = if is_full { Some(*node) } else { first_full_member };
+            if writer != Some(me) {
                 continue;
             }
             let field = fields::machine(*id).module_data();
             let recorded = machine.rest.get(MODULE_DATA).and_then(Value::as_str);
             changes.extend(data_change(&field, recorded, reports, is_full));
         }
+
         if !changes.is_empty() && self.disk_problem.is_none() {
             self.write_correction("note the data of a module", &changes);
         }
     }
 }
 
-/// A module that says nothing may still have its data. A worker cannot take its word back, because it could
-/// fill the document's history that way.
+/// Returns the change that brings `field`, which names the module with data on a machine, in line with `reports`.
+///
+/// A module that reports nothing may still have its data. A worker cannot withdraw its report, because it could
+/// otherwise flood the document's history.
 fn data_change(
     field: &Field<String>,
     recorded: Option<&str>,
     reports: &[ModuleReport],
     is_full_member: bool,
 ) -> Option<FieldChange> {
-    let mut of_data = reports.iter().filter(|report| report.level == Level::Data);
+    let mut data_reports = reports.iter().filter(|report| report.level == Level::Data);
     if let Some(module) = recorded {
-        let is_gone = of_data.any(|report| report.module == module && report.text.is_empty());
-        return (is_gone && is_full_member).then(|| field.unset());
+        let is_gone = data_reports.any(|report| report.module == module && report.text.is_empty());
+        return if is_gone && is_full_member { Some(field.unset()) } else { None };
     }
-    let module: Name = of_data.find(|report| !report.text.is_empty())?.module.parse().ok()?;
+    let module: Name = data_reports.find(|report| !report.text.is_empty())?.module.parse().ok()?;
     Some(field.set(module.as_str()))
 }
 

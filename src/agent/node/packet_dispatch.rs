@@ -29,9 +29,10 @@ impl Core {
         self.drain_outputs();
     }
 
-    /// Handles what the interface's threads deliver. `None` if only the data plane has events.
+    /// Handles the packets that the interface's threads have passed on. `first` is `None` if only the data plane has
+    /// events.
     pub fn receive_arrivals(&mut self, first: Option<ControlEvent>) {
-        /// Limit per call, so that other work is not delayed.
+        /// The maximum number of packets per call, so that other work is not delayed.
         const BATCH: usize = 256;
         let now = self.now();
         let mut next = first;
@@ -71,21 +72,25 @@ impl Core {
         if !self.parts.interface.is_up() {
             return self.publish_gateway_machine();
         }
+
         let me = self.me().address();
-        let members = self.parts.peer_table.addresses().into_iter().filter(|one| *one != me);
+        let members =
+            self.parts.peer_table.addresses().into_iter().filter(|address| *address != me);
         let document = &self.staged.admissions;
-        // Programs may still have connections to evicted members.
+        // Processes may still have connections to evicted members.
         let former = document.evicted.keys().map(NodeId::address);
+
         let published = self.parts.features.tasks.published_ports.borrow().clone();
         let mut limited = BTreeSet::new();
         for (node, member) in &document.members {
             let ipv4 = document.ipv4.members.get(node).copied().map(IpAddr::V4);
             for port in published.only_at(*node, member.name.as_str()) {
-                limited
-                    .extend(ipv4.into_iter().chain([node.address().into()]).map(|at| (at, port)));
+                let addresses = ipv4.into_iter().chain([node.address().into()]);
+                limited.extend(addresses.map(|address| (address, port)));
             }
         }
         let ports = ContainerPorts { everywhere: published.everywhere, limited };
+
         let before = (self.parts.interface.addresses(), self.family_facts());
         let protected = self.parts.interface.set_members(members, former, &document.ipv4, ports);
         if before != (self.parts.interface.addresses(), self.family_facts()) {
@@ -98,7 +103,7 @@ impl Core {
         }
     }
 
-    /// Follows what other programs have done to the machine's networks, such as switching IPv6 off.
+    /// Adapts the interface to network changes that other software has made, such as disabling IPv6.
     pub(crate) fn check_interface(&mut self) {
         self.parts.interface.scan();
         self.refresh_interface();
@@ -110,13 +115,13 @@ impl Core {
     }
 
     pub fn send_stream_packets(&mut self, destination: Ipv6Addr, packet: Bytes) {
-        /// Limit per call, so that other work is not delayed.
+        /// The maximum number of packets per call, so that other work is not delayed.
         const BATCH: usize = 64;
         let now = self.now();
         let mut next = Some((destination, packet));
         for _ in 0..BATCH {
             let Some((address, packet)) = next else { break };
-            // If it is lost, QUIC sends it again.
+            // QUIC retransmits a packet that cannot be sent.
             if let Some(node) = self.parts.peer_table.node_at(address) {
                 let _ = self.parts.mesh.send(now, node, AgentProtocol::Stream, &packet);
             }
@@ -174,14 +179,14 @@ impl Core {
         self.parts.socket.flush();
     }
 
-    /// Announces this machine in its local networks. Not needed for machines that share a computer, nor in an
-    /// existing network: those know each other's addresses.
+    /// Broadcasts this machine's presence in its local networks. Members that share a host or use an existing network
+    /// skip this, because they know each other's addresses.
     fn announce(&mut self, ports: &[u16], datagram: &[u8]) {
         if self.parts.is_external || self.parts.file.description.is_local() {
             return;
         }
         for remote in interfaces::everybody(ports) {
-            // Keep it unchanged: an IPv6 address names its interface.
+            // The address is not canonicalised, because an IPv6 address carries the id of its interface.
             let destination = Endpoint { remote, local: None, offload: false };
             self.parts.socket.send(destination, datagram);
         }
@@ -197,11 +202,11 @@ impl Core {
         }
     }
 
-    /// Processes the output of gossip. Returns false if there was none.
+    /// Processes the output of gossip. Returns whether there was any.
     fn flush_gossip(&mut self) -> bool {
-        let mut any = false;
+        let mut has_output = false;
         while let Some(output) = self.parts.gossip.poll_output() {
-            any = true;
+            has_output = true;
             match output {
                 GossipOutput::Send { to, packet } => {
                     let now = self.now();
@@ -225,14 +230,14 @@ impl Core {
                 GossipOutput::WantExchange { with } => self.exchange_with(with),
             }
         }
-        any
+        has_output
     }
 
     fn link_up(&mut self, node: NodeId) {
         tracing::info!(node = %node.short(), "link up");
         let now = self.now();
         self.parts.gossip.announce(now, node);
-        // An exchange over the link before this one gets no answer, and its time-out is long.
+        // An exchange over the previous link gets no response, and its timeout is long.
         self.exchanging.remove(&node);
         self.client.replace_connection(node);
         self.exchange_with(node);
@@ -246,7 +251,8 @@ impl Core {
         }
         self.add_new_members();
         let request = self.parts.gossip.exchange_request();
-        let (client, inbox) = (self.client.clone(), self.inbox.clone());
+        let client = self.client.clone();
+        let inbox = self.inbox.clone();
         spawn(async move {
             if let Err(error) = client.exchange(node, request).await {
                 tracing::debug!(node = %node.short(), %error, "an exchange failed");
@@ -260,19 +266,21 @@ impl Core {
         if living.is_empty() {
             return;
         }
-        let chosen = living[self.pick(living.len())];
+        let chosen = living[self.random_index(living.len())];
         self.sync_with(chosen);
     }
 
-    /// Compares the document with `node`'s. If that is already running, it runs once more afterwards, because
-    /// it may have missed the latest changes.
+    /// Starts a document sync with `node`. If a sync is already running, another follows it, because the running sync
+    /// may have missed the latest changes.
     pub(crate) fn sync_with(&mut self, node: NodeId) {
         if let Some(once_more) = self.syncing.get_mut(&node) {
             *once_more = true;
             return;
         }
         self.syncing.insert(node, false);
-        let (client, inbox) = (self.client.clone(), self.inbox.clone());
+
+        let client = self.client.clone();
+        let inbox = self.inbox.clone();
         let journal = self.parts.features.journal.digest();
         spawn(async move {
             let synced = client.sync(node, journal).await;
@@ -295,10 +303,12 @@ impl Core {
                 self.parts.storage.forget_damage();
             }
         }
+
         if self.syncing.remove(&node) == Some(true) {
             return self.sync_with(node);
         }
         self.send_last_facts(node);
+
         // The sync may have added members whose facts were dropped before, because nobody knew them.
         let members = &self.document_members().members;
         if members.keys().any(|member| self.parts.gossip.facts(*member).is_none()) {
@@ -306,11 +316,11 @@ impl Core {
         }
     }
 
-    /// Notifies gossip of members that are new in the document. It drops facts about unknown members, and the
-    /// member that sends them may be gone soon.
+    /// Tells gossip at once about members that are new in the document. Gossip drops facts about unknown members, and
+    /// the member that sends those facts may be gone soon.
     pub(crate) fn add_new_members(&mut self) {
-        let is_stranger = |member: &NodeId| self.parts.gossip.status(*member).is_none();
-        if self.document_members().members.keys().any(is_stranger) {
+        let is_unknown = |member: &NodeId| self.parts.gossip.status(*member).is_none();
+        if self.document_members().members.keys().any(is_unknown) {
             self.refresh_members();
         }
     }

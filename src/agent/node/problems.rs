@@ -29,7 +29,7 @@ impl Core {
         }
     }
 
-    /// Renews this member's facts if they name other faults than it has.
+    /// Schedules new facts if this member's faults differ from those that it has published.
     pub(crate) fn publish_problems(&mut self) {
         let facts = self.parts.gossip.facts(self.me());
         let published = facts.and_then(|facts| facts.rest.get(FAULTS_KEY));
@@ -80,7 +80,7 @@ impl Core {
         }
 
         for facts in self.living().into_iter().filter_map(|node| self.parts.gossip.facts(node)) {
-            // Not the name in its facts, with which it could blame another.
+            // Use the name from the document. With the name in its facts, a member could blame another member.
             let Some(member) = self.document_members().members.get(&facts.node) else { continue };
             let Some(faults) = facts.rest.get(FAULTS_KEY) else { continue };
             for fault in Faults::from_json(faults).into_list() {
@@ -94,8 +94,8 @@ impl Core {
         members_by_fault.iter().map(|((fault, role), names)| fault.describe(names, *role)).collect()
     }
 
-    /// The problems of volumes that no app uses any more. They follow from the document, so they are known
-    /// without a coordinator.
+    /// Returns the problems of volumes that no app uses any more. They follow from the document alone, so they are
+    /// known without a coordinator.
     fn old_volume_problems(&self) -> Vec<Problem> {
         let name_of = |node: NodeId| Some(self.document_members().members.get(&node)?.name.clone());
         let find_member = |node: NodeId| {
@@ -193,16 +193,17 @@ impl Core {
 
     fn mapping_problem(&self) -> Option<Problem> {
         let name = self.own_name();
-        let why = match &**self.endpoint_tracker.mapping_error.as_ref()? {
+        let reason = match &**self.endpoint_tracker.mapping_error.as_ref()? {
             MappingError::NoRouter => format!("{name} has no IPv4 router"),
             error => error.to_string(),
         };
-        let message = format!("others may not be able to reach {name}: {why} (mesh.port_mapping)");
+        let message =
+            format!("others may not be able to reach {name}: {reason} (mesh.port_mapping)");
         let remedy = "forward the agent's UDP port in the router";
         Some(self.own_problem(Reason::PortNotMapped, message, remedy).warning())
     }
 
-    /// All but those of the apps, of the modules and of the plan for the machines.
+    /// Returns all problems for `raptor status`, except those of the apps, the modules and the fleet plan.
     pub(crate) fn known_problems(&self) -> Vec<Problem> {
         let features = &self.parts.features;
         let mut problems: Vec<Problem> = self.committed.backups.problems().collect();

@@ -1,4 +1,4 @@
-//! Keeps this member's part in the secrets up to date.
+//! Keeps the recipients of each secret in line with the members.
 //!
 //! New members get the keys that they may read, evicted ones lose them, and the document records which
 //! secrets an evicted member knows. The cluster's SSH key is installed on machines that raptor created.
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use raptor_api::error::chain;
 use raptor_machines::cluster_key;
 use raptor_machines::ssh::InstallPaths;
-use raptor_model::{EncryptedValue, FieldChange, Member, NodeId, SecretRecords};
+use raptor_model::{FieldChange, Member, NodeId, SecretRecords};
 use raptor_planner::machines::{RecipientCandidate, Recipients, Rewrap, is_existing_host};
 use raptor_planner::secret_recipients::{assigned_member, due_rewraps};
 use raptor_store::secrets::{AgeRecipient, Decryptor, SealError, seal_key};
@@ -29,7 +29,7 @@ enum RewrapError {
 }
 
 impl Core {
-    /// Encrypts the secrets that are due and assigned to this member.
+    /// Re-encrypts the keys of the secrets whose recipients have changed, if this member is assigned to do so.
     pub(crate) fn refresh_secrets(&mut self) {
         let secrets = Arc::clone(&self.staged.secrets);
         let me = self.me();
@@ -37,17 +37,16 @@ impl Core {
             return;
         }
 
-        self.refresh_authorized(&secrets);
+        self.refresh_authorized_keys(&secrets);
         let is_member = self.document_members().members.contains_key(&me);
         if secrets.is_empty() || !is_member || self.disk_problem.is_some() {
             return;
         }
 
         // If the disk rejects a staged write, it also rejects these writes, so no reader gets a key by mistake.
-        let lost = self.lost_holders(&secrets);
-        let mine = self.own_share(&secrets, me, lost);
-        for rewrap in mine {
-            match self.changes(&secrets, &rewrap) {
+        let lost = self.lost_recipients(&secrets);
+        for rewrap in self.assigned_rewraps(&secrets, me, lost) {
+            match self.rewrap_changes(&secrets, &rewrap) {
                 Ok(changes) => {
                     let note = format!("encrypt {} again", rewrap.secret);
                     self.write_correction(&note, &changes);
@@ -60,8 +59,9 @@ impl Core {
         }
     }
 
-    /// Machines that can read a secret and whose record is lost. Sets the timer for the next one.
-    fn lost_holders(&mut self, secrets: &SecretRecords) -> BTreeSet<NodeId> {
+    /// Returns the recipients of secrets whose member record has been missing for long enough to count as lost.
+    /// Schedules a refresh for when the next recipient will count as lost.
+    fn lost_recipients(&mut self, secrets: &SecretRecords) -> BTreeSet<NodeId> {
         let now = self.now();
         let mut unknown = std::mem::take(&mut self.unknown_holders);
         let document = self.document_members();
@@ -75,18 +75,19 @@ impl Core {
         lost
     }
 
-    /// The secrets that this member must encrypt again.
-    fn own_share(
+    /// Returns the pending re-encryptions of secrets that this member is responsible for.
+    fn assigned_rewraps(
         &self,
         secrets: &SecretRecords,
         me: NodeId,
         lost: BTreeSet<NodeId>,
     ) -> Vec<Rewrap> {
         // Facts only matter for secrets with a selector.
-        let is_asked = secrets.values().any(|record| !record.select.is_empty());
-        let members = if is_asked { self.members() } else { Vec::new() };
+        let has_selector = secrets.values().any(|record| !record.select.is_empty());
+        let members = if has_selector { self.members() } else { Vec::new() };
         let members: BTreeMap<NodeId, Member> =
             members.into_iter().map(|member| (member.id, member)).collect();
+
         let document = self.document_members();
         let grants: BTreeMap<NodeId, BTreeSet<String>> = self
             .staged
@@ -97,7 +98,7 @@ impl Core {
         let candidates = document.members.iter().map(|(node, admission)| {
             // Without its facts only the member's name is known.
             let is_known = self.parts.gossip.facts(*node).is_some();
-            let seen = members.get(node).filter(|_| is_known);
+            let seen = if is_known { members.get(node) } else { None };
             let granted = grants.get(node);
             (
                 *node,
@@ -110,6 +111,7 @@ impl Core {
             lost,
             recovery: self.staged.recovery_keys.clone(),
         };
+
         let mut living: BTreeSet<NodeId> = self.living().into_iter().collect();
         living.insert(me);
         let mut due = due_rewraps(secrets, &recipients);
@@ -122,7 +124,7 @@ impl Core {
         due
     }
 
-    fn changes(
+    fn rewrap_changes(
         &self,
         secrets: &SecretRecords,
         rewrap: &Rewrap,
@@ -131,9 +133,10 @@ impl Core {
         let value = secrets.get(&rewrap.secret).and_then(|record| record.current());
         // If no living member can decrypt the secret, the changes that need no decryption are still written.
         let me = self.me();
-        let opens = |value: &EncryptedValue| value.keys.contains_key(&me);
-        let openable = value.filter(|(_, value)| rewrap.needs_opening() && opens(value));
-        if let Some((_, value)) = openable {
+        if let Some((_, value)) = value
+            && rewrap.needs_opening()
+            && value.keys.contains_key(&me)
+        {
             let key = Decryptor::member(&self.parts.key).value_key(value)?;
             for node in &rewrap.add {
                 let sealed = seal_key(&key, AgeRecipient::of(*node), &clock::random()?)?;
@@ -149,27 +152,30 @@ impl Core {
 
     /// Replaces the cluster's previous SSH key with the current one, and removes revoked keys. Machines that
     /// were added, not created, get no key: they belong to their owner.
-    fn refresh_authorized(&mut self, secrets: &SecretRecords) {
+    fn refresh_authorized_keys(&mut self, secrets: &SecretRecords) {
         let description = &self.parts.file.description;
         let Some(user) = description.ssh_user.clone() else { return };
-        // Agents with another home share the computer with somebody.
-        let is_machine = self.parts.home.root() == Path::new(&InstallPaths::default().home());
-        if !is_machine
+        // An agent with a non-default home directory shares its host with somebody else.
+        let owns_host = self.parts.home.root() == Path::new(&InstallPaths::default().home());
+        if !owns_host
             || !self.parts.features.tasks.accept.commands
             || is_existing_host(&description.compute_type)
         {
             return;
         }
+
         let known = secrets.get(cluster_key::CLUSTER_KEY);
         let Some(line) = known.and_then(|record| cluster_key::public(record)) else { return };
         let revoked =
             self.staged.revoked_ssh_keys.values().filter(|line| cluster_key::is_key(line));
         let revoked: Vec<&str> = revoked.filter_map(|line| line.split(' ').nth(1)).collect();
-        let (line, revoked) = (line.to_owned(), revoked.join("\n"));
+        let line = line.to_owned();
+        let revoked = revoked.join("\n");
         let wanted = Some(format!("{line}\n{revoked}"));
         if std::mem::replace(&mut self.authorized, wanted.clone()) == wanted {
             return;
         }
+
         let inbox = self.inbox.clone();
         spawn(async move {
             if let Err(why) = secrets::keep_authorized(&user, &line, &revoked).await {

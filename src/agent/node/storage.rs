@@ -1,5 +1,4 @@
-//! What an agent keeps on disk. A separate thread does all writing, so that a slow disk never delays a
-//! heartbeat.
+//! Writes the agent's state to disk. A separate thread does all writing, so that a slow disk never delays a heartbeat.
 //!
 //! `agent/peers.json` has the last endpoints of the other members. Otherwise they are only in memory, and a
 //! cluster whose agents all stopped at once could not reconnect.
@@ -23,7 +22,7 @@ use crate::net::interface::ProtectedIpv4;
 
 const VERSION: u32 = 1;
 
-/// Limit of saved members. Some of so many will still have their old address.
+/// The maximum number of members whose endpoints are saved. Among that many, some will still have their old address.
 pub(super) const PEERS_MAX: usize = 1_000;
 
 const SIZE_MAX: u64 = 4 * 1024 * 1024;
@@ -71,32 +70,39 @@ fn save_peers(
     peers: Vec<BootstrapPeer>,
     ipv4: ProtectedIpv4,
 ) -> Result<(), FileError> {
-    // Encoding cannot fail; an empty file would be ignored.
+    // Encoding cannot fail, and an empty file would be ignored.
     let file = PeersFile { version: VERSION, peers, ipv4 };
     write_atomic(&home.peers_file(), &serde_json::to_vec(&file).unwrap_or_default())
 }
 
-/// Limit of jobs that share one flush.
-const GROUP_MAX: usize = 64;
+/// The contents of `agent/peers.json`, which let the next agent reconnect and protect the members' addresses.
+#[derive(Debug)]
+pub(super) struct PeerCache {
+    pub(super) peers: Vec<BootstrapPeer>,
+    pub(super) ipv4: ProtectedIpv4,
+}
+
+/// The maximum number of appends that share one flush to disk.
+const GROUP_COMMIT_MAX: usize = 64;
 
 #[derive(Debug)]
 enum StorageJob {
-    /// Append these batches and flush. Each job is answered by one [`StorageResult::Appended`], in order.
+    /// Appends these batches and flushes them. Each such job yields one [`StorageResult::Appended`], in order.
     Append {
         batches: Vec<Batch>,
         attempt: u64,
     },
-    /// Write the document anew. Answered by [`StorageResult::Rewritten`].
+    /// Replaces the document's log with a snapshot. The job yields a [`StorageResult::Rewritten`].
     Rewrite {
         snapshot: Snapshot,
         attempt: u64,
     },
     Record(Vec<HistoryEntry>),
-    /// Tell a reader of the history that the jobs before this one are done.
+    /// Tells a reader of the history that all earlier jobs are done.
     Confirm(oneshot::Sender<()>),
     Export(Json),
-    Peers((Vec<BootstrapPeer>, ProtectedIpv4)),
-    /// Another member has the same document, so damaged files are not needed.
+    Peers(PeerCache),
+    /// Deletes the copies of damaged files, which are not needed once another member has an equal document.
     ForgetDamage,
 }
 
@@ -113,7 +119,7 @@ pub enum StorageError {
 
 #[derive(Debug)]
 pub enum StorageResult {
-    /// The oldest waiting batches are on disk, or were refused.
+    /// The oldest pending append has reached the disk or has failed.
     Appended {
         outcome: Result<(), StorageError>,
         is_rewrite_due: bool,
@@ -121,19 +127,21 @@ pub enum StorageResult {
     Rewritten(Result<(), StorageError>),
 }
 
-/// The thread's queue. The caller limits the number of queued appends and readers; each other kind of job is
-/// queued at most once.
+/// The handle of the thread that writes to disk.
+///
+/// The queue is unbounded, so the caller must limit the number of appends and history readers. Each other kind of
+/// job is queued at most once.
 #[derive(Debug)]
 pub struct Storage {
-    /// This field comes before the worker, which exits once the queue is closed.
+    /// The queue of jobs. It must be dropped before the worker, which exits only once the queue is closed.
     jobs: mpsc::UnboundedSender<StorageJob>,
-    /// Changes when the disk has refused a batch: what was queued before builds on it.
+    /// A counter that increases after each failed append. Jobs with an older value build on that append, and fail too.
     attempt: u64,
     waiting: Arc<QueuedJobs>,
     _worker: QueueThread,
 }
 
-/// Kinds of jobs that are queued at most once.
+/// Whether a job of each kind is waiting in the queue, for the kinds that are queued at most once.
 #[derive(Debug, Default)]
 struct QueuedJobs {
     export: AtomicBool,
@@ -148,7 +156,7 @@ impl Storage {
         home: Home,
     ) -> std::io::Result<(Self, mpsc::UnboundedReceiver<StorageResult>)> {
         let (jobs, queue) = mpsc::unbounded_channel();
-        // Its length is limited by the queued appends: one result each.
+        // Each queued append yields one result, so the limit on appends also bounds this channel.
         let (outcomes, receiver) = mpsc::unbounded_channel();
         let waiting = Arc::new(QueuedJobs::default());
         let mut worker = StorageWorker::new(store, home, outcomes, Arc::clone(&waiting));
@@ -163,32 +171,32 @@ impl Storage {
         self.queue(StorageJob::Append { batches, attempt: self.attempt })
     }
 
-    /// Identifies the batches that fail together.
+    /// Returns the current attempt. If an append fails, all later appends of the same attempt fail too.
     pub fn attempt(&self) -> u64 {
         self.attempt
     }
 
-    /// Continues after a refused batch. All that was queued before is refused, too.
+    /// Starts a new attempt after a failed append. The jobs that are already queued still fail.
     pub fn resume(&mut self) {
         self.attempt += 1;
     }
 
-    /// Writes the document anew, unless that is queued already.
+    /// Replaces the document's log with a snapshot, unless such a job is already queued.
     pub fn rewrite(&self, snapshot: impl FnOnce() -> Snapshot) {
         if !self.waiting.rewrite.swap(true, Ordering::AcqRel) {
             self.queue(StorageJob::Rewrite { snapshot: snapshot(), attempt: self.attempt });
         }
     }
 
-    /// Appends to the history. The caller limits how often: at most once for each append.
+    /// Appends entries to the document's history. Call this at most once per append, so that the queue stays bounded.
     pub fn record(&self, entries: Vec<HistoryEntry>) {
         if !entries.is_empty() {
             self.queue(StorageJob::Record(entries));
         }
     }
 
-    /// Ends when the history on disk has all that was recorded so far, or when the thread has crashed. A
-    /// write is acknowledged before that.
+    /// Returns a receiver that completes when all history recorded so far is on disk, or when the thread has crashed.
+    /// Writes are acknowledged before their history is on disk.
     pub fn recorded(&self) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.queue(StorageJob::Confirm(sender));
@@ -206,7 +214,7 @@ impl Storage {
     }
 
     /// Saves the endpoints of the other members. Returns false if an earlier list is still queued.
-    pub fn remember(&self, peers: impl FnOnce() -> (Vec<BootstrapPeer>, ProtectedIpv4)) -> bool {
+    pub(super) fn save_peer_cache(&self, peers: impl FnOnce() -> PeerCache) -> bool {
         !self.waiting.peers.swap(true, Ordering::AcqRel) && self.queue(StorageJob::Peers(peers()))
     }
 
@@ -221,7 +229,7 @@ struct StorageWorker {
     home: Home,
     outcomes: mpsc::UnboundedSender<StorageResult>,
     waiting: Arc<QueuedJobs>,
-    /// The last attempt of which the disk refused a batch.
+    /// The latest attempt in which an append has failed.
     refused: Option<u64>,
 }
 
@@ -242,14 +250,15 @@ impl StorageWorker {
             next = match job {
                 StorageJob::Append { batches, attempt } => self.append(batches, attempt, jobs),
                 other => {
-                    self.tidy(other);
+                    self.perform_maintenance(other);
                     None
                 }
             };
         }
     }
 
-    fn tidy(&mut self, job: StorageJob) {
+    /// Performs any job other than an append.
+    fn perform_maintenance(&mut self, job: StorageJob) {
         match job {
             StorageJob::Append { .. } => {}
             StorageJob::Rewrite { snapshot, attempt } => {
@@ -259,7 +268,7 @@ impl StorageWorker {
             }
             StorageJob::Record(entries) => {
                 let written = self.history.append(&entries, wall_clock());
-                tidied("history", written);
+                log_failure("history", written);
             }
             StorageJob::Confirm(reader) => {
                 let _ = reader.send(());
@@ -267,18 +276,18 @@ impl StorageWorker {
             StorageJob::Export(json) => {
                 self.waiting.export.store(false, Ordering::Release);
                 let written = store::export(&json, &self.home.export_file());
-                tidied("copy of the settings", written);
+                log_failure("copy of the settings", written);
             }
-            StorageJob::Peers((peers, ipv4)) => {
+            StorageJob::Peers(PeerCache { peers, ipv4 }) => {
                 self.waiting.peers.store(false, Ordering::Release);
                 let saved = save_peers(&self.home, peers, ipv4);
-                tidied("list of members' endpoints", saved);
+                log_failure("list of members' endpoints", saved);
             }
             StorageJob::ForgetDamage => self.store.forget_damage(),
         }
     }
 
-    /// Uses the store, unless a batch was refused on which this job builds.
+    /// Runs `work` on the store, unless an earlier append of the same attempt has failed.
     fn attempt(
         &mut self,
         attempt: u64,
@@ -290,8 +299,8 @@ impl StorageWorker {
         work(&mut self.store).map_err(|error| StorageError::Store(Arc::new(error)))
     }
 
-    /// Appends, together with the appends that follow in the queue. Returns the next other job: the order
-    /// must be kept.
+    /// Appends `batches` and the appends that directly follow in the queue, with a single flush. Returns the first
+    /// other job that was taken from the queue, which the caller must perform next.
     fn append(
         &mut self,
         batches: Vec<Batch>,
@@ -300,7 +309,7 @@ impl StorageWorker {
     ) -> Option<StorageJob> {
         let mut groups = vec![batches];
         let mut next = None;
-        while groups.len() < GROUP_MAX {
+        while groups.len() < GROUP_COMMIT_MAX {
             match jobs.try_recv() {
                 Ok(StorageJob::Append { batches, attempt: same }) if same == attempt => {
                     groups.push(batches);
@@ -312,6 +321,7 @@ impl StorageWorker {
                 Err(_) => break,
             }
         }
+
         let outcome = self.attempt(attempt, |store| store.append(&groups));
         if outcome.is_err() {
             self.refused = self.refused.max(Some(attempt));
@@ -326,8 +336,8 @@ impl StorageWorker {
     }
 }
 
-/// Logs a failure of a job that nobody waits for. The next one makes up for it.
-fn tidied(what: &str, done: Result<(), impl std::error::Error>) {
+/// Logs the failure of a job that nobody waits for. The next job of the same kind makes up for it.
+fn log_failure(what: &str, done: Result<(), impl std::error::Error>) {
     if let Err(error) = done {
         tracing::warn!(error = %chain(&error), "the {what} could not be written");
     }

@@ -12,7 +12,8 @@ const DELAY_MIN: Duration = Duration::from_secs(10);
 
 /// If a timer fires this late, the other members may have begun to suspect this member.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// After a suspension, a member that died meanwhile can still count as alive for this long.
+
+/// How long after a suspension a member that died in the meantime can still count as alive.
 const FAILURE_DETECTION_MAX: Duration = Duration::from_secs(60);
 
 /// One instant on both clocks. The monotonic clock stops while the host sleeps, but not while only the process is
@@ -53,7 +54,7 @@ impl SuspensionDetector {
         });
     }
 
-    /// Counts even short suspensions, including one that has ended so recently that no timer has fired since.
+    /// Returns the history of pauses, including short pauses and a pause after which no timer has fired yet.
     pub(crate) fn pauses(&self, now: ClockReading) -> PauseHistory {
         let mut pauses =
             PauseHistory { running_time: self.running_time(now.monotonic), ..self.pauses };
@@ -75,7 +76,8 @@ impl SuspensionDetector {
         now.since(due_at).saturating_sub(PAUSE_MIN)
     }
 
-    /// Whether a member that has been unreachable for this long may have last run while this agent was suspended.
+    /// Returns whether a member that has been unreachable for `unreachable_for` may have last run while this agent
+    /// was suspended.
     pub(crate) fn may_have_missed(&self, now: Moment, unreachable_for: Duration) -> bool {
         self.resumed_at.is_some_and(|resumed_at| {
             now.since(resumed_at).saturating_sub(unreachable_for) < FAILURE_DETECTION_MAX

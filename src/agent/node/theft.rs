@@ -1,4 +1,4 @@
-//! What remains to do after a member was stolen.
+//! Reports what an operator must still do after a member was stolen.
 
 use raptor_api::deploy::running_spec;
 use raptor_api::fields;
@@ -16,28 +16,35 @@ impl Core {
 
     pub(crate) fn theft_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        for (node, member) in self.document_members().evicted.iter().filter(|(_, it)| it.stolen) {
+        let DocumentMembers { members, evicted, .. } = self.document_members();
+        for (node, member) in evicted.iter().filter(|(_, member)| member.stolen) {
             let mut changes = self.parts.document.authored(|author| author == node);
             changes.retain(|change| !member.reviewed.contains(&change.id));
-            problems.extend(changes.last().map(|last| {
-                let message = format!(
-                    "the stolen member {} has made changes that nobody has acknowledged, most recently to {}",
-                    member.name,
-                    last.path.join(".")
-                );
-                let command = format!("evict --stolen {}", node.short());
-                Problem::with_command(
-                    Reason::UnreviewedChanges, [Subject::member(&member.name)], message, &command, "lists them; check them, and then repeat it with `--acknowledge`",
-                )
-            }));
+            let Some(last) = changes.last() else { continue };
+
+            let message = format!(
+                "the stolen member {} has made changes that nobody has acknowledged, most recently to {}",
+                member.name,
+                last.path.join(".")
+            );
+            let command = format!("evict --stolen {}", node.short());
+            let effect = "lists them; check them, and then repeat it with `--acknowledge`";
+            let subjects = [Subject::member(&member.name)];
+            problems.push(Problem::with_command(
+                Reason::UnreviewedChanges,
+                subjects,
+                message,
+                &command,
+                effect,
+            ));
         }
-        // It is no member, and hidden from all lists, but what it wrote still counts.
-        let DocumentMembers { members, evicted, .. } = self.document_members();
+
+        // An author with a damaged record appears in no list of members, but its changes still count.
         let is_hidden = |node: &NodeId| !members.contains_key(node) && !evicted.contains_key(node);
         let is_recorded =
             |node: &NodeId| self.parts.document.get(fields::member(*node).path()).is_some();
         if let Some(change) =
-            self.parts.document.authored(|it| is_hidden(it) && is_recorded(it)).first()
+            self.parts.document.authored(|author| is_hidden(author) && is_recorded(author)).first()
         {
             let node = change.author.short();
             let message =
@@ -51,13 +58,14 @@ impl Core {
                 "lists what it wrote",
             ));
         }
+
         problems.extend(self.extra_recovery_keys());
         let secrets = self.staged.secrets.iter();
         problems.extend(secrets.filter_map(|(name, record)| self.stolen_secret(name, record)));
         problems
     }
 
-    /// raptor never adds a recovery key without removing the previous one.
+    /// Returns a warning if there are several recovery keys. raptor never adds a key without removing the previous key.
     fn extra_recovery_keys(&self) -> Option<Problem> {
         let count = self.staged.recovery_keys.len();
         if count <= 1 {
@@ -104,7 +112,7 @@ impl Core {
             ));
         };
 
-        // Values of revisions that do not run have been changed.
+        // A secret that the running revision does not use has already been replaced.
         let spec = running_spec(self.committed.apps.get(app)?)?;
         let sealed = spec
             .services

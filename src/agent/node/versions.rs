@@ -1,4 +1,4 @@
-//! What the event loop does about upgrades and about members of other versions.
+//! Publishes the progress of upgrades, and keeps the document readable for members of older versions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,14 +18,14 @@ use crate::cluster::observations::UpgradeObservation;
 use crate::node::Core;
 use crate::node::workers::accept_of;
 
-/// Key in the facts.
+/// The key in a member's facts that holds its [`UpgradeProgress`].
 const UPGRADE: &str = "upgrade";
 
-/// For so long the tasks of a member that restarts for an upgrade are not started elsewhere.
+/// How long a member may take to restart for an upgrade before its tasks are started elsewhere.
 const RESTART_GRACE: Duration = Duration::from_secs(30);
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Characters of a text from a member's facts.
+/// The maximum number of characters that are shown of a text from a member's facts.
 const TEXT_LENGTH_MAX: usize = 400;
 
 impl Core {
@@ -34,7 +34,7 @@ impl Core {
     }
 
     pub(crate) fn set_upgrade_progress(&mut self, progress: UpgradeProgress) {
-        let progress = UpgradeProgress { reason: shown(&progress.reason), ..progress };
+        let progress = UpgradeProgress { reason: sanitize(&progress.reason), ..progress };
         if self.upgrade_progress != progress {
             self.upgrade_progress = progress;
             self.refresh_soon();
@@ -58,9 +58,9 @@ impl Core {
                 name: record.name.clone(),
                 role: record.role,
                 status: status.unwrap_or(Status::Booting),
-                build: facts.map(|it| shown(&it.build)).unwrap_or_default(),
+                build: facts.map(|facts| sanitize(&facts.build)).unwrap_or_default(),
                 architecture: facts
-                    .map(|it| shown(program::architecture(&it.arch)))
+                    .map(|facts| sanitize(program::architecture(&facts.arch)))
                     .unwrap_or_default(),
                 protocol: facts.map_or(0, |facts| facts.protocol),
                 takes_upgrades: facts.is_none_or(|facts| accept_of(facts).takes_upgrades()),
@@ -72,7 +72,9 @@ impl Core {
     }
 
     pub(crate) fn upgrade_observation(&mut self) -> UpgradeObservation {
-        let (count, interface) = (self.member_count(), &self.parts.interface);
+        let count = self.member_count();
+        let interface = &self.parts.interface;
+
         let mut faults = BTreeMap::new();
         let own_faults = self.own_faults();
         for subsystem in
@@ -93,9 +95,10 @@ impl Core {
         }
     }
 
-    /// Finds the members whose silence an upgrade explains.
+    /// Records which failed members are only restarting for an upgrade, so that they count as suspect for a while.
     pub(crate) fn await_restarts(&mut self) {
-        let (now, gossip) = (self.now(), &self.parts.gossip);
+        let now = self.now();
+        let gossip = &self.parts.gossip;
         self.awaited_restarts.clear();
         if self.committed.upgrade.is_none() {
             return;
@@ -113,7 +116,7 @@ impl Core {
         }
     }
 
-    /// Those of gossip, with patience for [`Self::await_restarts`].
+    /// Returns each member's gossip status and when it began. Members that restart for an upgrade count as suspect.
     pub(crate) fn statuses(&self) -> BTreeMap<NodeId, (Status, Moment)> {
         let mut statuses = self.parts.gossip.statuses();
         for node in &self.awaited_restarts {
@@ -124,10 +127,11 @@ impl Core {
 
     /// Rejects changes that a full member could not read.
     pub(crate) fn check_all_can_read(&self, changes: &[FieldChange]) -> Result<(), AgentError> {
-        let used = ADDITIONS.iter().filter(|addition| changes.iter().any(|it| addition.is_in(it)));
+        let used =
+            ADDITIONS.iter().filter(|addition| changes.iter().any(|change| addition.is_in(change)));
         let Some(newest) = used.max_by_key(|addition| addition.protocol) else { return Ok(()) };
         for (node, member) in &self.document_members().members {
-            if holds_back(member.role, self.parts.gossip.facts(*node), newest.protocol) {
+            if blocks_protocol(member.role, self.parts.gossip.facts(*node), newest.protocol) {
                 return Err(AgentError::Conflict(format!(
                     "`{}` needs a newer raptor than {} is known to run; `raptor upgrade` upgrades all members",
                     newest.word, member.name
@@ -138,8 +142,8 @@ impl Core {
     }
 }
 
-/// Returns whether a member keeps the cluster from writing what needs `protocol`.
-fn holds_back(role: Role, facts: Option<&Facts>, protocol: u32) -> bool {
+/// Returns whether a member may be too old to read changes that need `protocol`, which forbids writing them.
+fn blocks_protocol(role: Role, facts: Option<&Facts>, protocol: u32) -> bool {
     // A worker can claim any version. An honest worker reports the records that it cannot read.
     if role.is_worker() {
         return false;
@@ -150,13 +154,13 @@ fn holds_back(role: Role, facts: Option<&Facts>, protocol: u32) -> bool {
     settled.map_or(PROTOCOL_MIN, |facts| facts.protocol) < protocol
 }
 
-fn shown(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     printable_prefix(text, TEXT_LENGTH_MAX)
 }
 
 fn progress_of(facts: &Facts) -> Option<UpgradeProgress> {
     let progress = UpgradeProgress::deserialize(facts.rest.get(UPGRADE)?).ok()?;
-    Some(UpgradeProgress { reason: shown(&progress.reason), ..progress })
+    Some(UpgradeProgress { reason: sanitize(&progress.reason), ..progress })
 }
 
 pub(super) fn is_switching(facts: &Facts) -> bool {
@@ -169,7 +173,7 @@ mod tests {
 
     #[test]
     fn version_of_a_worker_blocks_no_write() {
-        assert!(holds_back(Role::Full, None, PROTOCOL_MIN + 1));
-        assert!(!holds_back(Role::Worker, None, PROTOCOL_MIN + 1));
+        assert!(blocks_protocol(Role::Full, None, PROTOCOL_MIN + 1));
+        assert!(!blocks_protocol(Role::Worker, None, PROTOCOL_MIN + 1));
     }
 }

@@ -17,7 +17,7 @@ use crate::cluster::faults::Subsystem;
 use crate::node::Core;
 
 impl Core {
-    /// The members in the staged state.
+    /// Returns the members in the staged document, which includes the writes that wait for the disk.
     pub(crate) fn document_members(&self) -> &DocumentMembers {
         &self.staged.admissions
     }
@@ -91,21 +91,21 @@ impl Core {
     pub(crate) fn publish_gateway_machine(&self) {
         let address = self.parts.socket.local_address();
         let is_on_loopback = address.is_ok_and(|address| address.ip().to_canonical().is_loopback());
-        let shares_computer = self.parts.file.description.is_local() || is_on_loopback;
+        let shares_host = self.parts.file.description.is_local() || is_on_loopback;
 
         let range = self.document_members().ipv4.range;
         let last = range.network | Ipv4Addr::from_bits(u32::MAX >> range.prefix);
         let machine = GatewayMachine {
             mesh_addresses: self.parts.interface.addresses(),
             mesh_ranges: vec![range.network.into()..=last.into()],
-            may_change_network: !shares_computer
+            may_change_network: !shares_host
                 && self.parts.host.has_firewall()
                 && has_cap_net_admin(),
         };
         self.parts.view.update(|view| view.machine = machine);
     }
 
-    /// Returns `None` unless the document lists this member.
+    /// Returns this member's addresses, or `None` if the document does not list this member.
     fn own_network(&self) -> Option<MemberNetwork> {
         let me = self.members_where(|node| node == self.me()).pop()?;
         let mut network = MemberNetwork::of(&me, &self.committed.machines);
@@ -127,7 +127,7 @@ fn affects_membership(old: &DocumentView, new: &DocumentView) -> bool {
         || old.upgrade != new.upgrade
 }
 
-/// Returns whether secrets may need other readers, apart from a change of the members.
+/// Returns whether the recipients of secrets may have to change, for a reason other than a change of the members.
 pub(super) fn affects_secret_readers(old: &DocumentView, new: &DocumentView) -> bool {
     old.secrets != new.secrets
         || old.grants != new.grants

@@ -1,5 +1,4 @@
-//! What the event loop does about workers and about members that refuse things: whose word counts, and what
-//! each may have.
+//! Applies the limits on workers and the `accept` settings: which members are trusted, and what each may do.
 
 use std::sync::Arc;
 
@@ -16,19 +15,19 @@ use crate::cluster::faults::ACCEPT_NOT_APPLIED;
 use crate::node::Core;
 use crate::peers::table::RecordedMembers;
 
-/// Key in the facts: `accept` of the member's own file, if it refuses anything.
+/// The key in a member's facts that lists its `accept` settings that are false. It is absent if all are true.
 const ACCEPT: &str = "accept";
 
 impl Core {
     pub(crate) fn is_worker(&self, node: NodeId) -> bool {
-        self.document_members().members.get(&node).is_some_and(|it| it.role.is_worker())
+        self.document_members().members.get(&node).is_some_and(|member| member.role.is_worker())
     }
 
     pub(crate) fn own_role(&self) -> Role {
         if self.is_worker(self.me()) { Role::Worker } else { Role::Full }
     }
 
-    /// Says why not, before the others would refuse in silence.
+    /// Fails if this member is a worker. The other members would drop its changes without any explanation.
     pub(crate) fn check_full_role(&self) -> Result<(), AgentError> {
         if self.own_role().is_worker() { Err(worker_refusal(&self.own_name())) } else { Ok(()) }
     }
@@ -58,7 +57,8 @@ impl Core {
         self.parts.peer_table.set_recorded(recorded);
     }
 
-    /// Without those of workers: a single neighbour can move the document's clock ahead.
+    /// Returns the current time on the neighbours' clocks. Workers are excluded, because a single neighbour can move
+    /// the document's clock ahead.
     pub(crate) fn neighbours_clocks(&self) -> Vec<Timestamp> {
         let table = &self.parts.peer_table;
         self.parts.mesh.neighbours_clocks(self.now(), |address| !table.is_worker_at(address))
@@ -66,9 +66,13 @@ impl Core {
 
     pub(crate) fn accept_facts(&self) -> Option<(String, Value)> {
         let accept = self.parts.features.tasks.accept;
-        let mut refused = json!(accept);
-        refused.as_object_mut()?.retain(|_, is_accepted| *is_accepted == false);
-        (accept != AcceptConfig::default()).then(|| (ACCEPT.to_owned(), refused))
+        if accept == AcceptConfig::default() {
+            return None;
+        }
+
+        let mut rejected = json!(accept);
+        rejected.as_object_mut()?.retain(|_, is_accepted| *is_accepted == false);
+        Some((ACCEPT.to_owned(), rejected))
     }
 
     /// Returns a problem if the machine's owner has restricted `accept` since the agent started. The owner must not believe
@@ -93,13 +97,14 @@ impl Core {
                 member.role.is_worker()
                     || matches!(self.status_of(*node), Some(Status::Failed | Status::Left))
             });
-        is_lost.then(|| {
-            let message =
-                "no full member answers: tasks keep running, but none is moved or replaced";
-            let remedy =
-                "start a full member; if all are lost, `raptor restore` needs the recovery key";
-            self.own_problem(Reason::NoFullMember, message.to_owned(), remedy)
-        })
+        if !is_lost {
+            return None;
+        }
+
+        let message = "no full member answers: tasks keep running, but none is moved or replaced";
+        let remedy =
+            "start a full member; if all are lost, `raptor restore` needs the recovery key";
+        Some(self.own_problem(Reason::NoFullMember, message.to_owned(), remedy))
     }
 }
 
@@ -108,7 +113,7 @@ pub(crate) fn worker_refusal(name: &impl std::fmt::Display) -> AgentError {
 }
 
 pub(super) fn accept_of(facts: &Facts) -> AcceptConfig {
-    // Key by key: a newer version may have more.
+    // Read each key separately, because a newer version may have more keys.
     let accepts = |key: &str| facts.rest.get(ACCEPT).is_none_or(|accept| accept[key] != false);
     let [commands, hooks, tasks, upgrades] =
         ["commands", "hooks", "tasks", "upgrades"].map(accepts);

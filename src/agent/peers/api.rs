@@ -1,4 +1,4 @@
-//! Calls the API of the members.
+//! Sends typed API requests to any member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::peers::client::PeerClient;
 pub(crate) struct MemberApi {
     cluster: Cluster,
     peers: PeerClient,
-    /// Passes a request to this agent's own handlers, with the rights of the machine's owner.
+    /// The transport to this agent's own handlers, which grants the rights of the machine's owner.
     local: Arc<dyn Transport>,
 }
 
@@ -26,7 +26,7 @@ impl MemberApi {
         Self { cluster, peers, local }
     }
 
-    /// A client for the agent of `node`: over the mesh, or within this process.
+    /// Returns a client for the agent of `node`. Requests to this member stay within the process.
     pub fn client(&self, node: NodeId) -> ApiClient {
         if node == self.cluster.me() {
             ApiClient::over(Arc::clone(&self.local))
@@ -35,7 +35,7 @@ impl MemberApi {
         }
     }
 
-    /// Sends a request to the agent of `node`. The caller sets the time limit.
+    /// Sends a request to the agent of `node`. There is no timeout, so the caller must set one.
     pub async fn call<R>(&self, node: NodeId, request: &R) -> Result<R::Answer, AgentError>
     where
         R: Request<Answer: DeserializeOwned>,
@@ -43,7 +43,7 @@ impl MemberApi {
         Ok(self.client(node).call(request).await?)
     }
 
-    /// Like [`Self::call`], with a time limit.
+    /// Like [`Self::call`], with the timeout `limit`.
     ///
     /// # Errors
     ///
@@ -63,7 +63,7 @@ impl MemberApi {
         }
     }
 
-    /// Like [`Self::call`], but an error names the member, and one that has failed is not tried.
+    /// Like [`Self::call`], but names the member in errors, and fails at once if the member is known to be down.
     pub(crate) async fn call_member<R>(
         &self,
         node: NodeId,
@@ -78,8 +78,8 @@ impl MemberApi {
         }
         let response = self.client(node).call(request).await;
         response.map_err(|error| match unnamed_error(error) {
-            AgentError::Unavailable(why) => {
-                AgentError::Unavailable(format!("{}: {why}", member.name))
+            AgentError::Unavailable(reason) => {
+                AgentError::Unavailable(format!("{}: {reason}", member.name))
             }
             other => other,
         })

@@ -8,11 +8,12 @@ pub(crate) const REFUSES_COMMANDS: &str =
 pub(crate) const REFUSES_TASKS: &str =
     "that machine refuses tasks: `accept.tasks` is false in its own file";
 
+/// The sender of an API request, classified by its rights.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
-    /// Whoever reaches the socket, and the agent itself.
+    /// A caller with all rights: a user of the unix socket, or the agent itself.
     Owner,
-    /// On a machine that refuses commands. Elsewhere it counts as the owner.
+    /// A full member that calls a machine with `accept.commands = false`. Other machines treat it as [`Self::Owner`].
     FullMember,
     Worker(NodeId),
 }

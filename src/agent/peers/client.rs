@@ -1,4 +1,4 @@
-//! Requests to other members.
+//! The client side of streams between members: gossip, document sync, gateway connections and API requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,18 +34,21 @@ use crate::peers::table::PeerTable;
 use crate::peers::worker_responses::ResponseFilter;
 use crate::peers::{BODY_SIZE_MAX, PeerRequest};
 
-/// Time limit for a gossip exchange, a push, and each message of a sync.
+/// The timeout for a gossip exchange, for a push, and for each message of a document sync.
 pub(crate) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The outcome of a document sync with another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SyncResult {
+    /// Whether both documents were already equal.
     pub is_equal: bool,
-    /// Own updates that are too far ahead of the other member's clock.
+    /// The number of this member's updates whose timestamps are too far ahead of the other member's clock.
     pub ahead: usize,
-    /// The digest of its journal.
+    /// The digest of the other member's journal, or `None` if it did not arrive.
     pub journal: Option<u64>,
 }
 
+/// Opens streams to other members and runs the client side of each protocol. Clones are cheap.
 #[derive(Clone)]
 pub struct PeerClient {
     endpoint: StreamEndpoint,
@@ -76,7 +79,7 @@ impl PeerClient {
         Ok((send, receive))
     }
 
-    /// Opens a stream on which both sides may be silent for a long time.
+    /// Opens a stream with keep-alives, so that it may stay idle for a long time.
     async fn open_duplex(
         &self,
         node: NodeId,
@@ -122,7 +125,7 @@ impl PeerClient {
         })
     }
 
-    /// One gossip push-pull with `node`.
+    /// Performs one gossip push-pull with `node`. `request` is the first message.
     pub async fn exchange(&self, node: NodeId, request: Vec<u8>) -> Result<(), AgentError> {
         within(EXCHANGE_TIMEOUT, async {
             let (mut send, mut receive) = self.open(node, &PeerRequest::Exchange).await?;
@@ -140,8 +143,8 @@ impl PeerClient {
         .await
     }
 
-    /// Compares both documents and exchanges what either lacks. After an error neither side has applied a
-    /// part of the updates.
+    /// Compares this member's document with that of `node`, and exchanges the updates that either lacks. `journal`
+    /// is the digest of this member's journal. An error never leaves the updates partly applied on either side.
     pub async fn sync(&self, node: NodeId, journal: u64) -> Result<SyncResult, AgentError> {
         let (result, mut receive) = self.exchange_batches(node, Some(journal)).await?;
         if !result.is_equal {
@@ -150,13 +153,14 @@ impl PeerClient {
         Ok(SyncResult { journal: read_digest(&mut receive).await, ..result })
     }
 
-    /// Like [`Self::sync`], but succeeds as soon as this member has stored what it lacked. The disk of `node` may be
-    /// full.
+    /// Like [`Self::sync`], but succeeds as soon as this member has stored the updates that it lacked, even if the
+    /// disk of `node` is full.
     pub async fn pull(&self, node: NodeId) -> Result<(), AgentError> {
         self.exchange_batches(node, None).await.map(drop)
     }
 
-    /// Also returns the stream, on which the other member confirms the batches that it has received.
+    /// Exchanges the missing updates with `node`. Also returns the stream on which `node` will confirm that it has
+    /// stored them.
     async fn exchange_batches(
         &self,
         node: NodeId,
@@ -170,10 +174,12 @@ impl PeerClient {
         if summary.is_empty() {
             return Ok((SyncResult { is_equal: true, ahead: 0, journal: None }, receive));
         }
+
         let request = self.handle.ask(|reply| Command::Compare { summary, reply }).await?;
         write(&mut send, &request.message).await?;
         let wanted = within(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
         let theirs = read_batches(&mut receive).await?;
+
         let ours = self.handle.ask(|reply| Command::Wanted { wanted, reply }).await?;
         send_batches(&mut send, &ours).await?;
         if !theirs.is_empty() {
@@ -183,14 +189,14 @@ impl PeerClient {
         Ok((SyncResult { is_equal: false, ahead: request.ahead, journal: None }, receive))
     }
 
-    /// Sends new updates to `node` and waits until they are on its disk. Returns how many are too far ahead
-    /// of its clock.
+    /// Sends new updates to `node` and waits until they are on its disk. Returns the number of batches whose
+    /// timestamps are too far ahead of its clock.
     pub async fn push(&self, node: NodeId, batches: &[Batch]) -> Result<usize, AgentError> {
         within(EXCHANGE_TIMEOUT, async {
             let (mut send, mut receive) = self.open(node, &PeerRequest::Push).await?;
             send_batches(&mut send, batches).await?;
-            let answer = read(&mut receive).await?;
-            let ahead = answer.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+            let response = read(&mut receive).await?;
+            let ahead = response.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
             Ok(usize::try_from(ahead).unwrap_or(usize::MAX))
         })
         .await
@@ -203,7 +209,7 @@ impl PeerClient {
         read(&mut stream).await.map(drop)
     }
 
-    /// Opens a stream to the gateway of `node`. It ends at once if there is none.
+    /// Opens a stream to the gateway of `node`. The stream closes at once if `node` runs no gateway.
     pub async fn gateway(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
         Ok(self.open_duplex(node, &PeerRequest::Gateway).await?)
     }
@@ -213,14 +219,14 @@ impl PeerClient {
     }
 }
 
-/// HTTP with another member's agent. Each request has its own stream, so there is nothing to pool.
+/// Carries HTTP requests to another member's agent. Each request has its own stream, so there is nothing to pool.
 struct MeshTransport {
     client: PeerClient,
     node: NodeId,
 }
 
 impl MeshTransport {
-    /// Returns `None` only for a full member, whose responses are trusted.
+    /// Returns the filter for the response to `request`, or `None` for a full member, whose responses are trusted.
     fn filter_for(&self, request: &RawRequest) -> Result<Option<ResponseFilter>, ClientError> {
         let table = &self.client.table;
         if table.role(self.node) == Some(Role::Full) {
@@ -263,7 +269,7 @@ fn has_streamed_response(request: &RawRequest) -> bool {
         || request.is::<GetBlob>()
 }
 
-/// One HTTP request on a stream to `node`.
+/// Sends one HTTP request to `node` over `stream`, and limits the size of the response.
 async fn send_over(
     stream: Box<dyn Duplex>,
     node: NodeId,
@@ -272,18 +278,20 @@ async fn send_over(
     let failed = |error: hyper::Error| connection_failed(node, &error);
     let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(failed)?;
     spawn(connection.with_upgrades());
+
     let is_stream = has_streamed_response(&request);
-    // Whatever a store has accepted must be readable again.
-    let is_of_store = request.is::<GetStoreFile>() || request.is::<ListStoreFiles>();
-    let size_max = if is_of_store { StoreFolder::FILE_SIZE_MAX } else { BODY_SIZE_MAX };
+    // Every file that a repository has accepted must be readable again.
+    let reads_repository = request.is::<GetStoreFile>() || request.is::<ListStoreFiles>();
+    let size_max = if reads_repository { StoreFolder::FILE_SIZE_MAX } else { BODY_SIZE_MAX };
     let response = sender.send_request(request.into_http()?).await.map_err(failed)?;
-    // A faulty member must not fill this one's memory. Only these are passed on as they come.
+
+    // A faulty member must not exhaust this member's memory. Only streamed responses are never buffered.
     let is_unlimited = is_stream && response.status().is_success();
     let limit = if is_unlimited { usize::MAX } else { size_max };
     Ok(response.map(|body| Body::wrap(Limited::new(body, limit))))
 }
 
-/// The error for a member that has not responded within [`EXCHANGE_TIMEOUT`].
+/// Returns the error for a member that has not responded within [`EXCHANGE_TIMEOUT`].
 pub(crate) fn no_response(node: NodeId) -> ClientError {
     let cause = UnreachableCause::Timeout { limit: EXCHANGE_TIMEOUT };
     ClientError::MemberUnreachable { node, cause }
@@ -295,7 +303,7 @@ fn connection_failed(node: NodeId, error: &dyn std::error::Error) -> ClientError
     ClientError::MemberUnreachable { node, cause: UnreachableCause::ConnectionFailed { why } }
 }
 
-/// Limits the time of one step of an exchange with another member.
+/// Runs one step of an exchange with another member, with the timeout `limit`.
 ///
 /// # Errors
 ///
@@ -330,7 +338,7 @@ pub(crate) async fn write(send: &mut SendStream, bytes: &[u8]) -> Result<(), Age
     write_frame(send, bytes).await.map_err(|error| unavailable(&error))
 }
 
-/// Sends updates in as many messages as needed. Each makes progress within the time limit.
+/// Sends updates in as many frames as needed. The timeout applies to each frame.
 pub(crate) async fn send_batches(
     send: &mut SendStream,
     batches: &[Batch],
@@ -361,16 +369,16 @@ mod tests {
 
     use super::*;
 
-    /// Whether an answer with this status and size is read to its end.
+    /// Returns whether a response with this status and body size can be read completely.
     async fn is_read(request: &impl Request, status: &str, size: usize) -> bool {
         let (near, mut far) = duplex(64 * 1024);
-        let mut answer =
+        let mut response =
             format!("HTTP/1.1 {status}\r\ncontent-length: {size}\r\n\r\n").into_bytes();
-        answer.extend_from_slice(&vec![0; size]);
+        response.extend_from_slice(&vec![0; size]);
         let _member = tokio::spawn(async move {
             far.read_u8().await.unwrap();
             // The caller hangs up at the limit.
-            let _ = far.write_all(&answer).await;
+            let _ = far.write_all(&response).await;
             far
         });
         let request = RawRequest::new(request).unwrap();

@@ -9,7 +9,7 @@ use raptor_model::{NodeId, Role};
 use raptor_planner::workers::Worker;
 use raptor_sys::sync::lock;
 
-/// The members and their roles. The event loop writes it, handshakes read it.
+/// The members and their roles. The event loop writes the table, and stream handshakes read it.
 #[derive(Debug, Default)]
 pub struct PeerTable {
     members: RwLock<PeerEntries>,
@@ -41,12 +41,12 @@ impl PeerTable {
         *lock(&self.recorded) = recorded;
     }
 
-    /// Returns `None` for a full member, and for a peer that the document does not list.
+    /// Returns the record of the worker `node`, or `None` for a full member or a peer that the document lacks.
     pub(crate) fn worker(&self, node: NodeId) -> Option<Arc<Worker>> {
         lock(&self.recorded).workers.get(&node).cloned()
     }
 
-    /// See [`RecordedMembers::trusted_authors`].
+    /// Returns whether `node` is or was a full member, and has not been reported stolen.
     pub(crate) fn is_trusted_author(&self, node: NodeId) -> bool {
         lock(&self.recorded).trusted_authors.contains(&node)
     }

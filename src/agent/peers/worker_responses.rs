@@ -37,13 +37,13 @@ use serde::Serialize;
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::Value;
 
-/// The longest duration in a response: 100 years. Callers add durations, which panics on overflow.
+/// The longest duration in a response, 100 years. Callers add durations, which panics on overflow.
 const DURATION_SECONDS_MAX: u64 = 100 * 365 * 24 * 3600;
 
-/// The highest serial of a task. Its successors on other members need higher serials.
+/// The highest task serial that a worker may report. The task's successors on other members need higher serials.
 const SERIAL_MAX: u64 = u64::MAX / 2;
 
-/// The most output of a program in one event, in bytes.
+/// The maximum size of a command's output in one event, in bytes.
 const OUTPUT_SIZE_MAX: usize = 64 * 1024;
 
 /// Checks one JSON value of a response. Returns `None` to drop a line of a stream.
@@ -143,7 +143,7 @@ impl ResponseFilter {
         rule(&self.worker, value).map_err(|_| self.malformed())
     }
 
-    /// The parser's own error is left out, because it quotes the worker's text.
+    /// Returns the error for an unparsable response. It omits the parser's error, which quotes the worker's text.
     fn malformed(&self) -> ClientError {
         let why = format!("the worker {} sent a malformed response", self.worker.member.name);
         ClientError::Malformed { request: self.path.clone(), why }
@@ -254,7 +254,7 @@ fn parse<T: DeserializeOwned>(value: &Value) -> serde_json::Result<T> {
     serde_json::from_slice(value.to_string().as_bytes())
 }
 
-/// Marks all text and limits all durations. This works on JSON, so it covers fields that are added later.
+/// Marks every string as coming from a worker and caps every duration. Working on JSON also covers future fields.
 fn sanitize(value: &mut Value) {
     match value {
         Value::String(text) => *text = mark_worker_text(text),
@@ -263,7 +263,7 @@ fn sanitize(value: &mut Value) {
             fields.retain(|key, _| mark_worker_text(key) == *key);
             for (key, field) in fields.iter_mut() {
                 match field {
-                    // The reader shows it apart from its cause, where raptor's own advice would be.
+                    // A remedy is shown apart from its cause, in the place of raptor's own advice.
                     Value::String(advice) if key == "remedy" => {
                         *advice = mark_worker_advice(advice);
                     }
@@ -318,10 +318,12 @@ fn check_log_line(
     } else {
         worker.grant.runs(task.app(), task.service())
     };
-    Ok((is_own && task.app() == asked.app).then_some(line))
+    if is_own && task.app() == asked.app { Ok(Some(line)) } else { Ok(None) }
 }
 
-/// The coordinator also checks the tasks against the worker's slots, in `services/worker_reports.rs`.
+/// Removes everything from a worker's report that the worker may not claim.
+///
+/// The coordinator also checks the tasks against the worker's slots, in `scheduler/worker_reports.rs`.
 fn bind_report(worker: &Worker, report: &mut MemberReport) {
     report.network.name = worker.member.name.to_string();
     report.network.worker = Some(worker.member.clone());
@@ -387,7 +389,9 @@ fn bind_mesh_view(worker: &Worker, view: &mut MeshView) {
     view.address = worker.member.id.address();
 }
 
-/// The text format has no escapes for names, so an invalid name could add arbitrary lines to a scrape.
+/// Removes the metrics that a worker may not report.
+///
+/// Prometheus's text format cannot escape names, so an invalid name could add arbitrary lines to a scrape.
 fn bind_metrics(worker: &Worker, families: &mut Vec<MetricFamily>) {
     families.retain(|family| {
         let has_prefix = family.name.starts_with("raptor_") || family.name.starts_with("process_");

@@ -1,5 +1,7 @@
-//! What other members may ask of this one's API and files. Whatever is not listed here is refused, so a new
-//! request is closed to workers, and on a machine that refuses commands.
+//! Decides which API routes, streams and files other members may use.
+//!
+//! The lists are allowlists. A new request is therefore closed to workers, and to all members on a machine with
+//! `accept.commands = false`.
 //!
 //! An agent forwards a request with its own rights. So a request that lets the caller choose another member to act
 //! on, such as `OpenPort`, must not be listed for workers. `access/routes.txt` shows the result for every route.
@@ -40,8 +42,8 @@ macro_rules! routes_of {
 
 type RouteList = &'static [(Method, &'static str)];
 
-/// Their handlers look at the worker's grant.
-static OF_WORKERS: RouteList = routes_of![
+/// The routes that workers may use. Their handlers also check the worker's grant.
+static WORKER_ROUTES: RouteList = routes_of![
     GetAppReports,
     GetBlob,
     FindImages,
@@ -54,8 +56,8 @@ static OF_WORKERS: RouteList = routes_of![
     RequestLease,
 ];
 
-/// What keeps the cluster working, and starts no program that the caller chooses.
-static OF_MEMBERS: RouteList = routes_of![
+/// The routes that full members may always use. They keep the cluster working and run no command of the caller's choice.
+static MEMBER_ROUTES: RouteList = routes_of![
     GetAppReports,
     GetMemberReport,
     PerformActions,
@@ -89,8 +91,8 @@ static OF_MEMBERS: RouteList = routes_of![
     SurveyMember,
 ];
 
-/// Whoever may start tasks can do all this with one.
-static FOR_TASKS: RouteList = routes_of![
+/// The routes that full members may use if `accept.tasks` is set. A task could do all of this anyway.
+static TASK_ROUTES: RouteList = routes_of![
     GetOwnCommand,
     StartRun,
     CreateVolume,
@@ -137,14 +139,17 @@ fn check_route(
     method: &Method,
     path: &str,
 ) -> Result<(), AgentError> {
-    let has = |list: RouteList| list.iter().any(|route| route.0 == method && route.1 == path);
+    let has = |list: RouteList| {
+        list.iter()
+            .any(|(listed_method, listed_path)| listed_method == method && *listed_path == path)
+    };
     match caller {
         Caller::Owner => Ok(()),
-        Caller::Worker(_) if has(OF_WORKERS) => Ok(()),
+        Caller::Worker(_) if has(WORKER_ROUTES) => Ok(()),
         Caller::Worker(_) => Err(worker_refusal(&"this machine")),
-        Caller::FullMember if has(OF_MEMBERS) || (has(FOR_TASKS) && accept.tasks) => Ok(()),
+        Caller::FullMember if has(MEMBER_ROUTES) || (has(TASK_ROUTES) && accept.tasks) => Ok(()),
         Caller::FullMember => {
-            let reason = if has(FOR_TASKS) { REFUSES_TASKS } else { REFUSES_COMMANDS };
+            let reason = if has(TASK_ROUTES) { REFUSES_TASKS } else { REFUSES_COMMANDS };
             Err(AgentError::Forbidden(reason.to_owned()))
         }
     }
@@ -165,7 +170,7 @@ pub(super) fn may_open(caller: Caller, request: &PeerRequest) -> bool {
     }
 }
 
-/// False if the caller is a worker, and none of its services has this image.
+/// Returns whether the caller may download `image`. A worker gets only the images of its own services.
 pub(super) fn may_have_image(agent: &AgentContext, image: &str) -> bool {
     let Caller::Worker(node) = agent.caller() else { return true };
     agent.cluster().document().grants.get(&node).is_some_and(|grant| grant.images.contains(image))

@@ -1,4 +1,4 @@
-//! The logs of an app from all members, merged by time.
+//! Merges the logs of an app from all members into one stream, ordered by time.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,17 +17,17 @@ use crate::server::context::AgentContext;
 use crate::server::routes::stream_of;
 use crate::tasks::logs::{LogEvent, MergedLogs};
 
-/// Lines that wait for a slow reader.
-const QUEUE: usize = 256;
+/// The number of log lines that are buffered for a slow reader.
+const QUEUE_CAPACITY: usize = 256;
 
-/// New lines are held for this long, so that those of several members can be sorted.
+/// How long new lines are held back, so that lines from several members can be sorted.
 const SORTING_TIME: Duration = Duration::from_millis(250);
 const SORTING_INTERVAL: Duration = Duration::from_millis(25);
 
-/// New lines that are held at most.
+/// The maximum number of new lines that are held back for sorting.
 const SORTED_MAX: usize = 100_000;
 
-/// The answer to [`GetOwnLogs`].
+/// Builds the response to [`GetOwnLogs`]. A `None` item separates the existing lines from the new lines.
 pub(super) fn own(events: mpsc::Receiver<LogEvent>) -> impl Stream<Item = Option<LogRecord>> {
     stream_of(events).map(|event| match event {
         LogEvent::Line(record) => Some(record),
@@ -35,12 +35,13 @@ pub(super) fn own(events: mpsc::Receiver<LogEvent>) -> impl Stream<Item = Option
     })
 }
 
+/// Returns the log lines that match `query` on `nodes`. When following, members that get tasks later are added.
 pub(super) fn merged(
     agent: AgentContext,
     query: LogsRequest,
     nodes: BTreeSet<NodeId>,
 ) -> impl Stream<Item = LogRecord> {
-    let (sender, lines) = mpsc::channel(QUEUE);
+    let (sender, lines) = mpsc::channel(QUEUE_CAPACITY);
     spawn(merge(agent, query, nodes, sender));
     stream_of(lines)
 }
@@ -51,9 +52,11 @@ async fn merge(
     mut nodes: BTreeSet<NodeId>,
     lines: mpsc::Sender<LogRecord>,
 ) {
-    let (started, started_at) = (Instant::now(), wall_clock());
+    let started = Instant::now();
+    let started_at = wall_clock();
     let mut sources: Vec<_> = nodes.iter().map(|node| open(&agent, *node, &query)).collect();
     let mut sorter = LineSorter::default();
+
     let mut past = MergedLogs::new(sources.iter_mut().map(past_lines)).await;
     while let Some(line) = past.next().await {
         if query.follow && line.at >= started_at {
@@ -67,9 +70,10 @@ async fn merge(
     if !query.follow {
         return;
     }
-    let (news, mut new_lines) = mpsc::channel(QUEUE);
+
+    let (new_line_sender, mut new_lines) = mpsc::channel(QUEUE_CAPACITY);
     for source in sources {
-        spawn(pass_on(source, news.clone()));
+        spawn(forward_lines(source, new_line_sender.clone()));
     }
     let mut records = agent.cluster().apps();
     let mut ticks = interval(SORTING_INTERVAL);
@@ -86,7 +90,7 @@ async fn merge(
                         let since = u64::try_from(started.elapsed().as_millis()).ok();
                         let query = LogsRequest { since_ms: since, tail: None, ..query.clone() };
                         let source = open(&agent, node, &query);
-                        spawn(pass_on(source, news.clone()));
+                        spawn(forward_lines(source, new_line_sender.clone()));
                     }
                 }
             }
@@ -104,7 +108,7 @@ async fn merge(
     }
 }
 
-/// The lines of a member that were there when it was asked.
+/// Returns the lines that a member's log already contained when the request arrived.
 fn past_lines<'a>(source: &'a mut mpsc::Receiver<LogEvent>) -> BoxStream<'a, LogRecord> {
     let next = |source: &'a mut mpsc::Receiver<LogEvent>| async move {
         match source.recv().await {
@@ -115,9 +119,10 @@ fn past_lines<'a>(source: &'a mut mpsc::Receiver<LogEvent>) -> BoxStream<'a, Log
     unfold(source, next).boxed()
 }
 
+/// Holds log lines back for [`SORTING_TIME`] and releases them in timestamp order.
 #[derive(Default)]
 struct LineSorter {
-    /// Each with the moment of its arrival.
+    /// The held lines, each with the time of its arrival.
     lines: Vec<(Instant, LogRecord)>,
 }
 
@@ -126,7 +131,7 @@ impl LineSorter {
         self.lines.push((now, line));
     }
 
-    /// The lines before which no other can arrive any more, in the order of time.
+    /// Removes and returns the lines that no earlier line is expected to precede any more, ordered by time.
     fn take(&mut self, now: Instant) -> Vec<LogRecord> {
         let due = self.lines.iter().filter(|(arrived, _)| now - *arrived >= SORTING_TIME);
         let Some(last) = due.map(|(_, line)| line.at).max() else { return Vec::new() };
@@ -137,7 +142,7 @@ impl LineSorter {
     }
 }
 
-async fn pass_on(mut source: mpsc::Receiver<LogEvent>, lines: mpsc::Sender<LogRecord>) {
+async fn forward_lines(mut source: mpsc::Receiver<LogEvent>, lines: mpsc::Sender<LogRecord>) {
     while let Some(event) = source.recv().await {
         if let LogEvent::Line(line) = event
             && lines.send(line).await.is_err()
@@ -147,13 +152,14 @@ async fn pass_on(mut source: mpsc::Receiver<LogEvent>, lines: mpsc::Sender<LogRe
     }
 }
 
-/// The log of one member. It ends early if the member cannot be reached.
+/// Starts reading the log of `node`. The channel closes early if the member is unreachable.
 fn open(agent: &AgentContext, node: NodeId, query: &LogsRequest) -> mpsc::Receiver<LogEvent> {
     if node == agent.me() {
         return agent.tasks().logs(&query.app, query);
     }
-    let (sender, events) = mpsc::channel(QUEUE);
-    let (client, request) = (agent.api().client(node), GetOwnLogs(query.clone()));
+    let (sender, events) = mpsc::channel(QUEUE_CAPACITY);
+    let client = agent.api().client(node);
+    let request = GetOwnLogs(query.clone());
     let read = async move {
         let mut lines = client.lines(&request).await?;
         while let Some(line) = lines.next().await? {
@@ -186,7 +192,8 @@ mod tests {
         // When each line arrives, and when it was written.
         for (arrived, at) in [(0, 0), (20, 10), (90, 80), (95, 30), (240, 230), (300, 235)] {
             taken.extend(sorter.take(after(arrived)));
-            let (task, at) = ("shop.web.1.1".parse().unwrap(), Timestamp::from_millis(at));
+            let task = "shop.web.1.1".parse().unwrap();
+            let at = Timestamp::from_millis(at);
             let text = String::new();
             sorter.add(after(arrived), LogRecord { task, at, stream: LogStream::Stdout, text });
         }

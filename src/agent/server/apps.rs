@@ -1,4 +1,6 @@
-//! Apps: their states, plans, tasks and logs. The coordinator knows all of them; other members ask it.
+//! Handles the requests about apps: their status, plans, tasks and logs.
+//!
+//! Only the coordinator knows the state of all tasks, so other members forward these requests to it.
 
 mod one_off;
 
@@ -40,26 +42,27 @@ use crate::server::app_logs;
 use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
 
-/// How long to wait for a new coordinator, and the time between two questions.
+/// How long a request is retried while no coordinator is available, and the delay between the attempts.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(7);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long one answer may take. A member that died is called failed only after some seconds.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of one request to the coordinator. Failure detection takes several seconds to notice a dead member.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For a forecast, the coordinator first asks the other members.
+/// The timeout of a request for a forecast. It is long because the coordinator first queries the other members.
 const FORECAST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long the coordinator holds back reports that the caller knows. It is short, so that a watch soon
-/// notices what the coordinator cannot announce: its own death, a successor, or a new certificate.
+/// How long the coordinator delays its response while the reports are unchanged (long polling). The time is short,
+/// so that a watch soon notices what the coordinator cannot announce: its own death, a successor, or a new certificate.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
 /// How long a member may take to list its tasks.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a command for a task waits for the end of a snapshot's pause.
+
+/// How long a command for a task waits while the app is paused for a snapshot.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// A deploy that the coordinator does not know after this time is a problem.
+/// How long a deploy may take to reach the coordinator before that is reported as a problem.
 const PICK_UP_TIME: Duration = Duration::from_secs(10);
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -99,40 +102,35 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn list(agent: AgentContext, _: ListApps) -> Result<Vec<AppStatus>, AgentError> {
     let records = agent.cluster().apps();
-    let asking = all_reports(&agent, GetAppReports::default());
-    // Without apps only a removal can be missed, which is not worth the wait for a new coordinator.
+    let reports_request = all_reports(&agent, GetAppReports::default());
+    // Without apps, the reports could only show a removal, which is not worth waiting for a new coordinator.
     let reports = if records.is_empty() && !agent.scheduler().has_had_apps() {
-        timeout(ANSWER_TIMEOUT, asking).await.ok().and_then(Result::ok)
+        timeout(RESPONSE_TIMEOUT, reports_request).await.ok().and_then(Result::ok)
     } else {
-        asking.await.ok()
+        reports_request.await.ok()
     };
     Ok(statuses(&agent, &records, reports.as_ref().map(|reports| &reports.apps)))
 }
 
 async fn poll_tasks(agent: AgentContext, _: PollTasks) -> Result<Vec<PolledMember>, AgentError> {
-    let poll = |member: Member| {
-        let agent = &agent;
-        async move {
-            let report = timeout(
-                POLL_TIMEOUT,
-                agent.api().call_member(member.id, &GetMemberReport { after: 0 }),
-            )
-            .await;
-            let tasks = match report {
-                Ok(Ok(report)) => Some(report.tasks.into_iter().map(|task| task.report).collect()),
-                Ok(Err(_)) | Err(_) => None,
-            };
-            PolledMember { name: member.name, tasks }
-        }
-    };
-
     let members = agent.cluster().members().await?;
-    Ok(join_all(members.into_iter().map(poll)).await)
+    Ok(join_all(members.into_iter().map(|member| poll_member(&agent, member))).await)
 }
 
-/// The state of apps has two sources, this member's document and the coordinator's reports. No change gets
-/// lost between them: the apps are compared with those that were read last, and the reports are requested by
-/// version.
+/// Asks `member` for its tasks. They are `None` in the result if the request fails or times out.
+async fn poll_member(agent: &AgentContext, member: Member) -> PolledMember {
+    let request = GetMemberReport { after: 0 };
+    let tasks = match timeout(POLL_TIMEOUT, agent.api().call_member(member.id, &request)).await {
+        Ok(Ok(report)) => Some(report.tasks.into_iter().map(|task| task.report).collect()),
+        Ok(Err(_)) | Err(_) => None,
+    };
+    PolledMember { name: member.name, tasks }
+}
+
+/// Returns the status of the apps once it differs from the version in `request`, or after [`WATCH_TIME`].
+///
+/// The status has two sources, this member's document and the coordinator's reports. No change is missed, because
+/// the apps are compared with those that were read last, and the reports are requested by version.
 async fn watch(
     agent: AgentContext,
     request: WatchApps,
@@ -144,16 +142,16 @@ async fn watch(
     loop {
         let records = select(&agent.cluster().apps(), app);
         let has_changed = |apps: &AppRecords| select(apps, app) != records;
-        let is_held = reports_version.is_some();
-        let asked = GetAppReports {
+        let is_long_poll = reports_version.is_some();
+        let reports_request = GetAppReports {
             app: request.app.clone(),
             after: reports_version.take(),
             omits_known: false,
         };
         // Without reports all tasks would seem to be gone, which is what `drain` and `service rm` wait for.
         let reports = tokio::select! {
-            reports = all_reports(&agent, asked) => reports?,
-            () = agent.cluster().view().wait_for_apps(has_changed), if is_held => continue,
+            reports = all_reports(&agent, reports_request) => reports?,
+            () = agent.cluster().view().wait_for_apps(has_changed), if is_long_poll => continue,
         };
         reports_version = Some(reports.version);
 
@@ -162,11 +160,11 @@ async fn watch(
         }
         check_current(&reports.apps)?;
 
-        let answer = Versioned::new(statuses(&agent, &records, Some(&reports.apps)));
-        if may_wait_for_log && answer.apps.iter().any(lacks_failure_log) {
+        let response = Versioned::new(statuses(&agent, &records, Some(&reports.apps)));
+        if may_wait_for_log && response.apps.iter().any(lacks_failure_log) {
             may_wait_for_log = false;
-        } else if request.after.as_ref() != Some(&answer.version) || Instant::now() >= deadline {
-            return Ok(answer);
+        } else if request.after.as_ref() != Some(&response.version) || Instant::now() >= deadline {
+            return Ok(response);
         }
     }
 }
@@ -177,7 +175,8 @@ fn select<T: Clone>(by_app: &BTreeMap<String, T>, app: Option<&str>) -> BTreeMap
     selected.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// The state of all apps: at once, and after each change. While no coordinator answers, they are unreachable.
+/// Streams the status of all apps, first at once and then after each change. While no coordinator responds, the apps
+/// are reported as unreachable.
 pub(super) fn follow(agent: AgentContext) -> impl Stream<Item = Vec<AppStatus>> + Send {
     unfold((agent, None, None), |(agent, mut reports, sent)| async move {
         loop {
@@ -187,7 +186,7 @@ pub(super) fn follow(agent: AgentContext) -> impl Stream<Item = Vec<AppStatus>> 
             }
             let records = agent.cluster().apps();
             let apps = statuses(&agent, &records, reports.as_ref().map(|known| &known.apps));
-            // The first app may have arrived a moment ago, and nobody was asked about it yet.
+            // The first app may have arrived a moment ago, before any report about it was requested.
             if sent.as_ref() != Some(&apps) && (!is_idle || apps.is_empty()) {
                 return Some((apps.clone(), (agent, reports, Some(apps))));
             }
@@ -200,19 +199,27 @@ pub(super) fn follow(agent: AgentContext) -> impl Stream<Item = Vec<AppStatus>> 
     })
 }
 
-/// The coordinator's reports when they differ from `known`, or after [`HOLD_TIME`]; none if it is silent.
+/// Returns the coordinator's reports once they differ from `known`, or after [`HOLD_TIME`]. Returns `None` if the
+/// coordinator does not respond.
 async fn next_reports(
     agent: &AgentContext,
     known: Option<Versioned<AppReports>>,
 ) -> Option<Versioned<AppReports>> {
     let after = known.as_ref().map(|known| known.version.clone());
-    let asking = all_reports(agent, GetAppReports { app: None, after, omits_known: true });
-    let answer = timeout(HOLD_TIME + ANSWER_TIMEOUT, asking).await.ok()?.ok()?;
-    Some(known.filter(|known| known.version == answer.version).unwrap_or(answer))
+    let request = GetAppReports { app: None, after, omits_known: true };
+    let response =
+        timeout(HOLD_TIME + RESPONSE_TIMEOUT, all_reports(agent, request)).await.ok()?.ok()?;
+    match known {
+        // An unchanged response omits the reports.
+        Some(known) if known.version == response.version => Some(known),
+        _ => Some(response),
+    }
 }
 
-/// A failure is in the document one round before the coordinator reports its log. `deploy` ends at the
-/// failure and would print no log.
+/// Returns whether `app` has failed, but the log of the failure has not arrived yet.
+///
+/// The failure reaches the document one round before the coordinator reports its log. `raptor deploy` exits when it
+/// sees the failure, and would print no log.
 fn lacks_failure_log(app: &AppStatus) -> bool {
     app.state == AppState::Failed && app.log.is_empty() && !app.is_settled
 }
@@ -248,7 +255,7 @@ fn own_reports(agent: &AgentContext, app: Option<&str>) -> Result<AppReports, Ag
         Some(reports) => {
             let mut by_app = select(&reports.by_app, app);
             if matches!(agent.caller(), Caller::Worker(_)) {
-                // What a task prints may be a secret.
+                // A task's output may contain secrets.
                 for report in by_app.values_mut() {
                     report.log.clear();
                 }
@@ -264,12 +271,13 @@ fn own_reports(agent: &AgentContext, app: Option<&str>) -> Result<AppReports, Ag
     }
 }
 
-/// The coordinator's reports, wherever it is.
+/// Returns the coordinator's reports, whether the coordinator is this member or another member.
 async fn all_reports(
     agent: &AgentContext,
     request: GetAppReports,
 ) -> Result<Versioned<AppReports>, AgentError> {
-    let limit = if request.after.is_some() { HOLD_TIME + ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
+    let limit =
+        if request.after.is_some() { HOLD_TIME + RESPONSE_TIMEOUT } else { RESPONSE_TIMEOUT };
     retry_while_unavailable(|| async {
         match other_coordinator(agent).await? {
             Some(node) => agent.api().call_within(limit, node, &request).await,
@@ -287,6 +295,7 @@ async fn current_report(agent: &AgentContext, app: &str) -> Result<Option<AppRep
     Ok(reports.by_app.remove(app))
 }
 
+/// Returns the elected coordinator, or `None` if that is this member or there is none.
 async fn other_coordinator(agent: &AgentContext) -> Result<Option<NodeId>, AgentError> {
     let seen = agent.cluster().observe().await?;
     Ok(elect_coordinator(&seen).filter(|node| *node != agent.me()))
@@ -298,7 +307,7 @@ pub(super) async fn plan_moves(
 ) -> Result<MovePlan, AgentError> {
     retry_while_unavailable(|| async {
         match other_coordinator(&agent).await? {
-            Some(node) => agent.api().call_within(ANSWER_TIMEOUT, node, &request).await,
+            Some(node) => agent.api().call_within(RESPONSE_TIMEOUT, node, &request).await,
             None => agent.scheduler().plan_moves(&agent.cluster().apps(), &request),
         }
     })
@@ -315,22 +324,24 @@ async fn plan_without(agent: AgentContext, request: PlanWithout) -> Result<Forec
     .await
 }
 
-/// Waits while a new coordinator gets ready. Any other refusal would only come again.
-async fn retry_while_unavailable<T, F>(ask: impl Fn() -> F) -> Result<T, AgentError>
+/// Repeats a request for up to [`COORDINATOR_TIMEOUT`] while it fails as unavailable, which lets a new coordinator
+/// get ready. Other errors are returned at once, because they would only recur.
+async fn retry_while_unavailable<T, F>(send_request: impl Fn() -> F) -> Result<T, AgentError>
 where
     F: Future<Output = Result<T, AgentError>>,
 {
     let deadline = Instant::now() + COORDINATOR_TIMEOUT;
     loop {
-        match ask().await {
+        match send_request().await {
             Err(AgentError::Unavailable(_)) if Instant::now() < deadline => {}
-            answer => return answer,
+            response => return response,
         }
         sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// `reports` are none if the coordinator does not answer.
+/// Builds the status of each app, including apps that are being removed. `reports` is `None` if the coordinator is
+/// unreachable.
 fn statuses(
     agent: &AgentContext,
     records: &AppRecords,
@@ -344,7 +355,7 @@ fn statuses(
     if let Some(reports) = reports {
         for (app, report) in &reports.by_app {
             if !records.contains_key(app) {
-                apps.push(removing(app, report, reports));
+                apps.push(removal_status(app, report, reports));
             }
         }
     }
@@ -354,15 +365,20 @@ fn statuses(
     for app in &mut apps {
         for status in &mut app.volumes {
             status.backups = backups.of_volume(&status.volume);
-            app.problems.extend(newer_backup(status));
+            app.problems.extend(newer_backup_problem(status));
         }
     }
     apps
 }
 
-fn newer_backup(status: &CopyStatus) -> Option<Problem> {
-    let ((target, at), volume) =
-        (status.newer_backup().filter(|_| status.is_late)?, &status.volume);
+/// Returns a warning if a volume's replication is late and a backup target has newer data than any member.
+fn newer_backup_problem(status: &CopyStatus) -> Option<Problem> {
+    let (target, at) = status.newer_backup()?;
+    if !status.is_late {
+        return None;
+    }
+
+    let volume = &status.volume;
     let time = at.time_of_day(wall_clock());
     let message =
         format!("{volume}: {target} has a copy from {time}, newer than that of any member");
@@ -381,7 +397,7 @@ fn nodes(report: &AppReport) -> Vec<Name> {
     nodes.into_iter().cloned().collect()
 }
 
-/// `known` are the reports of the coordinator; none if it does not answer.
+/// Builds the status of one app. `known` holds the coordinator's reports, or is `None` if it is unreachable.
 fn status(
     app: &str,
     record: &AppRecord,
@@ -402,13 +418,13 @@ fn status(
             (AppState::Unreachable, Some(error))
         }
         _ if is_outdated => (AppState::Unreachable, Some(COORDINATOR_WAITS.to_owned())),
-        Some(why) if record.observed.last_good.is_none() => {
-            (AppState::Failed, Some(why.to_string()))
+        Some(failure) if record.observed.last_good.is_none() => {
+            (AppState::Failed, Some(failure.to_string()))
         }
-        Some(why) if is_current && report.is_settled => {
-            (AppState::RolledBack, Some(why.to_string()))
+        Some(failure) if is_current && report.is_settled => {
+            (AppState::RolledBack, Some(failure.to_string()))
         }
-        Some(why) => (AppState::RollingBack, Some(why.to_string())),
+        Some(failure) => (AppState::RollingBack, Some(failure.to_string())),
         None if is_good && is_current && report.is_complete => (AppState::Ready, None),
         None if is_good && is_current => (AppState::Degraded, None),
         None => (AppState::Deploying, None),
@@ -421,7 +437,7 @@ fn status(
         }
     }
     if !is_outdated {
-        problems.extend(unattended(app, record, report, deploy_age));
+        problems.extend(unattended_deploy_problem(app, record, report, deploy_age));
     }
 
     AppStatus {
@@ -436,7 +452,7 @@ fn status(
         log: if failure.is_some() { report.log.clone() } else { Vec::new() },
         revision: report.revision.clone(),
         services: if state == AppState::Unreachable {
-            unknown(record)
+            services_in_unknown_state(record)
         } else {
             report.services.clone()
         },
@@ -445,21 +461,27 @@ fn status(
     }
 }
 
-/// A deploy that has not reached the coordinator, although it reached this member `age` ago.
-fn unattended(app: &str, record: &AppRecord, report: &AppReport, age: Duration) -> Option<Problem> {
-    // An attempt that this member does not know is a newer one.
+/// Returns a problem if a deploy that reached this member `age` ago should have reached the coordinator, but has not.
+fn unattended_deploy_problem(
+    app: &str,
+    record: &AppRecord,
+    report: &AppReport,
+    age: Duration,
+) -> Option<Problem> {
+    // An attempt that this member does not know must be newer than its own.
     let is_behind = report.attempt != record.intent.desired
         && (report.attempt.is_empty() || record.intent.deploys.contains_key(&report.attempt));
-    (is_behind && age > PICK_UP_TIME).then(|| {
-        let message =
-            format!("nobody works on the deploy of {app}: the member that plans lacks it");
-        let remedy = "look for a full disk, a wrong clock or a broken link in `raptor status`";
-        Problem::new(Reason::DeployUnattended, [Subject::app(app)], message, remedy)
-    })
+    if !is_behind || age <= PICK_UP_TIME {
+        return None;
+    }
+
+    let message = format!("nobody works on the deploy of {app}: the member that plans lacks it");
+    let remedy = "look for a full disk, a wrong clock or a broken link in `raptor status`";
+    Some(Problem::new(Reason::DeployUnattended, [Subject::app(app)], message, remedy))
 }
 
-/// The services of an app while nobody knows how they are.
-fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
+/// Returns placeholder reports for the services of an app whose state is unknown.
+fn services_in_unknown_state(record: &AppRecord) -> Vec<ServiceReport> {
     let spec = record.spec(record.intent.desired.revision()).map(with_jobs);
     let service = |(name, spec): (String, ServiceSpec)| ServiceReport {
         service: name,
@@ -481,7 +503,7 @@ fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
 }
 
 /// Returns the status of an app that is no longer in the document, but still has a `report` among `reports`.
-fn removing(app: &str, report: &AppReport, reports: &AppReports) -> AppStatus {
+fn removal_status(app: &str, report: &AppReport, reports: &AppReports) -> AppStatus {
     let mut status = AppStatus {
         app: app.to_owned(),
         nodes: nodes(report),
@@ -508,7 +530,7 @@ fn removing(app: &str, report: &AppReport, reports: &AppReports) -> AppStatus {
 async fn plan(agent: AgentContext, request: PlanRequest) -> Result<Vec<Step>, AgentError> {
     retry_while_unavailable(|| async {
         if let Some(node) = other_coordinator(&agent).await? {
-            return agent.api().call_within(ANSWER_TIMEOUT, node, &request).await;
+            return agent.api().call_within(RESPONSE_TIMEOUT, node, &request).await;
         }
         own_reports(&agent, Some(&request.app))?;
         let records = agent.cluster().apps();
@@ -522,24 +544,25 @@ async fn own_command(
     agent: &AgentContext,
     request: &CommandRequest,
 ) -> Result<Vec<String>, AgentError> {
-    // After a longer pause the engine says why it refuses.
+    // If the pause lasts longer, the command is tried anyway, and Docker explains why it fails.
     let _ = timeout(PAUSE_TIMEOUT, agent.tasks().gates.pass(&request.app)).await;
     agent.tasks().command(&request.app, request)
 }
 
-/// The command for a task of this member, else of another.
+/// Returns the command line that runs `request` in a task, and the task's member. Local tasks are preferred.
 async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCommand, AgentError> {
     match own_command(&agent, &request).await {
         Err(AgentError::NotFound(_)) => {}
         argv => return Ok(TaskCommand { node: agent.me(), argv: argv? }),
     }
+
     let report = current_report(&agent, &request.app).await?;
     let tasks = report.iter().flat_map(|report| &report.services);
     let tasks = tasks.flat_map(|service| &service.tasks);
-    let is_meant = |task: &&TaskReport| {
+    let is_target = |task: &&TaskReport| {
         task.id.service() == request.target || task.id.to_string() == request.target
     };
-    let mut tasks: Vec<&TaskReport> = tasks.filter(is_meant).collect();
+    let mut tasks: Vec<&TaskReport> = tasks.filter(is_target).collect();
     tasks.sort_by_key(|task| task.state != ReportedState::Ready);
     for task in &tasks {
         let Some(name) = task.node.as_ref().map(ToString::to_string) else { continue };
@@ -549,7 +572,8 @@ async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCom
             argv => return Ok(TaskCommand { node: member.id, argv: argv? }),
         }
     }
-    let why = match tasks.first() {
+
+    let reason = match tasks.first() {
         None => "has no task".to_owned(),
         Some(task) if task.state == ReportedState::Ended => format!("has ended ({})", task.problem),
         Some(task) if task.restarts > 0 => format!("is restarting ({})", task.problem),
@@ -557,7 +581,7 @@ async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCom
     };
     let name = format!("{}/{}", request.app, request.target);
     let remedy = format!("`raptor service run {name} CMD` runs a program in a new task");
-    Err(AgentError::Conflict(format!("{name} {why}; {remedy}")))
+    Err(AgentError::Conflict(format!("{name} {reason}; {remedy}")))
 }
 
 async fn logs(
@@ -571,9 +595,10 @@ async fn logs(
     if let Some(service) = query.service.as_ref().filter(|name| !is_known(name)) {
         return Err(AgentError::NotFound(format!("{app} has no service {service:?}")));
     }
+
     let names = nodes(&report);
     let members = agent.cluster().members().await?;
-    // Tasks that are gone may have run anywhere, and visitors enter anywhere.
+    // Removed tasks may have run on any member, and any member's gateway may have access logs.
     let grants = Arc::clone(&agent.cluster().document().grants);
     let is_asked = |member: &&Member| {
         let has_app = grants.get(&member.id).is_none_or(|grant| grant.apps.contains(app));
@@ -606,7 +631,7 @@ mod tests {
     use crate::peers::client::PeerClient;
     use crate::peers::table::PeerTable;
 
-    /// A coordinator that refuses everything, as its router would.
+    /// A coordinator that rejects every request, in the form that its router would use.
     struct Refusing(AgentError);
 
     #[async_trait::async_trait]
@@ -618,7 +643,8 @@ mod tests {
     }
 
     async fn ask(refusal: AgentError) -> (AgentError, Duration) {
-        let (client, began) = (ApiClient::over(Arc::new(Refusing(refusal))), Instant::now());
+        let client = ApiClient::over(Arc::new(Refusing(refusal)));
+        let began = Instant::now();
         let ask = || async { Ok(client.call(&ListApps).await?) };
         (retry_while_unavailable(ask).await.unwrap_err(), began.elapsed())
     }
@@ -635,7 +661,7 @@ mod tests {
                 ..AppRecord::default()
             };
             let report = AppReport { attempt: planned.into(), ..AppReport::default() };
-            unattended("shop", &record, &report, age).is_some()
+            unattended_deploy_problem("shop", &record, &report, age).is_some()
         };
         let long_ago = 2 * PICK_UP_TIME;
         let found = ["", "a", "b", "newer"].map(|planned| is_unattended(long_ago, planned));
@@ -657,8 +683,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn watch_fails_if_the_agent_stops_before_it_has_the_reports() {
-        let folder = tempfile::tempdir().unwrap();
-        let (home, me) = (Home::new(folder.path()), key(1).node_id());
+        let directory = tempfile::tempdir().unwrap();
+        let home = Home::new(directory.path());
+        let me = key(1).node_id();
         let (channel, _driver) = packet_channel(me, 8);
         let streams =
             StreamEndpoint::new(&key(1), Arc::new(PeerTable::default()), channel).unwrap();
@@ -680,8 +707,8 @@ mod tests {
         // The document has no app, as after `service rm`. Only the reports could show its last tasks.
         view.update(|view| view.has_document = true);
         drop(commands);
-        let answer = watch(agent, WatchApps::default()).await;
-        assert_eq!(answer.unwrap_err(), AgentError::Stopping);
+        let response = watch(agent, WatchApps::default()).await;
+        assert_eq!(response.unwrap_err(), AgentError::Stopping);
     }
 
     #[test]
@@ -700,7 +727,7 @@ mod tests {
             assert!(!status.has_known_tasks());
             assert_eq!(status.problems, reports.wait_problems);
         }
-        assert!(!removing("shop", &report, &reports).has_known_tasks());
+        assert!(!removal_status("shop", &report, &reports).has_known_tasks());
         assert!(check_current(&reports).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! The routes of bans.
+//! Routes the requests about banned addresses to their handlers.
 
 use crate::bans::BanContext;
 use crate::bans::requests::{add, check, compare, list, push, remove};

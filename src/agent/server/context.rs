@@ -1,4 +1,4 @@
-//! All parts of an agent, for the handlers of its API. A feature gets only the parts that it needs.
+//! The shared state of an agent. Request handlers get all of it, and each feature gets only the parts that it needs.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -42,7 +42,7 @@ use crate::scheduler::handle::SchedulerHandle;
 use crate::scheduler::member_link::{AgentLink, MemberLink};
 use crate::secrets::Vault;
 use crate::server::peer_limit::PeerLimit;
-use crate::server::presence::Leases;
+use crate::server::presence::PresenceTable;
 use crate::server::routes::dispatch;
 use crate::tasks::data_guard::DataGuard;
 use crate::tasks::handle::TasksHandle;
@@ -50,13 +50,14 @@ use crate::upgrade::UpgradeContext;
 use crate::usage::UsageMeter;
 use crate::volumes::{Copies, VolumeContext};
 
-/// The most connections that one member may have to ports of this machine. They last long, and must leave room for
-/// that member's other requests.
-pub(super) const CONNECTS_OF_ONE_MAX: usize = 96;
+/// The maximum number of connections that one member may have to ports of this machine. These connections are
+/// long-lived, and must leave capacity for that member's other requests.
+pub(super) const PORT_CONNECTIONS_PER_PEER_MAX: usize = 96;
 
-/// Longest time limit for a ping.
+/// The longest timeout that a caller may set for a ping.
 const ECHO_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
+/// Gives a request handler access to all parts of the agent, and identifies the caller. Clones are cheap.
 #[derive(Clone)]
 pub struct AgentContext {
     parts: Arc<AgentParts>,
@@ -80,7 +81,7 @@ struct AgentParts {
     data_guard: DataGuard,
     copies: Arc<Copies>,
     ring: Arc<RingState>,
-    presence: Mutex<Leases>,
+    presence: Mutex<PresenceTable>,
     api: MemberApi,
     scheduler: SchedulerHandle,
     download_errors: DownloadErrors,
@@ -90,7 +91,7 @@ struct AgentParts {
 }
 
 impl AgentContext {
-    /// Also returns the queue of requests that the fleet controller must serve.
+    /// Creates the agent's features. Also returns the queue of requests that the fleet controller must serve.
     pub(crate) fn new(
         host: Arc<dyn Host>,
         key: &SecretKey,
@@ -145,7 +146,7 @@ impl AgentContext {
             scheduler: SchedulerHandle::default(),
             download_errors: DownloadErrors::default(),
             notify_failures: Failures::default(),
-            port_connections: PeerLimit::new(CONNECTS_OF_ONE_MAX),
+            port_connections: PeerLimit::new(PORT_CONNECTIONS_PER_PEER_MAX),
             usage,
         });
         (Self { parts, caller: Caller::Owner, peer: None }, queue)
@@ -217,7 +218,7 @@ impl AgentContext {
         })
     }
 
-    /// Predicts what would happen without some members. Only the coordinator knows.
+    /// Predicts what would happen to the apps without some members. This works only on the coordinator.
     pub(crate) async fn forecast(&self, request: &PlanWithout) -> Result<Forecast, AgentError> {
         let context = ForecastContext {
             cluster: self.cluster().clone(),
@@ -243,7 +244,7 @@ impl AgentContext {
         &self.parts.download_errors
     }
 
-    pub(crate) fn presence(&self) -> &Mutex<Leases> {
+    pub(crate) fn presence(&self) -> &Mutex<PresenceTable> {
         &self.parts.presence
     }
 
@@ -264,7 +265,7 @@ impl AgentContext {
         self.peer
     }
 
-    /// Counts the connections of other members to ports of this machine.
+    /// Returns the per-member limit on connections to ports of this machine.
     pub(super) fn port_connections(&self) -> &PeerLimit {
         &self.parts.port_connections
     }
@@ -285,15 +286,15 @@ impl AgentContext {
         &self.parts.blobs
     }
 
-    pub fn artefacts(&self) -> &ArtefactStore {
+    pub(crate) fn artefacts(&self) -> &ArtefactStore {
         self.blobs().store(BlobKind::Artefact)
     }
 
-    pub fn project_files(&self) -> &ArtefactStore {
+    pub(crate) fn project_files(&self) -> &ArtefactStore {
         self.blobs().store(BlobKind::ProjectFile)
     }
 
-    pub fn images(&self) -> &Images {
+    pub(crate) fn images(&self) -> &Images {
         &self.parts.images
     }
 
@@ -306,20 +307,22 @@ impl AgentContext {
         self.scheduler().reports.borrow().is_some()
     }
 
+    /// Returns the id of this member.
     pub fn me(&self) -> NodeId {
         self.parts.me
     }
 
+    /// Returns the handle through which this member's tasks are inspected and controlled.
     pub fn tasks(&self) -> &TasksHandle {
         &self.parts.features.tasks
     }
 
-    /// Signals changes of the document, the members and the routes.
-    pub fn changes(&self) -> watch::Receiver<()> {
+    /// Returns a receiver that is signalled when the document, the members or the routes change.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.parts.features.watchers.subscribe()
     }
 
-    pub fn journal(&self) -> &JournalHandle {
+    pub(crate) fn journal(&self) -> &JournalHandle {
         &self.parts.features.journal
     }
 
@@ -335,7 +338,7 @@ impl AgentContext {
         &self.parts.usage
     }
 
-    pub async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {
+    pub(crate) async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {
         let mut families = self.parts.handle.ask(Command::Metrics).await?;
         let computers = self.parts.cluster.observe().await?.computers;
         let protects = |standby| !computers.is_shared(standby, self.me());
@@ -347,8 +350,8 @@ impl AgentContext {
         Ok(families)
     }
 
-    /// The steps that would follow if a revision of `app` were deployed now.
-    pub fn dry_run(
+    /// Returns the steps that the scheduler would take if the revision of `app` in `request` were deployed now.
+    pub(crate) fn dry_run(
         &self,
         app: &str,
         record: Option<&AppRecord>,
@@ -358,18 +361,18 @@ impl AgentContext {
         self.parts.scheduler.dry_run(&self.parts.features.vault, app, record, request, seen)
     }
 
-    /// The certificates of all hosts that are published as `https`.
-    pub fn certificates(&self) -> Vec<CertificateStatus> {
+    /// Returns the certificate status of every hostname that is published over HTTPS.
+    pub(crate) fn certificates(&self) -> Vec<CertificateStatus> {
         certificates::statuses(&self.parts.cluster.document(), self.vault())
     }
 
-    /// Passes requests to this agent's API without a socket, with the rights of the machine's owner.
+    /// Returns a transport that calls this agent's API without a socket, with the rights of the machine's owner.
     pub fn transport(&self) -> Arc<dyn Transport> {
         Arc::new(InProcess(Arc::downgrade(&self.parts)))
     }
 
-    /// What the members will do with the fleet, as this member plans it.
-    pub async fn plan(&self) -> Result<FleetPlan, AgentError> {
+    /// Returns the machines that the cluster will create and destroy next, as this member plans it.
+    pub(crate) async fn plan(&self) -> Result<FleetPlan, AgentError> {
         Ok(plan_with_replacements(&self.fleet().await?.view))
     }
 
@@ -377,19 +380,19 @@ impl AgentContext {
         self.parts.features.fleet.snapshot().await.ok_or_else(AgentError::stopping)
     }
 
-    pub fn handle(&self) -> &AgentHandle {
+    pub(crate) fn handle(&self) -> &AgentHandle {
         &self.parts.handle
     }
 
-    /// Pings a member and waits for the answer, up to the request's time limit.
-    pub async fn echo(&self, request: EchoRequest) -> Result<EchoReport, AgentError> {
+    /// Pings a member and waits for the response. The report is empty if the request's timeout expires first.
+    pub(crate) async fn echo(&self, request: EchoRequest) -> Result<EchoReport, AgentError> {
         let limit = Duration::from_millis(request.timeout_ms).min(ECHO_TIMEOUT_MAX);
-        let asking = self.parts.handle.ask(|reply| Command::Echo(request, reply));
-        let nothing = Ok(EchoReport { answer: None, error: None });
-        tokio::time::timeout(limit, asking).await.unwrap_or(nothing)
+        let ping = self.parts.handle.ask(|reply| Command::Echo(request, reply));
+        let no_response = Ok(EchoReport { answer: None, error: None });
+        tokio::time::timeout(limit, ping).await.unwrap_or(no_response)
     }
 
-    pub async fn gateway(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
+    pub(crate) async fn gateway(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
         self.parts.client.gateway(node).await
     }
 }

@@ -1,5 +1,7 @@
-//! Asks the members what they hold, so that the planner can decide what a removal would lose, and
-//! rejects an eviction that would lose anything.
+//! Protects data when members are removed.
+//!
+//! This module asks the members which volumes and snapshots they have, so that the planner can decide what a removal
+//! would lose. An eviction that would lose data is rejected unless it is forced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -46,7 +48,7 @@ async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError
     let Member { id, name, .. } = agent.cluster().find_member(request.node).await?;
     let mut removal = PlanEvacuation::of_member(id, name.clone(), request.destroys_machine);
     removal.is_final = true;
-    // The member must still refuse data when the eviction reaches it.
+    // A member rejects new data only for `REFUSAL_TIME`, and must still do so when the eviction reaches it.
     let Ok(planned) = timeout(REFUSAL_TIME * 3 / 4, plan(agent.clone(), removal)).await else {
         return Err(AgentError::Unavailable(format!(
             "{name} was not evicted, because the check of its data timed out"
@@ -102,7 +104,8 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
         return Err(worker_refusal(&me.name));
     }
 
-    let mut departure = Departure { leaving: leaving(&request, &seen), ..Departure::default() };
+    let leaving = leaving_members(&request, &seen);
+    let mut departure = Departure { leaving, ..Departure::default() };
     let mut objection = None;
     if request.is_final {
         let volumes = agent.volumes();
@@ -115,7 +118,7 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     let mut targets = BTreeSet::new();
     let mut workers = BTreeSet::new();
     for (node, member) in &seen.members {
-        // Workers are not asked for their stores.
+        // Workers are not asked for their snapshot repositories.
         let is_alive = matches!(member.status, Status::Alive | Status::Suspect);
         if !is_alive || snapshots.silent.contains(&member.name) {
             continue;
@@ -140,7 +143,7 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
         objection = objection.or(confirmed.err());
     }
 
-    // A listing measures every volume, so the other members are asked only if something is at stake.
+    // A listing measures every volume, so the other members are asked only if data could be lost.
     departure.volumes = list_volumes(&agent, &sources).await;
     departure.apps.clone_from(&agent.cluster().apps_with_removed());
     let mut others = &departure.owners_to_ask() - &sources;
@@ -150,7 +153,7 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     }
     departure.volumes.extend(list_volumes(&agent, &others).await);
 
-    // A worker's list may only add losses. It proves neither that a volume is gone, nor that one stays.
+    // A worker's listing may only add losses. It proves neither that a volume is gone nor that a volume remains.
     for worker in &workers {
         let Some(listing) = departure.volumes.get_mut(worker) else { continue };
         listing.is_complete = false;
@@ -203,11 +206,14 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     }
 }
 
-/// Drops the stores of members that another command may be removing. Each command makes its own members
-/// refuse data before it asks the others, so at least one of two commands notices the other.
+/// Excludes from `departure` the repositories of members that another command may be removing.
+///
+/// Each command makes its own members reject new data before it asks the others, so of two concurrent commands, at
+/// least one notices the other.
 ///
 /// # Errors
-/// Fails if one of the leaving members `sources` does not confirm that it refuses data.
+///
+/// Fails if one of the leaving members `sources` does not confirm that it rejects new data.
 async fn confirm_refusals(
     agent: &AgentContext,
     departure: &mut Departure,
@@ -235,8 +241,8 @@ async fn confirm_refusals(
     Ok(())
 }
 
-/// The requested members, and those that run inside a machine that is destroyed.
-fn leaving(request: &PlanEvacuation, seen: &FleetObservation) -> BTreeMap<NodeId, Name> {
+/// Returns the members that leave: those that `request` names, and those inside a machine that is destroyed.
+fn leaving_members(request: &PlanEvacuation, seen: &FleetObservation) -> BTreeMap<NodeId, Name> {
     let mut leaving = request.leaving.clone();
     let nested: BTreeSet<NodeId> =
         request.destroyed.iter().flat_map(|host| seen.computers.nested_in(*host)).collect();

@@ -1,4 +1,4 @@
-//! Runs a program on many members for `raptor exec`, and merges their output.
+//! Runs a command on many members for `raptor exec`, and merges their output.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .lines(|agent, request| async move { run_program(agent, request) })
 }
 
-/// Why the result of a program on a member is unknown.
+/// The reason why the result of a command on a member is unknown.
 #[derive(Debug, thiserror::Error)]
 enum ExecError {
     #[error(transparent)]
@@ -48,7 +48,7 @@ impl From<ClientError> for ExecError {
     }
 }
 
-/// Runs a program on this member. Dropping the stream stops the program.
+/// Runs a command on this member. Dropping the stream kills the process.
 fn run_program(
     agent: AgentContext,
     request: RunProgram,
@@ -57,7 +57,7 @@ fn run_program(
     let limit = Duration::from_millis(request.timeout_ms);
     let (sender, events) = mpsc::channel(program::EVENT_QUEUE);
 
-    // The program has its own task, so that it is stopped cleanly when the caller is gone.
+    // A separate tokio task stops the process cleanly even if the caller disconnects.
     spawn(async move {
         agent.host().run_program(agent.home(), &request.argv, &input, limit, sender).await;
     });
@@ -79,11 +79,8 @@ fn decode_input(input: &str) -> Result<Vec<u8>, AgentError> {
 }
 
 impl AgentContext {
-    /// Runs a program on the selected members. Dropping the receiver stops it.
-    pub async fn exec(
-        &self,
-        request: ExecRequest,
-    ) -> Result<mpsc::Receiver<ExecEvent>, AgentError> {
+    /// Runs a command on the selected members. Dropping the receiver stops the command everywhere.
+    async fn exec(&self, request: ExecRequest) -> Result<mpsc::Receiver<ExecEvent>, AgentError> {
         if request.argv.is_empty() {
             return Err(AgentError::Invalid("no program was given".to_owned()));
         }
@@ -91,9 +88,11 @@ impl AgentContext {
 
         let mut members = self.cluster().members().await?;
         if let Some(name) = request.on.unknown(&members) {
-            let why = member_overview::find(&members, name).err().map(|error| error.to_string());
-            let why = why.unwrap_or_else(|| format!("no member {name:?}"));
-            return Err(AgentError::NotFound(why));
+            let reason = match member_overview::find(&members, name) {
+                Err(error) => error.to_string(),
+                Ok(_) => format!("no member {name:?}"),
+            };
+            return Err(AgentError::NotFound(reason));
         }
         members.retain(|member| request.on.matches(member));
         if members.is_empty() {
@@ -103,7 +102,7 @@ impl AgentContext {
 
         let ExecRequest { argv, timeout_ms, input, .. } = request;
         let program = Arc::new(RunProgram { argv, timeout_ms, input });
-        let (sender, receiver) = mpsc::channel(EXEC_QUEUE);
+        let (sender, receiver) = mpsc::channel(EXEC_QUEUE_CAPACITY);
         let agent = self.clone();
         spawn(async move { agent.fan_out(members, program, sender).await });
         Ok(receiver)
@@ -118,7 +117,7 @@ impl AgentContext {
         let nodes = members.iter().map(|member| member.name.clone()).collect();
         let _ = events.send(ExecEvent::Targets { nodes }).await;
 
-        let permits = Arc::new(Semaphore::new(EXEC_CONCURRENT));
+        let permits = Arc::new(Semaphore::new(EXEC_CONCURRENCY_MAX));
         let (failed, failed_members) = watch::channel(BTreeSet::new());
         spawn(watch_failures(self.cluster().clone(), failed));
 
@@ -136,7 +135,7 @@ impl AgentContext {
         }
     }
 
-    /// Runs the program on one member. The last event that it sends is [`ExecEvent::Finished`].
+    /// Runs the command on one member. The last event sent to `events` is [`ExecEvent::Finished`].
     async fn exec_on(
         &self,
         member: &Member,
@@ -156,7 +155,7 @@ impl AgentContext {
             timeout(limit, relaying).await.unwrap_or(Err(ExecError::Timeout))
         };
         let member_failed = async {
-            // A running program may survive a short interruption, so its connection decides.
+            // A running process may survive a short interruption, so only a lost connection ends it.
             let is_gone = |failed: &BTreeSet<NodeId>| {
                 failed.contains(&member.id) && !is_started.load(Ordering::Relaxed)
             };
@@ -179,7 +178,7 @@ impl AgentContext {
     }
 }
 
-/// Starts the program on the member `name`, and passes its output on to `events`. Returns the final event.
+/// Starts the command on the member `name`, and forwards its output to `events`. Returns the final event.
 async fn relay_events(
     client: &ApiClient,
     program: &RunProgram,
@@ -210,23 +209,23 @@ async fn relay_events(
     Err(ExecError::ConnectionLost)
 }
 
-/// Limit of members on which one `exec` runs in parallel.
-const EXEC_CONCURRENT: usize = 64;
+/// The maximum number of members on which one `raptor exec` runs in parallel.
+const EXEC_CONCURRENCY_MAX: usize = 64;
 
-/// Limit of queued events of one `exec`.
-const EXEC_QUEUE: usize = 256;
+/// The number of events of one `raptor exec` that are buffered for a slow caller.
+const EXEC_QUEUE_CAPACITY: usize = 256;
 
-/// How often to check whether a member that runs a program has failed.
-const FAILURE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often `raptor exec` checks whether one of its members has failed.
+const FAILURE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Additional time for the network, beyond the program's own time limit.
+/// The time that is added to a command's own timeout to allow for network delays.
 const EXEC_SLACK: Duration = Duration::from_secs(10);
 
-/// Reports failed members to `failed`, until nobody receives it. A connection alone takes half a minute to
-/// notice.
+/// Keeps `failed` up to date with the members that have failed or left, until it has no receivers. A connection alone
+/// would take half a minute to notice a failure.
 async fn watch_failures(cluster: Cluster, failed: watch::Sender<BTreeSet<NodeId>>) {
     while !failed.is_closed() {
-        tokio::time::sleep(FAILURE_INTERVAL).await;
+        tokio::time::sleep(FAILURE_POLL_INTERVAL).await;
         let Ok(members) = cluster.members().await else { return };
         let is_gone = |member: &&Member| matches!(member.status, Status::Failed | Status::Left);
         let gone = members.iter().filter(is_gone);

@@ -1,4 +1,4 @@
-//! Artefacts, project folders and images: who has them, and how their files come to this member.
+//! Handles the requests that list and transfer artefacts, project files and images.
 
 use std::collections::BTreeSet;
 use std::io::SeekFrom;
@@ -42,8 +42,9 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(|agent, export: ExportImage| {
             detached(async move {
                 if !may_have_image(&agent, &export.image) {
-                    let why = format!("no service of this worker has the image {}", export.image);
-                    return Err(AgentError::Forbidden(why));
+                    let reason =
+                        format!("no service of this worker has the image {}", export.image);
+                    return Err(AgentError::Forbidden(reason));
                 }
                 agent.images().export(&export).await
             })
@@ -52,7 +53,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(|agent, bring| detached(async move { agent.images().bring(&bring).await }))
 }
 
-/// Goes on when the caller hangs up: somebody else may need the image.
+/// Runs `work` in its own tokio task, so that it finishes even if the caller disconnects.
 pub(super) async fn detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, AgentError>> + Send + 'static,
 ) -> Result<T, AgentError> {
@@ -90,17 +91,21 @@ async fn receive_blob(
         body = Body::from_stream(decompressed(body.into_data_stream()));
     }
 
-    let refusal = |error: ArtefactError| match error {
+    let to_agent_error = |error: ArtefactError| match error {
         ArtefactError::File(_) => AgentError::Unavailable(chain(&error)),
         other => AgentError::Invalid(other.to_string()),
     };
-    let mut incoming = agent.blobs().store(request.kind).begin(&request.digest).map_err(refusal)?;
+    let mut incoming =
+        agent.blobs().store(request.kind).begin(&request.digest).map_err(to_agent_error)?;
     let mut chunks = body.into_data_stream();
     while let Some(chunk) = chunks.next().await {
         match chunk {
-            // On a full disk, half a file must not keep the room.
+            // On a full disk, a partial file must not keep occupying space.
             Ok(chunk) => {
-                incoming.write(&chunk).inspect_err(|_| incoming.discard()).map_err(refusal)?;
+                incoming
+                    .write(&chunk)
+                    .inspect_err(|_| incoming.discard())
+                    .map_err(to_agent_error)?;
             }
             Err(error) => {
                 incoming.discard();
@@ -109,6 +114,6 @@ async fn receive_blob(
         }
     }
     let finished = spawn_blocking(|| incoming.finish()).await;
-    finished.map_err(|error| AgentError::Bug(error.to_string()))?.map_err(refusal)?;
+    finished.map_err(|error| AgentError::Bug(error.to_string()))?.map_err(to_agent_error)?;
     Ok(Json(()).into_response())
 }

@@ -1,4 +1,4 @@
-//! Handles the requests that need a member's drivers: visits to spare hosts, and destroying a machine.
+//! Handles the requests that need a member's drivers: visiting pool hosts, and destroying a machine.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ use crate::server::routes::Routes;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long another member may take to visit the spare hosts.
+/// How long another member may take to visit the pool hosts.
 const VISIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long another member may take to destroy a machine.
@@ -93,7 +93,7 @@ async fn visit(
     }
     request.is_forwarded = true;
 
-    // A change of keys is made by one member if possible. A check also updates what each member publishes.
+    // If possible, this member changes the keys alone. A check runs on all members, because each publishes its findings.
     let mut reports = SpareReports::new();
     if request.purpose != VisitPurpose::Check {
         reports = visit_from_here(&agent, &request).await;
@@ -120,7 +120,7 @@ async fn visit(
     Ok(reports)
 }
 
-/// Returns `None` if the member does not respond, or refuses commands.
+/// Has `node` visit the pool hosts. Returns `None` if that member is unreachable or rejects commands.
 async fn visit_from(
     agent: &AgentContext,
     node: NodeId,
@@ -132,7 +132,7 @@ async fn visit_from(
     timeout(VISIT_TIMEOUT, agent.api().call(node, request)).await.ok()?.ok()
 }
 
-/// Returns no reports if this member cannot use the pool.
+/// Visits the pool hosts from this member. The result is empty if this member cannot use the pool.
 async fn visit_from_here(agent: &AgentContext, request: &VisitSpareHosts) -> SpareReports {
     let synced = retry_until(SYNC_TIMEOUT, SYNC_INTERVAL, || async {
         let fleet = agent.fleet().await.ok()?;
@@ -140,7 +140,7 @@ async fn visit_from_here(agent: &AgentContext, request: &VisitSpareHosts) -> Spa
             fleet.executor.as_ref()?.pool().keyring().ok()?.public_key() == request.public_key;
         let has_hosts =
             request.hosts.iter().all(|name| fleet.view.sources.spare_hosts.contains_key(name));
-        (has_key && has_hosts).then_some(fleet)
+        if has_key && has_hosts { Some(fleet) } else { None }
     });
     let Some(fleet) = synced.await else { return SpareReports::new() };
     let Ok(pool) = executor(&fleet).map(MachineExecutor::pool) else { return SpareReports::new() };

@@ -18,7 +18,7 @@ impl PeerLimit {
         Self { permits_max, counts: Arc::default() }
     }
 
-    /// Returns `None` if `node` has reached the limit.
+    /// Takes one of the permits of `node`, or returns `None` if that member has reached the limit.
     pub(super) fn try_acquire(&self, node: NodeId) -> Option<PeerPermit> {
         let mut counts = lock(&self.counts);
         let count = counts.entry(node).or_default();

@@ -1,4 +1,4 @@
-//! Answers requests of other members, and connects their gateways with the tasks of this member.
+//! The server side of streams between members: gossip, document sync, the journal, gateway connections and the API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,29 +32,33 @@ use crate::server::context::AgentContext;
 use crate::server::peer_limit::{PeerLimit, PeerPermit};
 use crate::server::{access, routes};
 
+/// The maximum number of concurrent requests from all members together.
 const REQUESTS_MAX: usize = 512;
 
 const ROLE_TIMEOUT: Duration = Duration::from_secs(5);
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Limit of parallel requests of one member, so that it cannot block the others.
-const REQUESTS_OF_ONE_MAX: usize = 128;
+/// The maximum number of concurrent requests from one member, so that it cannot block the others.
+const REQUESTS_PER_PEER_MAX: usize = 128;
 
-/// Limit of parallel pulls of events by one member. Each has a list of them in memory.
-const PULLS_OF_ONE_MAX: usize = 2;
+/// The maximum number of concurrent journal pulls by one member. Each pull keeps a list of events in memory.
+const PULLS_PER_PEER_MAX: usize = 2;
 
-/// Time limit for a request's header, and for a whole exchange, sync or push.
+/// The timeout for receiving a request's header.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The timeout for a whole gossip exchange or push, and for one message of a document sync.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a pull of the document waits for earlier pulls, whose sources may be slow or dead.
 const PULL_TURN_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Accepts the streams that other members open, and serves the request on each.
 #[derive(Clone)]
-pub struct PeerServer {
+pub(crate) struct PeerServer {
     me: NodeId,
     handle: AgentHandle,
-    directory: Arc<PeerTable>,
+    peer_table: Arc<PeerTable>,
     agent: AgentContext,
     requests: Arc<Semaphore>,
     requests_by_peer: PeerLimit,
@@ -65,25 +69,25 @@ pub struct PeerServer {
     pull_turn: Arc<Mutex<()>>,
 }
 
-/// Counts one request against [`REQUESTS_OF_ONE_MAX`] and [`REQUESTS_MAX`] until it is dropped.
+/// Counts one request against [`REQUESTS_PER_PEER_MAX`] and [`REQUESTS_MAX`] until it is dropped.
 struct RequestPermits {
     _of_peer: PeerPermit,
     _of_all: OwnedSemaphorePermit,
 }
 
 impl PeerServer {
-    /// It only answers members in `directory`.
-    pub fn new(agent: AgentContext, directory: Arc<PeerTable>, home: &Home) -> Self {
+    /// Creates a server that serves only the members in `peer_table`.
+    pub fn new(agent: AgentContext, peer_table: Arc<PeerTable>, home: &Home) -> Self {
         Self {
             me: agent.me(),
             handle: agent.handle().clone(),
             journal: agent.journal().clone(),
             agent,
-            directory,
+            peer_table,
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
-            requests_by_peer: PeerLimit::new(REQUESTS_OF_ONE_MAX),
+            requests_by_peer: PeerLimit::new(REQUESTS_PER_PEER_MAX),
             gateway: GatewayClient::new(&home.gateway_folder()),
-            pulls_by_peer: PeerLimit::new(PULLS_OF_ONE_MAX),
+            pulls_by_peer: PeerLimit::new(PULLS_PER_PEER_MAX),
             pull_turn: Arc::default(),
         }
     }
@@ -96,9 +100,9 @@ impl PeerServer {
 
     async fn serve_connection(self, node: NodeId, connection: Connection) {
         while let Ok((send, receive)) = connection.accept_bi().await {
-            // A burst of streams for the gateway must not use up the share: those before go on first.
+            // Let earlier requests proceed first, so that a burst of gateway streams does not use up the permits.
             tokio::task::yield_now().await;
-            // Without a permit the stream is dropped, which refuses it.
+            // Without a permit, the stream is dropped, which rejects the request.
             let Some(of_peer) = self.requests_by_peer.try_acquire(node) else { continue };
             // The semaphore is never closed.
             let Ok(of_all) = Arc::clone(&self.requests).acquire_owned().await else { return };
@@ -128,18 +132,18 @@ impl PeerServer {
             .map_err(|error| AgentError::Invalid(format!("an unknown request: {error}")))?;
         self.wait_for_role(node, &request).await;
 
-        let caller = access::caller_of(node, self.directory.role(node), self.agent.tasks().accept);
+        let caller = access::caller_of(node, self.peer_table.role(node), self.agent.tasks().accept);
         let Some(caller) = caller.filter(|caller| access::may_open(*caller, &request)) else {
             if request == PeerRequest::PushEvents {
                 return Err(self.journal.refuse(EventError::Unauthorized));
             }
-            let why = format!("{}: only full members may do that", node.short());
-            return Err(AgentError::Forbidden(why));
+            let reason = format!("{}: only full members may do that", node.short());
+            return Err(AgentError::Forbidden(reason));
         };
 
         match request {
             PeerRequest::Exchange => {
-                within(SHORT_TIMEOUT, self.exchange(node, &mut send, &mut receive)).await
+                within(BODY_TIMEOUT, self.exchange(node, &mut send, &mut receive)).await
             }
             PeerRequest::Sync { journal } => self.sync(node, journal, send, receive).await,
             PeerRequest::PushEvents => self.push_events(node, send, receive).await,
@@ -147,7 +151,7 @@ impl PeerServer {
                 self.pull_events(node, digest, send, receive).await
             }
             PeerRequest::Push => {
-                within(SHORT_TIMEOUT, self.push(node, &mut send, &mut receive)).await
+                within(BODY_TIMEOUT, self.push(node, &mut send, &mut receive)).await
             }
             PeerRequest::Notify => {
                 self.pull_document(node, caller).await?;
@@ -167,11 +171,13 @@ impl PeerServer {
         }
     }
 
-    /// A member that has just joined gives its peers the least rights, until it has read the document.
+    /// Waits up to [`ROLE_TIMEOUT`] until the role of `node` is known, unless `request` is allowed for every role.
+    ///
+    /// A member that has just joined treats its peers as workers until it has received the document.
     async fn wait_for_role(&self, node: NodeId, request: &PeerRequest) {
         use PeerRequest::{Exchange, Notify, PullEvents, Push, Sync};
         let is_provisional = || {
-            self.directory.role(node) == Some(Role::Worker)
+            self.peer_table.role(node) == Some(Role::Worker)
                 && !self.agent.cluster().document().grants.contains_key(&node)
         };
         let deadline = tokio::time::Instant::now() + ROLE_TIMEOUT;
@@ -183,8 +189,8 @@ impl PeerServer {
         }
     }
 
-    /// Begins to carry a stream to the gateway. The request ends here, and leaves its place to others: the
-    /// gateway limits its connections itself.
+    /// Connects a stream to the local gateway, and copies its bytes in the background. Returning early frees the
+    /// request's permits, because the gateway limits its connections itself.
     async fn serve_gateway(
         &self,
         worker: Option<NodeId>,
@@ -205,9 +211,9 @@ impl PeerServer {
         receive: &mut RecvStream,
     ) -> Result<(), AgentError> {
         while let Some(request) = read_optional(receive, BODY_SIZE_MAX).await? {
-            let answer =
+            let response =
                 self.handle.ask(|reply| Command::Exchange { source: node, request, reply }).await?;
-            write(send, &answer).await?;
+            write(send, &response).await?;
         }
         Ok(())
     }
@@ -218,7 +224,7 @@ impl PeerServer {
         mut send: SendStream,
         mut receive: RecvStream,
     ) -> Result<(), AgentError> {
-        let events = within(SHORT_TIMEOUT, read(&mut receive, MESSAGE_SIZE_MAX)).await?;
+        let events = within(BODY_TIMEOUT, read(&mut receive, MESSAGE_SIZE_MAX)).await?;
         write(&mut send, self.journal.pushed(node, events).await?).await
     }
 
@@ -234,7 +240,7 @@ impl PeerServer {
         within(PULL_TIMEOUT, self.journal.serve_pull(digest, &mut send, &mut receive)).await
     }
 
-    /// The journals are compared after the documents, which name the authors.
+    /// Syncs the document and then compares the journals. The document comes first, because it lists the authors.
     async fn sync(
         &self,
         node: NodeId,
@@ -261,10 +267,10 @@ impl PeerServer {
         if summary.is_empty() {
             return Ok(());
         }
-        let request = within(SHORT_TIMEOUT, read(receive, BODY_SIZE_MAX)).await?;
-        let answer = self.handle.ask(|reply| Command::Answer { request, reply }).await?;
-        write(send, &answer.wanted).await?;
-        send_batches(send, &answer.batches).await?;
+        let request = within(BODY_TIMEOUT, read(receive, BODY_SIZE_MAX)).await?;
+        let response = self.handle.ask(|reply| Command::Answer { request, reply }).await?;
+        write(send, &response.wanted).await?;
+        send_batches(send, &response.batches).await?;
         self.apply(node, read_batches(receive).await?).await?;
         write(send, &[]).await
     }
@@ -275,13 +281,15 @@ impl PeerServer {
         send: &mut SendStream,
         receive: &mut RecvStream,
     ) -> Result<(), AgentError> {
-        let (source, batches) = (node, read_batches(receive).await?);
+        let source = node;
+        let batches = read_batches(receive).await?;
         let ahead = self.handle.ask(|reply| Command::Push { source, batches, reply }).await?;
-        let answer = (ahead as u64).to_le_bytes();
-        write(send, if ahead > 0 { &answer } else { &[] }).await
+        let response = (ahead as u64).to_le_bytes();
+        write(send, if ahead > 0 { &response } else { &[] }).await
     }
 
-    /// Pulls from one neighbour at a time. All neighbours announce the same updates, so later pulls find nothing new.
+    /// Pulls the document from `node`, after earlier pulls have finished. All neighbours announce the same updates,
+    /// so later pulls usually find nothing new.
     async fn pull_document(&self, node: NodeId, caller: Caller) -> Result<(), AgentError> {
         let mut turn = timeout(PULL_TURN_TIMEOUT, self.pull_turn.lock()).await.ok();
 
@@ -295,7 +303,7 @@ impl PeerServer {
         result
     }
 
-    /// Returns the number of updates that are too far ahead of this machine's clock.
+    /// Applies updates from `source`. Returns the number of batches dated too far ahead of this machine's clock.
     async fn apply(&self, source: NodeId, batches: Vec<Batch>) -> Result<usize, AgentError> {
         if batches.is_empty() {
             return Ok(0);

@@ -1,8 +1,8 @@
-//! Presence: who has a long-running command open, on any member.
+//! Tracks which operators have a long-running command open, on any member.
 //!
-//! The running member with the lowest id keeps the list, in memory. A member renews a lease there for each of
-//! its people, and gets the list as the answer. So the cost depends on the people, not on the members, and
-//! nothing is sent while nobody is present.
+//! The running full member with the lowest id, the *keeper*, holds the list in memory. Each member renews an expiring
+//! entry there for each of its operators, and gets the list in response. The cost therefore depends on the number of
+//! operators, not of members, and nothing is sent while nobody is present.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,47 +21,66 @@ use crate::server::context::AgentContext;
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a person stays in the list after their member has died.
-const LEASE: Duration = Duration::from_secs(10);
+/// How long an operator stays in the list without a renewal, for example after their member has died.
+const ENTRY_LIFETIME: Duration = Duration::from_secs(10);
 
-const LEASES_MAX: usize = 256;
+const ENTRIES_MAX: usize = 256;
 
-/// Limit of the leases of one member, so that a script there leaves room for others.
-const LEASES_OF_ONE_MAX: usize = 32;
+/// The maximum number of entries from one member, so that a script there cannot crowd out the others.
+const ENTRIES_PER_MEMBER_MAX: usize = 32;
 
-/// Longest id, operator and activity, in bytes.
+/// The maximum size of an entry's id, operator and activity, in bytes.
 const TEXT_SIZE_MAX: usize = 128;
 
-/// The people who are present, with the end of their leases, by the id of the lease.
+/// The keeper's list of the operators who are present, keyed by the id that the renewing member chose.
 #[derive(Debug, Default)]
-pub struct Leases(BTreeMap<String, (Presence, Instant)>);
+pub struct PresenceTable(BTreeMap<String, PresenceEntry>);
 
-impl Leases {
-    /// Returns all who are present afterwards.
+#[derive(Debug)]
+struct PresenceEntry {
+    presence: Presence,
+    expires_at: Instant,
+}
+
+impl PresenceTable {
+    /// Renews the entry that `request` names, or removes it if the request has no presence. Returns all operators
+    /// who are present afterwards.
     pub fn renew(&mut self, request: RenewPresence, now: Instant) -> Vec<Presence> {
         let RenewPresence { lease, presence } = request;
-        self.0.retain(|id, (_, end)| *id != lease && *end > now);
-        if let Some(mut presence) = presence.filter(|_| lease.len() <= TEXT_SIZE_MAX) {
+        self.0.retain(|id, entry| *id != lease && entry.expires_at > now);
+
+        if let Some(mut presence) = presence
+            && lease.len() <= TEXT_SIZE_MAX
+        {
             for text in [&mut presence.operator, &mut presence.activity] {
                 *text = text[..text.floor_char_boundary(TEXT_SIZE_MAX)].to_owned();
             }
-            let of_member = self.0.values().filter(|(other, _)| other.member == presence.member);
-            if self.0.len() < LEASES_MAX && of_member.count() < LEASES_OF_ONE_MAX {
-                self.0.insert(lease, (presence, now + LEASE));
+            let of_member =
+                self.0.values().filter(|entry| entry.presence.member == presence.member);
+            if self.0.len() < ENTRIES_MAX && of_member.count() < ENTRIES_PER_MEMBER_MAX {
+                self.0.insert(lease, PresenceEntry { presence, expires_at: now + ENTRY_LIFETIME });
             }
         }
-        let people: BTreeSet<_> = self.0.values().map(|(presence, _)| presence.clone()).collect();
+
+        let people: BTreeSet<_> = self.0.values().map(|entry| entry.presence.clone()).collect();
         people.into_iter().collect()
     }
 }
 
-/// Who is present: at once, and after each change. `me` is an operator and their activity; they are present
-/// while the stream lives and is polled.
-pub fn follow(
+/// An operator on this member, and what they are doing.
+#[derive(Debug, Clone)]
+pub(super) struct LocalOperator {
+    pub(super) operator: String,
+    pub(super) activity: String,
+}
+
+/// Streams the list of present operators, first at once and then after each change. `me` counts as present for as
+/// long as the stream is polled.
+pub(super) fn follow(
     agent: &AgentContext,
-    me: Option<(String, String)>,
+    me: Option<LocalOperator>,
 ) -> BoxStream<'static, Vec<Presence>> {
-    // Without random numbers, two people would only hide each other.
+    // Without a random id, the worst outcome is that two operators replace each other in the list.
     let lease = clock::value_id().unwrap_or_default();
     let follower = Follower {
         agent: agent.clone(),
@@ -78,16 +97,16 @@ pub fn follow(
 struct Follower {
     agent: AgentContext,
     lease: String,
-    me: Option<(String, String)>,
+    me: Option<LocalOperator>,
     /// The member that was last asked for the list.
     keeper: Option<NodeId>,
-    /// When all members have found a new keeper. Until then, its list lacks people who have not left.
+    /// The time by which all members will have found a new keeper. Until then, its list may lack present operators.
     complete_at: Instant,
     last: Option<Vec<Presence>>,
 }
 
 impl Follower {
-    /// None if the agent stops.
+    /// Waits for the next change of the list. Returns `None` if the agent stops.
     async fn next(&mut self) -> Option<Vec<Presence>> {
         loop {
             if self.last.is_some() {
@@ -104,36 +123,42 @@ impl Follower {
 
     async fn renew(&mut self, members: &[Member]) -> Vec<Presence> {
         let own = self.agent.me();
-        let running =
-            members.iter().filter(|it| matches!(it.status, Status::Alive | Status::Suspect));
+        let running = members
+            .iter()
+            .filter(|member| matches!(member.status, Status::Alive | Status::Suspect));
         let full = running.filter(|member| !member.role.is_worker());
         let keeper = full.map(|member| member.id).fold(own, Ord::min);
         if self.keeper.replace(keeper).is_some_and(|before| before != keeper) {
-            self.complete_at = Instant::now() + LEASE;
+            self.complete_at = Instant::now() + ENTRY_LIFETIME;
         }
-        let name = members.iter().find(|member| member.id == own).map(|it| it.name.clone());
-        let me = self.me.clone().zip(name);
-        let presence =
-            me.map(|((operator, activity), member)| Presence { operator, activity, member });
+
+        let own_member = members.iter().find(|member| member.id == own);
+        let presence = match (self.me.clone(), own_member) {
+            (Some(LocalOperator { operator, activity }), Some(member)) => {
+                Some(Presence { operator, activity, member: member.name.clone() })
+            }
+            _ => None,
+        };
         let request = RenewPresence { lease: self.lease.clone(), presence };
-        let answer = timeout(RENEW_TIMEOUT, self.agent.api().call(keeper, &request)).await;
-        let Ok(Ok(mut people)) = answer else {
+        let response = timeout(RENEW_TIMEOUT, self.agent.api().call(keeper, &request)).await;
+        let Ok(Ok(mut people)) = response else {
             // A keeper that restarts has forgotten its list.
-            self.complete_at = Instant::now() + LEASE;
+            self.complete_at = Instant::now() + ENTRY_LIFETIME;
             return self.last.clone().unwrap_or_else(|| request.presence.into_iter().collect());
         };
+
         if Instant::now() < self.complete_at {
             people.extend(self.last.iter().flatten().cloned());
         }
         people.sort();
         people.dedup();
-        people.truncate(LEASES_MAX);
+        people.truncate(ENTRIES_MAX);
         people
     }
 }
 
 impl Drop for Follower {
-    /// Ends the lease early. If that fails, it runs out.
+    /// Removes the operator's entry at once. If that fails, the entry expires by itself.
     fn drop(&mut self) {
         if let (Some(keeper), Some(_), Ok(runtime)) = (self.keeper, &self.me, Handle::try_current())
         {
@@ -151,7 +176,8 @@ mod tests {
     use super::*;
 
     fn request(lease: &str, operator: &str, member: &str) -> RenewPresence {
-        let (operator, member) = (operator.to_owned(), member.parse().unwrap());
+        let operator = operator.to_owned();
+        let member = member.parse().unwrap();
         let presence = Some(Presence { operator, activity: "chat".to_owned(), member });
         RenewPresence { lease: lease.to_owned(), presence }
     }
@@ -162,28 +188,33 @@ mod tests {
 
     #[test]
     fn a_person_is_present_until_the_lease_is_ended_or_runs_out() {
-        let (mut leases, start) = (Leases::default(), Instant::now());
-        leases.renew(request("1", "ann", "web-1"), start);
-        leases.renew(request("2", "cy", "web-1"), start);
-        let people = leases.renew(request("3", "bob", "web-2"), start + LEASE / 2);
+        let mut table = PresenceTable::default();
+        let start = Instant::now();
+        table.renew(request("1", "ann", "web-1"), start);
+        table.renew(request("2", "cy", "web-1"), start);
+        let people = table.renew(request("3", "bob", "web-2"), start + ENTRY_LIFETIME / 2);
         assert_eq!(operators(&people), ["ann", "bob", "cy"]);
         let end = RenewPresence { lease: "2".to_owned(), presence: None };
-        assert_eq!(operators(&leases.renew(end, start + LEASE / 2)), ["ann", "bob"]);
-        assert_eq!(operators(&leases.renew(request("3", "bob", "web-2"), start + LEASE)), ["bob"]);
+        assert_eq!(operators(&table.renew(end, start + ENTRY_LIFETIME / 2)), ["ann", "bob"]);
+        assert_eq!(
+            operators(&table.renew(request("3", "bob", "web-2"), start + ENTRY_LIFETIME)),
+            ["bob"]
+        );
     }
 
     #[test]
     fn the_list_is_bounded_and_one_member_cannot_fill_it() {
-        let (mut leases, now) = (Leases::default(), Instant::now());
+        let mut table = PresenceTable::default();
+        let now = Instant::now();
         for index in 0..1_000 {
-            leases.renew(request(&index.to_string(), &"€".repeat(500), "web-1"), now);
+            table.renew(request(&index.to_string(), &"€".repeat(500), "web-1"), now);
         }
-        assert_eq!(leases.0.len(), LEASES_OF_ONE_MAX);
-        let people = leases.renew(request("a", "ann", "web-2"), now);
+        assert_eq!(table.0.len(), ENTRIES_PER_MEMBER_MAX);
+        let people = table.renew(request("a", "ann", "web-2"), now);
         assert_eq!(operators(&people), ["ann", &"€".repeat(42)]);
         for index in 0..1_000 {
-            leases.renew(request(&format!("b{index}"), "bob", &format!("db-{index}")), now);
+            table.renew(request(&format!("b{index}"), "bob", &format!("db-{index}")), now);
         }
-        assert_eq!(leases.0.len(), LEASES_MAX);
+        assert_eq!(table.0.len(), ENTRIES_MAX);
     }
 }

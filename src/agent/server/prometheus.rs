@@ -83,7 +83,7 @@ impl Controller for MetricsListener {
     }
 }
 
-/// Dropping the future also closes all open connections.
+/// Serves HTTP on `listener` forever. Dropping the future closes all open connections.
 async fn serve(listener: TcpListener, router: Router) {
     let mut connections = JoinSet::new();
     let mut oldest_first = VecDeque::<AbortHandle>::new();

@@ -21,13 +21,13 @@ use crate::peers::api::unnamed_error;
 use crate::peers::client::{EXCHANGE_TIMEOUT, no_response};
 use crate::peers::guarded_stream::GuardedStream;
 use crate::process::terminal;
-use crate::server::context::{AgentContext, CONNECTS_OF_ONE_MAX};
+use crate::server::context::{AgentContext, PORT_CONNECTIONS_PER_PEER_MAX};
 use crate::server::routes::Routes;
 
 /// The buffer size between a terminal session and its connection, in bytes.
 const PIPE_SIZE: usize = 64 * 1024;
 
-/// How long a caller may take to read why it gets no terminal.
+/// How long a caller may take to read the message that explains why it gets no terminal.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -68,7 +68,7 @@ async fn open_terminal(
 
     match agent.api().client(member.id).upgrade(&OpenOwnTerminal::new(terminal)).await {
         Ok(stream) => Ok(stream),
-        // The user sees a refusal like any other program that cannot start: as a message and an exit status.
+        // The user sees the rejection like a command that cannot start: as a message and an exit status.
         Err(ClientError::Refused(AgentError::Forbidden(reason))) => {
             let (near, far) = duplex(PIPE_SIZE);
             spawn(async move { timeout(REFUSAL_TIMEOUT, terminal::refuse(far, &reason)).await });
@@ -115,9 +115,10 @@ async fn open_own_port(agent: &AgentContext, port: u16) -> Result<UpgradedStream
     if let Some(peer) = agent.peer() {
         permit = agent.port_connections().try_acquire(peer);
         if permit.is_none() {
-            let why =
-                format!("it already serves {CONNECTS_OF_ONE_MAX} connections of this machine");
-            return Err(AgentError::Unavailable(why));
+            let reason = format!(
+                "it already serves {PORT_CONNECTIONS_PER_PEER_MAX} connections of this machine"
+            );
+            return Err(AgentError::Unavailable(reason));
         }
     }
 

@@ -1,5 +1,6 @@
-//! The API's socket, its routes, and the transport for callers in the agent's own process. A handler gets the
-//! parsed request and returns its answer; only this file knows their form in HTTP.
+//! Serves the API on the unix socket, to other members, and to callers in the agent's own process.
+//!
+//! A handler receives a parsed request and returns a typed response. Only this file knows their HTTP encoding.
 
 use std::convert::Infallible;
 use std::fs::Permissions;
@@ -55,7 +56,7 @@ use crate::server::{
     watch,
 };
 
-/// How long open answers may take when the agent stops.
+/// How long responses that are in progress may take to finish when the agent stops.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
 
 /// How long another member may take to send the head of a request.
@@ -83,8 +84,14 @@ static ROUTER: LazyLock<Router> = LazyLock::new(|| {
     parts.into_iter().fold(Routes::default(), |routes, add| add(routes)).into_router()
 });
 
-/// Opens the API's socket for this user only. The caller has the home's lock, so an existing socket belongs
-/// to a dead agent.
+/// Creates the API's unix socket, which only the owner of the home directory may use.
+///
+/// The caller must hold the lock of the home directory. An existing socket then belongs to a dead agent, and is
+/// replaced.
+///
+/// # Errors
+///
+/// Fails if the old socket cannot be removed, or if the new socket cannot be bound or given its permissions.
 pub fn listen(home: &Home) -> std::io::Result<UnixListener> {
     let path = home.socket_file();
     match std::fs::remove_file(&path) {
@@ -92,7 +99,8 @@ pub fn listen(home: &Home) -> std::io::Result<UnixListener> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    // The folder has mode 0700, so nobody can connect before the socket has mode 0600.
+
+    // The directory has mode 0700, so nobody can connect before the socket has mode 0600.
     std::fs::set_permissions(home.agent_folder(), Permissions::from_mode(0o700))?;
     let short = SocketPath::new(&path)?;
     let listener = UnixListener::bind(short.as_path())?;
@@ -101,6 +109,11 @@ pub fn listen(home: &Home) -> std::io::Result<UnixListener> {
     Ok(listener)
 }
 
+/// Serves the API on `listener` until `stop` completes and all open connections have closed.
+///
+/// # Errors
+///
+/// Passes on an I/O error of the HTTP server. A failure of a single connection is not an error.
 pub async fn serve(
     listener: UnixListener,
     agent: AgentContext,
@@ -109,7 +122,7 @@ pub async fn serve(
     axum::serve(listener, ROUTER.clone().layer(Extension(agent))).with_graceful_shutdown(stop).await
 }
 
-/// Serves one connection of another member. `agent` names it as its caller.
+/// Serves the API on one connection from another member. `agent` must identify that member as its caller.
 pub(super) async fn serve_peer(
     agent: AgentContext,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -186,7 +199,7 @@ fn routes(routes: Routes) -> Routes {
     routes
         .raw(|agent, GetDocument { sections }, _| async move {
             let sections = sections.map(|names| names.split(',').map(str::to_owned).collect());
-            // As text: a JSON value would round long numbers.
+            // The document is sent as text, because a JSON value would round long numbers.
             let text = agent.handle().ask(|reply| Command::DocumentText(sections, reply)).await?;
             Ok(([(CONTENT_TYPE, "application/json")], text.as_str().to_owned()).into_response())
         })
@@ -211,12 +224,11 @@ fn routes(routes: Routes) -> Routes {
 }
 
 async fn prometheus(Extension(agent): Extension<AgentContext>) -> Response {
-    match async {
+    let families = async {
         access::check(&agent, &Method::GET, "/metrics")?;
         agent.metrics().await
-    }
-    .await
-    {
+    };
+    match families.await {
         Ok(families) => {
             ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::render(&families)).into_response()
         }
@@ -273,7 +285,7 @@ fn parse_fields<R: Request>(fields: &[u8]) -> Result<R, AgentError> {
     }
 }
 
-/// Replaces axum's `Json`, whose own writer type would compile every serializer a second time.
+/// Builds a JSON response. Using axum's `Json` instead would compile every serializer again for axum's writer type.
 fn response_from_json(json: serde_json::Result<Vec<u8>>) -> Result<Response, AgentError> {
     let json = json.map_err(|error| AgentError::Bug(error.to_string()))?;
     Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
@@ -291,7 +303,7 @@ pub(super) fn stream_of<T: Send>(mut items: mpsc::Receiver<T>) -> impl Stream<It
     futures_util::stream::poll_fn(move |context| items.poll_recv(context))
 }
 
-/// Answers with status 101 and copies bytes between the caller and `stream`.
+/// Responds with status 101, and then copies bytes between the caller and `stream`.
 fn upgrade(
     mut http: HttpRequest,
     protocol: &'static str,
@@ -336,7 +348,7 @@ impl Routes {
         self.router.with_state(())
     }
 
-    /// A request that the event loop answers.
+    /// Adds a route whose requests `command` turns into commands for the event loop.
     pub(crate) fn command<R>(self, command: fn(R, ReplySender<R::Answer>) -> Command) -> Self
     where
         R: Request<Answer: Serialize + Send>,
@@ -348,11 +360,12 @@ impl Routes {
 }
 
 impl<C: Send + 'static> Routes<C> {
-    /// A route that is not part of the typed API.
+    /// Adds a route that is not part of the typed API.
     pub(crate) fn plain(self, path: &str, route: MethodRouter) -> Self {
         Self { router: self.router.route(path, route), ..self }
     }
 
+    /// Adds a route that responds with the handler's result as JSON.
     pub(crate) fn json<R, F>(
         self,
         handler: impl Fn(C, R) -> F + Copy + Send + Sync + 'static,
@@ -362,12 +375,12 @@ impl<C: Send + 'static> Routes<C> {
         F: Future<Output = Result<R::Answer, AgentError>> + Send + 'static,
     {
         self.raw(move |agent, request: R, _| async move {
-            let answer = handler(agent, request).await?;
-            response_from_json(serde_json::to_vec(&answer))
+            let response = handler(agent, request).await?;
+            response_from_json(serde_json::to_vec(&response))
         })
     }
 
-    /// The answer is one line of JSON for each item of the handler's stream.
+    /// Adds a route that responds with one line of JSON for each item of the handler's stream.
     pub(crate) fn lines<R, T, S, F>(
         self,
         handler: impl Fn(C, R) -> F + Copy + Send + Sync + 'static,
@@ -389,7 +402,7 @@ impl<C: Send + 'static> Routes<C> {
         })
     }
 
-    /// The caller's connection is joined with the handler's stream.
+    /// Adds a route that upgrades the caller's connection, and connects it to the stream that the handler returns.
     pub(crate) fn upgrade<R, F>(
         self,
         handler: impl Fn(C, R) -> F + Copy + Send + Sync + 'static,
@@ -403,8 +416,8 @@ impl<C: Send + 'static> Routes<C> {
         })
     }
 
-    /// The handler makes the response itself. It also gets the HTTP request, in which the body of a `PUT` is
-    /// still unread.
+    /// Adds a route whose handler builds the HTTP response itself. The handler also gets the HTTP request, in which
+    /// the body of a `PUT` is still unread.
     pub(crate) fn raw<R, F>(
         self,
         handler: impl Fn(C, R, HttpRequest) -> F + Copy + Send + Sync + 'static,

@@ -1,4 +1,4 @@
-//! Snapshots of volumes, and the files of their stores.
+//! Handles the requests about snapshots of volumes, their repositories, and failover leases.
 
 use std::convert::Infallible;
 
@@ -27,10 +27,11 @@ use crate::volumes::recovery::{list_all, recover};
 use crate::volumes::restore::restore;
 use crate::volumes::{VolumeContext, blocking};
 
-/// The size of the pieces in which a worker receives a file, in bytes.
+/// The size of the chunks in which a file is sent to a worker, in bytes.
 const PIECE_SIZE: usize = 64 * 1024;
 
-/// What changes data goes on when its caller hangs up: half a restore helps nobody.
+/// Adds the routes for snapshots. Requests that change data finish even if the caller disconnects, so that no
+/// restore is left half done.
 pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     lease_routes(backup_routes(store_routes(routes)))
         .json(|agent, ListSnapshots| async move { list_all(&agent).await })
@@ -124,7 +125,8 @@ async fn restore_and_record(
     Ok(restored)
 }
 
-/// A change that has reached the disk must reach the memory, too.
+/// Adds the routes for failover leases. The handlers are detached, because a change that has reached the disk must
+/// also reach the state in memory.
 fn lease_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     routes
         .json(|agent, request| {
@@ -197,7 +199,7 @@ fn store_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
             let content = content.map_err(|error| AgentError::Unavailable(error.to_string()))?;
             let files = stores.admit_file(&agent, &session, content.len() as u64).await?;
 
-            // The thread continues even if the caller hangs up.
+            // The blocking thread continues even if the caller disconnects, so it must hold the turn itself.
             let write = move || {
                 let _turn = turn;
                 files.write(kind, &id, content)

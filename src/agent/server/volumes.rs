@@ -1,4 +1,4 @@
-//! Volumes of all members.
+//! Handles the requests that list, create and remove volumes on any member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::server::routes::Routes;
 use crate::volumes::local::OwnVolumes;
 use crate::volumes::{VolumeContext, survey};
 
-/// Time limit for another member's volumes. The caller of [`ListVolumes`] must wait longer.
+/// How long another member may take to list its volumes. The caller of [`ListVolumes`] must wait longer.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
@@ -43,11 +43,11 @@ async fn list_own(
     Ok(OwnVolumes::of(&agent).list(cluster).await)
 }
 
-/// The volumes of all members. Those of a member that does not answer are known from the apps.
+/// Lists the volumes of all members. The volumes of an unreachable member are taken from the apps' records.
 async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>, AgentError> {
     let members = agent.cluster.members().await?;
     let is_alive = |member: &&Member| matches!(member.status, Status::Alive | Status::Suspect);
-    let asked = members.iter().filter(is_alive).map(|member| {
+    let requests = members.iter().filter(is_alive).map(|member| {
         let agent = &agent;
         async move {
             let reports = timeout(LIST_TIMEOUT, agent.api.call(member.id, &ListOwnVolumes)).await;
@@ -55,34 +55,37 @@ async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>,
         }
     });
     let found: BTreeMap<NodeId, Vec<VolumeReport>> =
-        join_all(asked).await.into_iter().flatten().collect();
+        join_all(requests).await.into_iter().flatten().collect();
+
     let name = |node: NodeId| {
         let member = members.iter().find(|member| member.id == node);
         member.map(|member| member.name.clone())
     };
     let apps = agent.cluster.apps_with_removed();
-    let silent = |node: NodeId, volume: VolumeReport| {
+    let unreachable_report = |node: NodeId, volume: VolumeReport| {
         let error =
             if name(node).is_some() { "its member does not answer" } else { "its member is gone" };
         VolumeReport { node: name(node), error: Some(error.to_owned()), ..volume }
     };
+
     let mut all = Vec::new();
     for member in members.iter().filter(|member| !found.contains_key(&member.id)) {
-        all.push(silent(member.id, VolumeReport::named("", VolumeDriver::Docker)));
+        all.push(unreachable_report(member.id, VolumeReport::named("", VolumeDriver::Docker)));
     }
     for volume in app_volumes(&apps) {
         let Some(node) = volume.node.filter(|node| !found.contains_key(node)) else { continue };
-        // Nobody waits for the volume of a global service on a member that is gone.
+        // The volume of a global service is omitted once its member is gone, because nothing waits for it.
         if name(node).is_some() || !volume.placed_by.is_empty() {
             let named = VolumeReport::named(&volume.name, VolumeDriver::of(&volume));
-            all.push(silent(node, VolumeReport { apps: vec![volume.app], ..named }));
+            all.push(unreachable_report(node, VolumeReport { apps: vec![volume.app], ..named }));
         }
     }
+
     let grants = Arc::clone(&agent.cluster.document().grants);
     let placed = app_volumes(&apps);
     for (node, mut reports) in found {
         if grants.contains_key(&node) {
-            // `volume rm` goes to the member that is said to have the volume.
+            // `volume rm` goes to the member that is listed, so a worker must not claim another member's volume.
             reports.retain(|report| {
                 let mut users =
                     placed.iter().filter(|volume| volume.name == report.name).peekable();
@@ -92,16 +95,17 @@ async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>,
         let node = name(node);
         all.extend(reports.into_iter().map(|report| VolumeReport { node: node.clone(), ..report }));
     }
+
     let is_owner = |report: &VolumeReport| {
         let mut owners = apps.values().filter_map(|app| app.ownership.volumes.get(&report.name));
         owners.any(|owner| name(*owner) == report.node)
     };
-    Ok(distinct(all, is_owner))
+    Ok(sort_and_deduplicate(all, is_owner))
 }
 
-/// Sorts the volumes. One of a shared engine stays once: with a member whose apps use it, or else
-/// with the member that owned it last.
-fn distinct(
+/// Sorts the volumes, and lists a volume of a shared Docker engine only once. The entry that is kept belongs to a
+/// member whose apps use the volume, or else to the member that owned it last.
+fn sort_and_deduplicate(
     mut all: Vec<VolumeReport>,
     is_owner: impl Fn(&VolumeReport) -> bool,
 ) -> Vec<VolumeReport> {
@@ -109,10 +113,10 @@ fn distinct(
         let preference = (report.apps.is_empty(), !is_owner(report), report.node.clone());
         (report.name.clone(), report.engine.clone(), preference)
     });
-    all.dedup_by(|one, kept| {
-        one.engine.is_some() && one.engine == kept.engine && one.name == kept.name
+    all.dedup_by(|report, kept| {
+        report.engine.is_some() && report.engine == kept.engine && report.name == kept.name
     });
-    all.sort_by(|one, other| (&one.name, &one.node).cmp(&(&other.name, &other.node)));
+    all.sort_by(|left, right| (&left.name, &left.node).cmp(&(&right.name, &right.node)));
     all
 }
 
@@ -146,7 +150,7 @@ async fn check_unused_on_engine(
     node: NodeId,
 ) -> Result<(), AgentError> {
     let fleet = agent.cluster.observe().await?;
-    // A container or a virtual machine shares its computer, but has an engine of its own.
+    // A container or a virtual machine shares its host, but has its own Docker engine.
     let has_own_engine = |member: NodeId| {
         fleet.machines.values().any(|machine| {
             let is_local = matches!(machine.access, Some(MachineAccess::Local { .. }));
@@ -195,14 +199,14 @@ fn member_name(fleet: &FleetObservation, node: NodeId) -> String {
     fleet.members.get(&node).map_or_else(|| node.short(), |member| member.name.to_string())
 }
 
-/// The member that the request names, unless it is this one.
+/// Returns the member that `volume` names, or `None` if it names this member or no member.
 async fn other_member(
     agent: &VolumeContext,
     volume: &VolumeRequest,
 ) -> Result<Option<NodeId>, AgentError> {
     let Some(name) = &volume.node else { return Ok(None) };
     let member = agent.cluster.find_member(name.to_string()).await?;
-    Ok((member.id != agent.cluster.me()).then_some(member.id))
+    if member.id == agent.cluster.me() { Ok(None) } else { Ok(Some(member.id)) }
 }
 
 #[cfg(test)]
@@ -219,9 +223,12 @@ mod tests {
             apps: apps.iter().map(|app| (*app).to_owned()).collect(),
             ..VolumeReport::named("shop_db", VolumeDriver::Docker)
         };
-        let (used, fork) = (copy("b", "one", &["shop"]), copy("c", "other", &[]));
+        let used = copy("b", "one", &["shop"]);
+        let fork = copy("c", "other", &[]);
         assert_eq!(
-            distinct(vec![copy("a", "one", &[]), fork.clone(), used.clone()], |_| false),
+            sort_and_deduplicate(vec![copy("a", "one", &[]), fork.clone(), used.clone()], |_| {
+                false
+            }),
             [used, fork]
         );
     }

@@ -17,14 +17,14 @@ use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
 use crate::server::{apps, presence};
 
-/// How often a topic is read without a signal. Some changes have none, such as a clock that drifts, or a link
-/// between two others that no route of this member uses.
+/// How often a topic is read even without a signal. Some changes send no signal, such as a drifting clock, or a link
+/// between two other members that none of this member's routes uses.
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Pause after a read, so that a burst of changes costs few reads.
+/// The delay after each read of a topic, so that a burst of changes causes few reads.
 const READ_PAUSE: Duration = Duration::from_millis(50);
 
-/// Limits for sending a topic in which only measurements have changed.
+/// The rate limits for sending a topic in which only measurements, such as round-trip times, have changed.
 const MEASUREMENT_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const MEASUREMENT_BYTES_PER_SECOND: u64 = 200;
 
@@ -47,7 +47,10 @@ fn updates(agent: &AgentContext, request: &WatchRequest) -> BoxStream<'static, U
     if let Some(latest) = request.events {
         topics.push(agent.journal().follow(latest).map(Update::Events).boxed());
     }
-    let me = request.operator.clone().zip(request.activity.clone());
+    let me = match (request.operator.clone(), request.activity.clone()) {
+        (Some(operator), Some(activity)) => Some(presence::LocalOperator { operator, activity }),
+        _ => None,
+    };
     if request.presence || me.is_some() {
         let is_wanted = request.presence;
         let people = presence::follow(agent, me).filter(move |_| std::future::ready(is_wanted));
@@ -57,7 +60,8 @@ fn updates(agent: &AgentContext, request: &WatchRequest) -> BoxStream<'static, U
     with_heartbeats(select_all(topics)).take_until(async move { handle.stopped().await }).boxed()
 }
 
-/// Never ends, because a client may follow nothing and only be present.
+/// Inserts a heartbeat whenever `updates` is idle. The result never ends, because a client may subscribe to no topic
+/// and connect only to be listed as present.
 fn with_heartbeats(updates: impl Stream<Item = Update> + Unpin) -> impl Stream<Item = Update> {
     unfold(updates.chain(futures_util::stream::pending()), |mut updates| async move {
         let update = timeout(HEARTBEAT_INTERVAL, updates.next()).await.ok().flatten();
@@ -106,7 +110,7 @@ fn sample(agent: AgentContext, topic: SampledTopic) -> BoxStream<'static, Update
 /// Decides which values of a topic are sent: every change at once, but new measurements rarely.
 #[derive(Debug, Default)]
 struct Throttle {
-    /// The last value that was sent, and when the next may follow for its measurements alone.
+    /// The last value that was sent, and the earliest time to send a value that differs only in measurements.
     sent: Option<(Update, Instant)>,
 }
 
@@ -126,7 +130,7 @@ impl Throttle {
     }
 }
 
-/// Without what changes all the time in a calm cluster.
+/// Returns a copy of `update` without the values that change constantly even in an idle cluster.
 fn without_measurements(update: &Update) -> Update {
     let mut update = update.clone();
     match &mut update {
@@ -170,7 +174,8 @@ mod tests {
 
     #[test]
     fn change_is_sent_at_once_and_a_new_measurement_later() {
-        let (mut throttle, start) = (Throttle::default(), Instant::now());
+        let mut throttle = Throttle::default();
+        let start = Instant::now();
         for (seconds, rtt_ms, suspect, is_sent) in [
             (0, 1.0, false, true),
             (1, 2.0, false, false),
@@ -186,7 +191,9 @@ mod tests {
 
     #[test]
     fn jitter_of_a_large_cluster_stays_within_its_bandwidth() {
-        let (mut throttle, start, mut bytes) = (Throttle::default(), Instant::now(), 0);
+        let mut throttle = Throttle::default();
+        let start = Instant::now();
+        let mut bytes = 0;
         assert!(throttle.admits(start, &graph(300, 0.0, false)));
         for seconds in 1..=600_u32 {
             let update = graph(300, seconds.into(), false);

@@ -9,7 +9,7 @@ use raptor_planner::workers::{mark_worker_advice, mark_worker_text};
 
 use crate::cluster::faults::{Disk, Fault, some_names};
 
-/// The remedy for an IPv4 range that does not fit.
+/// The remedy for an IPv4 range that is unsuitable for the cluster.
 pub(crate) const CHANGE_RANGE: &str =
     "choose another range with `raptor config set mesh.ipv4_range NETWORK`";
 
@@ -17,7 +17,7 @@ pub(crate) const CHANGE_RANGE: &str =
 pub(crate) const SEPARATE_COPY: &str = "run `sudo raptor clean` on the copy to make it a separate machine, and then \
     restart the agent of the original";
 
-/// An agent reads `accept` only when it starts.
+/// The message for `accept` settings that have changed, which an agent reads only when it starts.
 pub(crate) const ACCEPT_NOT_APPLIED: &str =
     "the stricter `accept` settings in the configuration file are not in effect yet";
 
@@ -36,7 +36,7 @@ const FREE_HTTP_PORTS: &str = "set certificates.http_port and certificates.https
 const CHECK_TARGET: &str = "`raptor notify add NAME URL` replaces a wrong URL; this warning stays until a \
     message or `raptor notify test` succeeds";
 
-/// The words for one fault.
+/// The message, remedy and severity with which one fault is shown to users.
 struct Wording {
     reason: Reason,
     text: String,
@@ -96,7 +96,7 @@ impl Wording {
 }
 
 impl Fault {
-    /// Returns the problem of `members`, which all have this fault and this `role`.
+    /// Converts the fault into a problem of `members`, which all have this fault and this `role`.
     pub(crate) fn describe(&self, members: &[Name], role: Role) -> Problem {
         let names = some_names(members);
         let Wording { reason, text, names_members, remedy, is_warning, mut subjects } =

@@ -1,4 +1,4 @@
-//! The journal between agents.
+//! Tests the replication of the journal between agents.
 
 use futures_util::StreamExt as _;
 use raptor_api::request::ListEvents;
@@ -9,8 +9,8 @@ use super::*;
 use crate::journal::JournalHandle;
 
 fn event(kind: EventKind, id: &str) -> NewEvent {
-    let (id, subject, text) = (id.to_owned(), "name".to_owned(), "text".to_owned());
-    NewEvent { operator: Some("ann@desk".to_owned()), ..NewEvent::new(id, kind, subject, text) }
+    let event = NewEvent::new(id.to_owned(), kind, "name".to_owned(), "text".to_owned());
+    NewEvent { operator: Some("ann@desk".to_owned()), ..event }
 }
 
 fn note(id: &str) -> NewEvent {
@@ -31,7 +31,7 @@ impl Machine {
         until(&format!("it has {expected:?}"), async || has().await == expected).await;
     }
 
-    /// Oversized, invalid, forged and unauthorized events.
+    /// Returns the counts of oversized, invalid, forged and unauthorised events, concatenated as in `"0001"`.
     fn refused(&self) -> String {
         let [.., refused] = self.journal().metrics();
         refused.samples.iter().map(|sample| sample.value.to_string()).collect()
@@ -41,11 +41,12 @@ impl Machine {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn history_of_an_evicted_member_reaches_a_newcomer_but_it_adds_nothing() {
     let mut machines = cluster(2).await;
-    let (mut second, first) = (machines.pop().unwrap(), &machines[0]);
+    let mut second = machines.pop().unwrap();
+    let first = &machines[0];
     let mut following = first.journal().follow(5);
     assert_eq!(following.next().await, Some(Vec::new()));
     second.journal().append(note("a")).await.unwrap();
-    assert_eq!(ids(timeout(LIMIT, following.next()).await.unwrap().unwrap()), ["a"]);
+    assert_eq!(ids(timeout(TIMEOUT, following.next()).await.unwrap().unwrap()), ["a"]);
     assert_eq!(first.journal().append(note("a")).await.unwrap().member.as_str(), "m1");
     first.handle().ask(|reply| Command::Evict("m1".to_owned(), reply)).await.unwrap();
     assert!(second.ended().await.is_err());
@@ -68,8 +69,10 @@ async fn history_of_an_evicted_member_reaches_a_newcomer_but_it_adds_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_reads_events_and_what_is_refused_is_counted() {
     let machines = cluster(1).await;
-    let (first, mut worker) = (&machines[0], Machine::new("worker", false));
-    let (node, name) = (worker.node, "worker".parse().unwrap());
+    let first = &machines[0];
+    let mut worker = Machine::new("worker", false);
+    let node = worker.node;
+    let name = "worker".parse().unwrap();
     let request =
         AdmitRequest { node, name, role: Role::Worker, endpoints: Vec::new(), request_id: None };
     let admitted = first.handle().ask(|reply| Command::Admit(request, reply)).await.unwrap();
@@ -96,16 +99,17 @@ async fn worker_reads_events_and_what_is_refused_is_counted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn note_is_refused_while_the_disk_fails_and_the_status_says_so() {
     let machines = cluster(1).await;
-    let (machine, folder) = (&machines[0], machines[0].home().journal_folder());
+    let machine = &machines[0];
+    let directory = machine.home().journal_folder();
     let is_reported = async || {
         let status = machine.handle().ask(Command::Status).await.unwrap();
         status.problems.iter().any(|problem| problem.contains("takes no events"))
     };
-    std::fs::write(&folder, "").unwrap();
+    std::fs::write(&directory, "").unwrap();
     let refused = machine.journal().append(note("a")).await;
     assert!(matches!(refused, Err(AgentError::Unavailable(_))), "{refused:?}");
     assert!(is_reported().await);
-    std::fs::remove_file(&folder).unwrap();
+    std::fs::remove_file(&directory).unwrap();
     machine.journal().append(note("b")).await.unwrap();
     machine.until_it_has(&["b"]).await;
     machine.journal().maintain(raptor_store::journal::cutoff(wall_clock()));
@@ -115,9 +119,9 @@ async fn note_is_refused_while_the_disk_fails_and_the_status_says_so() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failing_journal_is_in_the_status_of_the_other_members() {
     let machines = cluster(2).await;
-    let folder = machines[1].home().journal_folder();
-    let _ = std::fs::remove_dir_all(&folder);
-    std::fs::write(&folder, "").unwrap();
+    let directory = machines[1].home().journal_folder();
+    let _ = std::fs::remove_dir_all(&directory);
+    std::fs::write(&directory, "").unwrap();
     machines[1].journal().append(note("a")).await.unwrap_err();
     until("the first member names the second", async || {
         let status = machines[0].handle().ask(Command::Status).await.unwrap();

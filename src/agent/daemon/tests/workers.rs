@@ -1,5 +1,5 @@
-//! What members refuse to a worker, and to everybody if their own file says so. The tests send what a changed
-//! program would.
+//! Tests the requests that members reject from a worker, or from everybody because of their `accept` settings.
+//! The tests send the requests that a modified binary could send.
 
 use raptor_api::bans::PushBans;
 use raptor_api::request::{
@@ -17,7 +17,8 @@ use crate::peers::PeerRequest;
 use crate::server::access::tests::{Column, expected_routes};
 
 pub(super) async fn with_worker() -> (Machine, Machine) {
-    let (full, mut worker) = (cluster(1).await.remove(0), Machine::new("vps", false));
+    let full = cluster(1).await.remove(0);
+    let mut worker = Machine::new("vps", false);
     worker.join_as(Role::Worker, &full, "vps").await.unwrap();
     worker.start().await;
     until("both are alive", async || full.alive().await == 2 && worker.alive().await == 2).await;
@@ -26,10 +27,11 @@ pub(super) async fn with_worker() -> (Machine, Machine) {
     (full, worker)
 }
 
-/// Tries every way to run a program on `target`, and to reach its ports.
+/// Asserts that every way to run a command on `target`, or to reach its ports, is rejected with `reason`.
 async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason: &str) {
-    let (peers, node) = (caller.context.as_ref().unwrap().peers(), target.node);
-    let mark = target.folder.path().join("ran");
+    let peers = caller.context.as_ref().unwrap().peers();
+    let node = target.node;
+    let mark = target.directory.path().join("ran");
     let argv = vec!["touch".to_owned(), mark.display().to_string()];
     let _socket = target.serve();
 
@@ -117,7 +119,7 @@ async fn worker_that_lies_commands_nobody_and_admits_nobody() {
     }
     api.call(&GetAppReports::default()).await.unwrap();
 
-    // It holds the description, and is commanded.
+    // The worker still receives the document, and accepts commands from full members.
     full.set("config.user.a", 2).await.unwrap();
     until("it has the change", async || worker.document().await["config"]["user"]["a"] == 2).await;
     assert!(matches!(worker.set("config.user.a", 3).await, Err(AgentError::Forbidden(_))));

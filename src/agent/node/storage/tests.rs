@@ -5,8 +5,8 @@ use raptor_store::document::{Document, OpenedStore};
 
 use super::*;
 
-fn open(folder: &std::path::Path) -> OpenedStore {
-    DocumentStore::open(&folder.join("document"), &genesis(&key(1)), key(1).node_id()).unwrap()
+fn open(directory: &std::path::Path) -> OpenedStore {
+    DocumentStore::open(&directory.join("document"), &genesis(&key(1)), key(1).node_id()).unwrap()
 }
 
 fn handle_all(mut worker: StorageWorker, mut queue: mpsc::UnboundedReceiver<StorageJob>) {
@@ -15,9 +15,9 @@ fn handle_all(mut worker: StorageWorker, mut queue: mpsc::UnboundedReceiver<Stor
     }
 }
 
-/// Runs the worker with all `jobs` queued, and returns its answers.
-fn work(folder: &std::path::Path, jobs: Vec<StorageJob>) -> Vec<Outcome> {
-    let OpenedStore { mut store, document, .. } = open(folder);
+/// Runs the worker with all `jobs` queued, and returns their results.
+fn work(directory: &std::path::Path, jobs: Vec<StorageJob>) -> Vec<Outcome> {
+    let OpenedStore { mut store, document, .. } = open(directory);
     store.rewrite(&document.snapshot()).unwrap();
     let (outcomes, mut receiver) = mpsc::unbounded_channel();
     let (sender, queue) = mpsc::unbounded_channel();
@@ -25,7 +25,7 @@ fn work(folder: &std::path::Path, jobs: Vec<StorageJob>) -> Vec<Outcome> {
         sender.send(job).unwrap();
     }
     drop(sender);
-    let home = Home::new(folder);
+    let home = Home::new(directory);
     std::fs::create_dir_all(home.agent_folder()).unwrap();
     handle_all(StorageWorker::new(store, home, outcomes, Arc::default()), queue);
     std::iter::from_fn(|| receiver.try_recv().ok()).map(outcome).collect()
@@ -56,7 +56,7 @@ fn stored(is_rewrite_due: bool) -> Outcome {
 
 #[test]
 fn what_waits_around_a_rewrite_is_there_afterwards() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut document = Document::new(genesis(&key(1)), key(1).node_id());
     let long = "x".repeat(600_000);
     let before = vec![
@@ -72,31 +72,31 @@ fn what_waits_around_a_rewrite_is_there_afterwards() {
         StorageJob::Append { batches: vec![after], attempt: 0 },
         StorageJob::Export(document.text()),
     ];
-    assert_eq!(work(folder.path(), jobs), [stored(true), Outcome::Rewritten, stored(false)]);
-    let opened = open(folder.path());
+    assert_eq!(work(directory.path(), jobs), [stored(true), Outcome::Rewritten, stored(false)]);
+    let opened = open(directory.path());
     assert_eq!(opened.document.value(), document.value());
     assert!(opened.notes.is_empty(), "{:?}", opened.notes);
-    assert!(Home::new(folder.path()).export_file().exists());
+    assert!(Home::new(directory.path()).export_file().exists());
 }
 
 #[test]
 fn each_append_in_a_group_gets_its_own_answer() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut document = Document::new(genesis(&key(1)), key(1).node_id());
-    let jobs = (0..=GROUP_MAX * 2)
+    let jobs = (0..=GROUP_COMMIT_MAX * 2)
         .map(|index| batch(&mut document, "config.a", &index.to_string()))
         .map(|batch| StorageJob::Append { batches: vec![batch], attempt: 0 })
         .collect();
-    assert_eq!(work(folder.path(), jobs), vec![stored(false); GROUP_MAX * 2 + 1]);
-    assert_eq!(open(folder.path()).document.value(), document.value());
+    assert_eq!(work(directory.path(), jobs), vec![stored(false); GROUP_COMMIT_MAX * 2 + 1]);
+    assert_eq!(open(directory.path()).document.value(), document.value());
 }
 
 #[test]
 fn what_builds_on_a_refused_change_is_refused_until_the_agent_goes_on() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let (outcomes, mut receiver) = mpsc::unbounded_channel();
-    let home = Home::new(folder.path());
-    let OpenedStore { mut store, document, .. } = open(folder.path());
+    let home = Home::new(directory.path());
+    let OpenedStore { mut store, document, .. } = open(directory.path());
     store.rewrite(&document.snapshot()).unwrap();
     let mut worker = StorageWorker::new(store, home, outcomes, Arc::default());
     worker.refused = Some(3);
@@ -126,8 +126,8 @@ fn one_export_and_one_rewrite_wait_at_most() {
 
 #[test]
 fn saved_peers_are_loaded_and_damaged_peer_files_are_ignored() {
-    let folder = tempfile::tempdir().unwrap();
-    let home = Home::new(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let home = Home::new(directory.path());
     std::fs::create_dir(home.agent_folder()).unwrap();
     assert!(load_peers(&home).is_empty());
     let mut counter = 0u64;

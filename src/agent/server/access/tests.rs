@@ -14,9 +14,9 @@ pub(crate) enum Column {
     Local,
     /// A full member, on a machine that accepts commands.
     Full,
-    /// A full member, on a machine that refuses commands but accepts tasks.
+    /// A full member, on a machine that rejects commands but accepts tasks.
     Tasks,
-    /// A full member, on a machine that refuses commands and tasks.
+    /// A full member, on a machine that rejects commands and tasks.
     Closed,
     Worker,
 }
@@ -102,7 +102,7 @@ fn every_route_is_open_to_exactly_the_expected_callers() {
     }
 }
 
-/// Local users open no streams, so this table lacks their column.
+/// The expected access to each kind of stream. Local users open no streams, so the table lacks their column.
 const STREAMS: &str = r#"
     yes yes yes yes  {"request":"exchange"}
     yes yes yes yes  {"request":"sync"}

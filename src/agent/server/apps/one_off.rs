@@ -1,4 +1,4 @@
-//! `service run`: the coordinator chooses a member, whose answer is passed on to the caller.
+//! Handles `raptor service run`. The coordinator chooses a member, and that member's progress is relayed to the caller.
 
 use std::time::Duration;
 
@@ -10,18 +10,19 @@ use raptor_api::{AgentError, WriteRequest};
 use raptor_planner::services::volumes::is_exclusive;
 use tokio::time::timeout;
 
-use crate::server::apps::{ANSWER_TIMEOUT, other_coordinator, retry_while_unavailable};
+use crate::server::apps::{RESPONSE_TIMEOUT, other_coordinator, retry_while_unavailable};
 use crate::server::context::AgentContext;
 
-/// A caller that has gone may be noticed only when something is sent to it.
+/// How often the progress is repeated. A disconnected caller may only be noticed when something is sent to it.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(
     agent: AgentContext,
     run: RunRequest,
 ) -> Result<impl Stream<Item = RunUpdate>, AgentError> {
-    let asked = PlaceRun { app: run.command.app.clone(), service: run.command.target.clone() };
-    let place = place(agent.clone(), asked).await?;
+    let place_request =
+        PlaceRun { app: run.command.app.clone(), service: run.command.target.clone() };
+    let place = place(agent.clone(), place_request).await?;
     let node = place.node;
     let name = place.name.clone();
 
@@ -36,15 +37,16 @@ pub(super) async fn run(
 pub(super) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunPlace, AgentError> {
     retry_while_unavailable(|| async {
         if let Some(node) = other_coordinator(&agent).await? {
-            return agent.api().call_within(ANSWER_TIMEOUT, node, &request).await;
+            return agent.api().call_within(RESPONSE_TIMEOUT, node, &request).await;
         }
-        let (app, place) =
-            (&request.app, agent.scheduler().place_run(&agent.cluster().apps(), &request)?);
+
+        let app = &request.app;
+        let place = agent.scheduler().place_run(&agent.cluster().apps(), &request)?;
         let apps = agent.cluster().apps();
         if !place.volumes.is_empty()
             && let Some(record) = apps.get(app)
         {
-            // A volume that has found an owner meanwhile must keep it.
+            // A volume that has been given an owner in the meantime must keep that owner.
             let is_free = |key: &&String| {
                 !record.ownership.volumes.contains_key(*key) || is_exclusive(record, key)
             };
@@ -65,7 +67,9 @@ pub(super) async fn start(
 ) -> Result<impl Stream<Item = RunProgress>, AgentError> {
     let updates = agent.tasks().start_run(request).await?;
     Ok(unfold(updates, |mut updates| async move {
-        timeout(HEARTBEAT_INTERVAL, updates.changed()).await.unwrap_or(Ok(())).ok()?;
+        if let Ok(Err(_closed)) = timeout(HEARTBEAT_INTERVAL, updates.changed()).await {
+            return None;
+        }
         let update = updates.borrow_and_update().clone();
         Some((update, updates))
     }))
