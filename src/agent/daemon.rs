@@ -438,6 +438,9 @@ impl StartedAgent {
         let fleet = if controls_fleet {
             Some(spawn_fleet_controllers(&self.context, self.queue, hooks))
         } else {
+            // Closing the queue makes requests to the fleet controller fail instead of waiting forever.
+            drop(self.queue);
+            drop(hooks);
             None
         };
 

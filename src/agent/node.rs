@@ -187,7 +187,8 @@ pub(crate) struct Core {
     recently_evicted: BTreeMap<NodeId, Moment>,
     /// The recipients of secrets that have no member record in the document.
     unknown_holders: UnknownHolders,
-    /// The members that are trusted although the document does not list them yet, each with the time that ends this.
+    /// The members that are trusted although the document does not list them yet, each with the time when that
+    /// trust expires.
     introduced: BTreeMap<NodeId, Moment>,
     /// A member that does not accept this member's latest changes yet, because this machine's clock is ahead.
     ahead_of: Option<NodeId>,

@@ -398,7 +398,7 @@ async fn watch_waits_for_a_change_of_the_apps_on_the_coordinator_and_on_other_me
     for client in &clients {
         // Only the coordinator's report names the revision.
         let is_reported = |apps: Vec<raptor_api::AppStatus>| {
-            (json!(apps[0].revision) == "0123abcd").then_some(())
+            if json!(apps[0].revision) == "0123abcd" { Some(()) } else { None }
         };
         timeout(TIMEOUT, client.wait_until(None, Duration::ZERO, is_reported))
             .await

@@ -232,8 +232,8 @@ impl Core {
         status
     }
 
-    /// Returns a problem if no other member is reachable [`ALONE_AFTER`] the start. The cause may be an eviction,
-    /// because members that only make outgoing connections no longer contact an evicted machine.
+    /// Returns a problem if no other member is reachable once the agent has run for [`ALONE_AFTER`]. The cause may be
+    /// an eviction, because members that only make outgoing connections no longer contact an evicted machine.
     pub(crate) fn isolation_problem(&self) -> Option<Problem> {
         let others = self.document_members().members.len().saturating_sub(1);
         let is_early = self.now() < Moment::at(ALONE_AFTER);
@@ -349,21 +349,24 @@ impl Core {
     }
 
     fn tickets(&self) -> Vec<TicketRow> {
-        let row = |(id, ticket): (String, TicketRecord)| TicketRow {
-            id,
-            created_by: ticket.created_by,
-            created_at: ticket.created_at,
-            expires_at: ticket.expires_at,
-            uses_left: ticket.uses_left,
-            role: ticket.role,
-            rest: ticket.rest,
-        };
         let now = wall_clock();
-        let tickets = BTreeMap::clone(&self.staged.tickets).into_iter();
-        tickets
-            .filter(|(_, ticket)| member_overview::ticket_fault(ticket, now).is_none())
-            .map(row)
-            .collect()
+
+        let mut rows = Vec::new();
+        for (id, ticket) in BTreeMap::clone(&self.staged.tickets) {
+            if member_overview::ticket_fault(&ticket, now).is_some() {
+                continue;
+            }
+            rows.push(TicketRow {
+                id,
+                created_by: ticket.created_by,
+                created_at: ticket.created_at,
+                expires_at: ticket.expires_at,
+                uses_left: ticket.uses_left,
+                role: ticket.role,
+                rest: ticket.rest,
+            });
+        }
+        rows
     }
 
     fn create_ticket(&mut self, request: &TicketRequest, reply: ReplySender<IssuedTicket>) {

@@ -1,6 +1,6 @@
 //! The event loop. It waits for packets, requests, the disk and timers, and passes them to [`Core`].
 //!
-//! It has a thread of its own, so that a controller that computes or waits for the disk cannot make the member look
+//! The loop has its own thread, so that a controller that computes or waits for the disk cannot make the member look
 //! dead (decision 65).
 
 use std::time::Duration;

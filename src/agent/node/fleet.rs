@@ -57,7 +57,7 @@ const REPLACEMENT_LEAD: Duration = Duration::from_secs(10);
 
 const UNKNOWN_DATA: &str = "possibly; too few members are reachable to tell";
 
-/// Adds to `data` the members that have the last copy of a volume. See [`last_copies`].
+/// Adds to `data` the members whose copies of volumes must not be lost, as [`last_copies`] finds them.
 fn with_last_copies(
     mut data: BTreeMap<NodeId, String>,
     apps: &AppRecords,
@@ -407,8 +407,14 @@ fn capacity_of(facts: &Facts) -> Option<Capacity> {
 /// Returns the scope of each compute type that a member can drive, or `None` if its facts have no valid list.
 pub(super) fn drives_of(facts: &Facts) -> Option<BTreeMap<String, String>> {
     let drives = facts.rest.get(DRIVES)?.as_object()?;
-    let pair = |(name, scope): (&String, &Value)| Some((name.clone(), scope.as_str()?.to_owned()));
-    Some(drives.iter().filter_map(pair).collect())
+
+    let mut scopes = BTreeMap::new();
+    for (compute_type, scope) in drives {
+        if let Some(scope) = scope.as_str() {
+            scopes.insert(compute_type.clone(), scope.to_owned());
+        }
+    }
+    Some(scopes)
 }
 
 /// Returns a problem if the time `own` differs by more than [`CLOCK_SKEW_MAX`] from most of the neighbours' `clocks`.

@@ -1,6 +1,8 @@
 //! Provides the journal with the members and the time, and expires old events.
 
-use raptor_model::{NodeId, Timestamp};
+use std::collections::BTreeMap;
+
+use raptor_model::Timestamp;
 use raptor_store::document::MemberRecord;
 use raptor_store::journal::cutoff;
 use raptor_sys::clock::wall_clock;
@@ -20,16 +22,19 @@ impl Core {
     }
 
     pub(crate) fn journal_view(&self) -> JournalView {
-        let member = |(&node, record): (&NodeId, &MemberRecord)| {
+        let DocumentMembers { members, evicted, .. } = self.document_members();
+        let mut by_key = BTreeMap::new();
+        for (&node, record) in members.iter().chain(evicted) {
             let MemberRecord { role, added_at, evicted: is_evicted, .. } = *record;
             let name = record.name.clone();
-            (*node.as_bytes(), JournalMember { node, name, role, is_evicted, added_at })
-        };
-        let DocumentMembers { members, evicted, .. } = self.document_members();
+            by_key
+                .insert(*node.as_bytes(), JournalMember { node, name, role, is_evicted, added_at });
+        }
+
         JournalView {
             now: self.document_clock(),
             cutoff: self.journal_cutoff(),
-            members: members.iter().chain(evicted).map(member).collect(),
+            members: by_key,
             neighbours: self.neighbours(),
         }
     }

@@ -448,8 +448,8 @@ impl Core {
         )))
     }
 
-    /// Returns the changes that mark the machines on which `evicted` may have put data that it could not report. A later
-    /// removal of such a machine then checks its disk.
+    /// Returns the changes that mark the machines on which `evicted` may have put data that it could not report. A
+    /// later removal of such a machine then checks its disk.
     fn unknown_data_marks(&self, evicted: &Member) -> Vec<FieldChange> {
         let records = &self.committed;
         let limits = FleetLimits::deserialize(&records.config["fleet"]).unwrap_or_default();

@@ -56,7 +56,8 @@ static WORKER_ROUTES: RouteList = routes_of![
     RequestLease,
 ];
 
-/// The routes that full members may always use. They keep the cluster working and run no command of the caller's choice.
+/// The routes that full members may always use. They keep the cluster working and run no command of the caller's
+/// choice.
 static MEMBER_ROUTES: RouteList = routes_of![
     GetAppReports,
     GetMemberReport,

@@ -93,7 +93,8 @@ async fn visit(
     }
     request.is_forwarded = true;
 
-    // If possible, this member changes the keys alone. A check runs on all members, because each publishes its findings.
+    // If possible, this member changes the keys alone. A check runs on all members, because each publishes its
+    // findings.
     let mut reports = SpareReports::new();
     if request.purpose != VisitPurpose::Check {
         reports = visit_from_here(&agent, &request).await;

@@ -56,9 +56,6 @@ use crate::server::{
     watch,
 };
 
-/// How long responses that are in progress may take to finish when the agent stops.
-pub const STOP_GRACE: Duration = Duration::from_secs(1);
-
 /// How long another member may take to send the head of a request.
 const PEER_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -1,4 +1,4 @@
-//! What the controllers of a running agent see, and what a write costs them.
+//! Tests the view that the controllers of a running agent see, and how much parsing a write causes.
 
 use std::collections::BTreeSet;
 
