@@ -20,20 +20,11 @@ pub struct CommandGroup {
 
 /// The sections of `raptor --help` and of the command reference. Every visible command is in exactly one group.
 pub const GROUPS: [CommandGroup; 5] = [
-    CommandGroup {
-        heading: "Machines",
-        commands: "spawn slave join members ssh exec cp scale drain evict destroy prune clean",
-    },
+    CommandGroup { heading: "Machines", commands: "spawn slave join members ssh exec cp scale drain evict destroy prune clean" },
     CommandGroup { heading: "Apps", commands: "deploy run services logs service volume image" },
-    CommandGroup {
-        heading: "Cluster",
-        commands: "status top plan ui events chat config secret backup restore upgrade doctor",
-    },
+    CommandGroup { heading: "Cluster", commands: "status top plan ui events chat config secret backup restore upgrade doctor" },
     CommandGroup { heading: "Network", commands: "net" },
-    CommandGroup {
-        heading: "Setup",
-        commands: "rule pool notify ticket context module compute artefact agent completion version",
-    },
+    CommandGroup { heading: "Setup", commands: "rule pool notify ticket context module compute artefact agent completion version" },
 ];
 
 /// Columns of the list of commands, and of the names in it.
@@ -391,8 +382,7 @@ mod tests {
         let root = Arguments::command();
         let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
         let mut visible: Vec<&str> = visible.map(Command::get_name).collect();
-        let mut listed: Vec<&str> =
-            GROUPS.iter().flat_map(|group| group.commands.split(' ')).collect();
+        let mut listed: Vec<&str> = GROUPS.iter().flat_map(|group| group.commands.split(' ')).collect();
         visible.sort_unstable();
         listed.sort_unstable();
         assert_eq!(listed, visible);

@@ -45,12 +45,9 @@ pub enum ComputeCommand {
     ///
     /// This creates and destroys machines, which costs money where machines are rented. raptor says how many
     /// and asks first.
-    #[command(
-        hide = true,
-        after_long_help = "Examples:
+    #[command(hide = true, after_long_help = "Examples:
   raptor compute conformance ./raptor-driver-mine
-  raptor compute conformance mine --settings mine.json --secret token=/root/mine.token"
-    )]
+  raptor compute conformance mine --settings mine.json --secret token=/root/mine.token")]
     Conformance(ConformanceArguments),
     /// Create an image of a provisioned machine, so that later machines start faster
     ///
