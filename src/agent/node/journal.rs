@@ -1,6 +1,8 @@
-//! What the journal needs to know about members and time.
+//! Provides the journal with the members and the time, and expires old events.
 
-use raptor_model::{NodeId, Timestamp};
+use std::collections::BTreeMap;
+
+use raptor_model::Timestamp;
 use raptor_store::document::MemberRecord;
 use raptor_store::journal::cutoff;
 use raptor_sys::clock::wall_clock;
@@ -15,26 +17,30 @@ impl Core {
         let journal = &self.parts.features.journal;
         journal.maintain(self.journal_cutoff());
         // The fault has no cause: the disk's error may differ each time, and new facts go to all members.
-        let fault = journal.is_incomplete().then_some(Fault::JournalIncomplete);
+        let fault = if journal.is_incomplete() { Some(Fault::JournalIncomplete) } else { None };
         self.set_faults(Subsystem::Journal, fault);
     }
 
     pub(crate) fn journal_view(&self) -> JournalView {
-        let member = |(&node, record): (&NodeId, &MemberRecord)| {
+        let DocumentMembers { members, evicted, .. } = self.document_members();
+        let mut by_key = BTreeMap::new();
+        for (&node, record) in members.iter().chain(evicted) {
             let MemberRecord { role, added_at, evicted: is_evicted, .. } = *record;
             let name = record.name.clone();
-            (*node.as_bytes(), JournalMember { node, name, role, is_evicted, added_at })
-        };
-        let DocumentMembers { members, evicted, .. } = self.document_members();
+            by_key
+                .insert(*node.as_bytes(), JournalMember { node, name, role, is_evicted, added_at });
+        }
+
         JournalView {
             now: self.document_clock(),
             cutoff: self.journal_cutoff(),
-            members: members.iter().chain(evicted).map(member).collect(),
+            members: by_key,
             neighbours: self.neighbours(),
         }
     }
 
-    /// Events are old only if the own clock and those of the neighbours agree on that.
+    /// Returns the time before which events expire. Both this machine's clock and the neighbours' clocks must agree
+    /// that an event is that old.
     fn journal_cutoff(&self) -> Timestamp {
         cutoff(self.document_clock().min(wall_clock()))
     }
