@@ -106,8 +106,8 @@ fn docker_module_restarts_the_engine_without_an_init_system() {
              done");
     let example = source::root().join("examples/module");
     site.sandbox.raptor(["module", "install", "--yes"]).arg(example).success();
-    let types = json!({"server_types": {"both": {"modules": ["docker", "greeter"]}}});
-    configure(&site.sandbox, &types);
+    let both = r#"{"modules": ["docker", "greeter"]}"#;
+    site.sandbox.raptor(["config", "set", "server_types.both", both]).success();
     site.slave(&["--server-type", "both", &site.destination(&host)]).success();
     let greeting = "this is default. A price: ${not a variable}\n";
     assert_eq!(host.sh("cat /etc/motd"), format!("hello, {greeting}"));
