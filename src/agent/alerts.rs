@@ -1,4 +1,4 @@
-//! Records problems in the journal, and tells people about them (decision 70).
+//! Records problems in the journal, and notifies operators about them (decision 70).
 //!
 //! Every agent runs the [`AlertController`], but it acts only on the coordinator. [`raptor_planner::alerts`] makes the
 //! decisions.
@@ -29,29 +29,31 @@ use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Re
 use crate::cluster::view::ClusterView;
 use crate::journal::JournalHandle;
 
-/// The time between two looks at the cluster's problems.
+/// The interval between two checks of the cluster's problems.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long the state of the apps or of the machines may take. It counts as unknown afterwards, as in `raptor status`.
+/// The timeout for fetching the state of the apps or machines. The state is then unknown, as in `raptor status`.
 const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The least time between two messages to one target. What happens meanwhile shares the next message.
+/// The minimum interval between two messages to one target. Events in between are batched into the next message.
 const MESSAGE_INTERVAL: Duration = Duration::from_secs(10);
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 const RETRY: Backoff = Backoff { first: Duration::from_secs(5), max: Duration::from_secs(120) };
 
+/// Tracks the cluster's problems and sends notifications, while this member is the coordinator.
 pub(crate) struct AlertController {
     notifier: Notifier,
     log: EventLog,
     tracker: ProblemTracker,
+    /// The delivery state of each notification target, keyed by the target's name.
     targets: BTreeMap<String, TargetState>,
-    /// At most one request for each target.
+    /// The deliveries in flight. Each target has at most one.
     requests: JoinSet<FinishedRequest>,
 }
 
-/// When a target may get its next request.
+/// The rate limit and retry state of one notification target.
 #[derive(Default)]
 struct TargetState {
     /// The version of the URL to which the other fields apply.
@@ -66,6 +68,7 @@ struct FinishedRequest {
     is_accepted: bool,
     /// The pause before the next request, if this request was accepted.
     interval: Duration,
+    /// The events that record the delivery. They are added to the log only if the target accepted the request.
     receipts: Vec<NewEvent>,
 }
 
@@ -157,6 +160,7 @@ impl AlertController {
         })
     }
 
+    /// Starts the next notification or heartbeat for a target, if one is due.
     fn serve_target(
         &mut self,
         name: &str,
@@ -199,7 +203,7 @@ impl AlertController {
         }
     }
 
-    /// Returns `None` if the secret with the target's URL does not exist.
+    /// Describes a target for the planner. Returns `None` if the secret with the target's URL does not exist.
     fn recipient(&self, name: &str, target: &NotifyTarget) -> Option<Recipient> {
         let document = self.notifier.cluster.document();
         let (version, value) = document.secrets.get(target.secret.as_str())?.current()?;
@@ -250,8 +254,8 @@ impl AlertController {
     }
 }
 
-/// Leaves out the services that a running deploy starts for the first time. A slow download of their images is no
-/// outage. If the deploy fails, that is a problem of the app.
+/// Removes the services that a running deploy starts for the first time, because a slow image download is not an
+/// outage. If the deploy fails, the failure is reported as a problem of the app.
 fn without_new_services(mut apps: Vec<AppStatus>, records: &AppRecords) -> Vec<AppStatus> {
     for app in apps.iter_mut().filter(|app| app.state == AppState::Deploying) {
         let last_good = records

@@ -1,8 +1,8 @@
 //! Creates backups of the cluster's document and modules, and restores them into a new cluster or an existing
 //! one.
 //!
-//! A new cluster gets its own id and none of the old machines. If the old cluster still exists, neither of
-//! the two ever contacts or destroys machines of the other.
+//! A new cluster gets its own ID and none of the old machines. If the old cluster still exists, neither cluster
+//! ever contacts or destroys machines of the other.
 
 pub(crate) mod scheduler;
 
@@ -37,22 +37,34 @@ use zeroize::Zeroizing;
 
 use crate::cluster::backups::LastBackup;
 
+/// An error from creating a backup archive.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
+    /// The document lists no recovery key to encrypt the archive for.
     #[error("the cluster has no recovery key, so nobody could open a backup")]
     NoKey,
+    /// The recovery keys in the document cannot be read.
     #[error(transparent)]
     Recovery(#[from] RecoveryKeyError),
+    /// The archive cannot be encoded or encrypted.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
+    /// The files of the installed modules cannot be read.
     #[error(transparent)]
     Modules(#[from] ConfigError),
+    /// The operating system's random number generator failed.
     #[error(transparent)]
     Random(#[from] RandomError),
 }
 
-/// Creates an archive of `document` and the modules of `home`. `status` describes the agent, and `proof`
-/// signs the archive.
+/// Creates an encrypted archive of `document` and the modules in `home`, and returns its header and its bytes.
+///
+/// `status` identifies the cluster and the member that writes the archive. If `proof` is given, the archive is
+/// authenticated with that key.
+///
+/// # Errors
+///
+/// Fails if the cluster has no valid recovery key, if the modules cannot be read, or if encryption fails.
 pub fn create(
     document: &Value,
     status: &AgentStatus,
@@ -63,6 +75,7 @@ pub fn create(
     if recipients.is_empty() {
         return Err(BackupError::NoKey);
     }
+
     let head = ArchiveHeader {
         cluster: status.cluster.clone(),
         cluster_id: status.cluster_id,
@@ -80,18 +93,23 @@ pub fn create(
         written_by: status.node,
         rest: Map::new(),
     };
+
     let archive = Archive { head: head.clone(), content };
     let bytes = archive.seal(&recipients, proof, &zeroize::Zeroizing::new(clock::random()?))?;
     Ok((head, bytes))
 }
 
-/// The earlier clusters from whose backups that of `document` was restored.
+/// Returns the earlier clusters from whose backups this cluster was restored. Skips invalid entries.
 pub fn ancestors(document: &Value) -> AncestorClusters {
-    let known = document.get(ANCESTORS).and_then(Value::as_object);
-    let entry = |(id, at): (&String, &Value)| {
-        Some((id.parse().ok()?, serde_json::from_value(at.clone()).ok()?))
-    };
-    known.into_iter().flatten().filter_map(entry).collect()
+    let mut ancestors = AncestorClusters::new();
+    for (id, value) in document.get(ANCESTORS).and_then(Value::as_object).into_iter().flatten() {
+        if let Ok(id) = id.parse()
+            && let Ok(value) = serde_json::from_value(value.clone())
+        {
+            ancestors.insert(id, value);
+        }
+    }
+    ancestors
 }
 
 /// Returns the changes that make the members retry their failed backups at once.
@@ -116,16 +134,25 @@ pub struct UnfinishedRestore {
 }
 
 impl UnfinishedRestore {
+    /// Reads the marker from `document`. Returns `None` if the marker is missing or invalid.
     pub fn of(document: &Value) -> Option<Self> {
         serde_json::from_value(document.get(RESTORING)?.clone()).ok()
     }
 
+    /// Returns the change that stores this marker in the document.
     pub fn to_change(&self) -> FieldChange {
         fields::restoring().set(&json!(self))
     }
 }
 
-/// Installs the modules of an archive into `home` and returns their paths. Existing files are kept.
+/// Installs the module files of an archive into `home`, and returns the relative paths of the new files.
+///
+/// `modules` maps relative paths to Base64-encoded content. Existing files, invalid content, and paths that could
+/// leave the modules directory are skipped.
+///
+/// # Errors
+///
+/// Fails if a directory or a file cannot be created.
 pub fn install_modules(
     modules: &BTreeMap<String, String>,
     home: &Home,
@@ -138,6 +165,7 @@ pub fn install_modules(
         if Path::new(name).is_absolute() || !name.split('/').all(is_plain) || path.exists() {
             continue;
         }
+
         create_folder(path.parent().unwrap_or(home.root()))?;
         write_atomic(&path, &bytes)?;
         installed.push(name.clone());
@@ -145,70 +173,85 @@ pub fn install_modules(
     Ok(installed)
 }
 
-/// Why a former holder of a secret is not a member.
-const LOST: &str = "not a member of the restored cluster";
+/// The reason recorded for a former recipient of a secret that is not a member of the restored cluster.
+const NOT_A_MEMBER_REASON: &str = "not a member of the restored cluster";
 
-/// Limit of changes in one write, in bytes. An update of the document has at most 1 MiB.
+/// The maximum size of the changes in one write, in bytes. An update of the document is limited to 1 MiB.
 const BATCH_SIZE_MAX: usize = 512 * 1024;
 
-/// Keys that belong to the cluster itself or are handled separately.
-const OWN: [&str; 13] = [
+/// The top-level keys of the document that a restore does not copy, because they describe the old cluster itself or
+/// are restored separately.
+const UNCOPIED_KEYS: [&str; 13] = [
     "version", "cluster", MEMBERS, MACHINES, TICKETS, RETIRED, BACKUPS, ANCESTORS, SECRETS, CONFIG,
     THROWAWAY, UPGRADES, RESTORING,
 ];
 
+/// An error from re-encrypting a secret of a backup for the restored cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretRestoreError {
+    /// The secret cannot be decrypted with the recovery key, or cannot be encrypted again.
     #[error(transparent)]
     Seal(#[from] SealError),
+    /// The operating system's random number generator failed.
     #[error(transparent)]
     Random(#[from] RandomError),
 }
 
-/// The changes, in order. The configuration and its rules are last.
+/// The document changes that restore a backup, in the order of writing. The configuration and its rules come last.
 #[derive(Debug, Default)]
 pub struct RestoreChanges {
     /// Changes in batches that are small enough for one write.
     pub batches: Vec<Vec<FieldChange>>,
-    /// Secrets that the key cannot decrypt. They are not restored.
+    /// The names of the secrets that the recovery key cannot decrypt. These secrets are not restored.
     pub lost: Vec<String>,
 }
 
+/// The cluster into which a backup is restored.
 #[derive(Debug)]
 pub struct RestoreTarget {
+    /// The member that writes the changes. The restored secrets are encrypted for this member.
     pub writer: NodeId,
-    /// Its members. Other former holders of a secret may still know it.
+    /// The members of the cluster. Any other former recipient of a secret is recorded as possibly knowing it.
     pub members: BTreeSet<NodeId>,
-    /// For a new cluster: the clusters that it continues.
+    /// The earlier clusters that a new cluster descends from. `None` when restoring into a running cluster.
     pub ancestors: Option<AncestorClusters>,
 }
 
-/// The changes that restore `document` in `place`. Secrets are encrypted for the member that writes.
+/// Returns the changes that restore the backed-up `document` into the `target` cluster.
+///
+/// Secrets are decrypted with the recovery key `key`, and encrypted for the member that writes the changes.
+///
+/// # Errors
+///
+/// Fails if the random number generator fails. A secret that cannot be decrypted is not an error; it is listed in
+/// [`RestoreChanges::lost`].
 pub fn restored(
     document: &Value,
     key: &AgeIdentity,
-    place: &RestoreTarget,
+    target: &RestoreTarget,
     now: Timestamp,
 ) -> Result<RestoreChanges, SecretRestoreError> {
     let mut changes = Vec::new();
     let mut lost = Vec::new();
     let mut set = |path: FieldPath, value: Value| changes.push(FieldChange::Set { path, value });
     let section = |key: &str| document.get(key).and_then(Value::as_object).into_iter().flatten();
-    if let Some(ancestors) = &place.ancestors {
+    if let Some(ancestors) = &target.ancestors {
         set(FieldPath::root().join(ANCESTORS), json!(ancestors));
     }
+
     // The new cluster has its own SSH key.
     for (name, value) in section(SECRETS).filter(|(name, _)| *name != CLUSTER_KEY) {
-        match secret(document, value, key, place, now) {
+        match restore_secret(document, value, key, target, now) {
             Ok(record) => set(FieldPath::root().join(SECRETS).join(name), json!(record)),
             Err(SecretRestoreError::Random(error)) => return Err(error.into()),
             Err(SecretRestoreError::Seal(_)) => lost.push(name.clone()),
         }
     }
-    // Before the apps, which would otherwise start on new volumes.
+
+    // Volumes are restored before the apps, which would otherwise start on new volumes.
     for (app, data) in section(VOLUMES) {
         let path = FieldPath::root().join(VOLUMES).join(app);
-        if place.ancestors.is_some() {
+        if target.ancestors.is_some() {
             set(path, data.clone());
             continue;
         }
@@ -221,33 +264,37 @@ pub fn restored(
             }
         }
     }
+
     for (key, value) in document.as_object().into_iter().flatten() {
-        if !OWN.contains(&key.as_str()) && key != VOLUMES {
+        if !UNCOPIED_KEYS.contains(&key.as_str()) && key != VOLUMES {
             set(FieldPath::root().join(key), value.clone());
         }
     }
+
     changes.push(FieldChange::Unset { path: FieldPath::root().join(CONFIG) });
-    changes.extend(configuration(document.get(CONFIG)));
-    Ok(RestoreChanges { batches: batches(changes), lost })
+    changes.extend(configuration_changes(document.get(CONFIG)));
+    Ok(RestoreChanges { batches: split_into_batches(changes), lost })
 }
 
-/// The changes that write `layer` into the document of a new cluster.
+/// Returns the batches of changes that write the configuration `layer` into the document of a new cluster.
 pub fn first_configuration(layer: &Value) -> Vec<Vec<FieldChange>> {
-    batches(configuration(Some(layer)))
+    split_into_batches(configuration_changes(Some(layer)))
 }
 
-/// The configuration in parts, because its modules are too large for one write. Rules are last, because
-/// members act on them.
-fn configuration(config: Option<&Value>) -> Vec<FieldChange> {
+/// Splits the configuration into separate changes, because its modules are too large for one write.
+/// The rules come last, because members act on them immediately.
+fn configuration_changes(config: Option<&Value>) -> Vec<FieldChange> {
     let root = FieldPath::root().join(CONFIG);
     let set = |path: FieldPath, value: &Value| FieldChange::Set { path, value: value.clone() };
-    let (mut changes, mut rules) = (Vec::new(), None);
+
+    let mut changes = Vec::new();
+    let mut rules = None;
     for (key, value) in config.and_then(Value::as_object).into_iter().flatten() {
         match (key.as_str(), value) {
             ("rules", rule) => rules = Some(set(root.join(key), rule)),
             ("modules", Value::Object(modules)) => {
-                let folder = root.join(key);
-                changes.extend(modules.iter().map(|(name, value)| set(folder.join(name), value)));
+                let parent = root.join(key);
+                changes.extend(modules.iter().map(|(name, value)| set(parent.join(name), value)));
             }
             (_, value) => changes.push(set(root.join(key), value)),
         }
@@ -256,13 +303,15 @@ fn configuration(config: Option<&Value>) -> Vec<FieldChange> {
     changes
 }
 
-/// The current value of a secret, encrypted for its holders that are members, the writing member and the
-/// recovery keys. The other holders are recorded, because they may know it.
-fn secret(
+/// Returns a record with only the current value of a secret.
+///
+/// The value is encrypted for its recipients that are still members, for the writing member and for the recovery
+/// keys. The other recipients are recorded as exposures, because they may still know the value.
+fn restore_secret(
     document: &Value,
     value: &Value,
     key: &AgeIdentity,
-    place: &RestoreTarget,
+    target: &RestoreTarget,
     now: Timestamp,
 ) -> Result<SecretRecord, SecretRestoreError> {
     let record = serde_json::from_value::<SecretRecord>(value.clone());
@@ -271,25 +320,34 @@ fn secret(
     let (id, mut current) = current.ok_or(SealError::NotSealed)?;
     let value_key = Decryptor::Recovery(key.clone()).value_key(&current)?;
     let seed = Zeroizing::new(clock::random()?);
-    for holder in current.keys.keys().filter(|holder| !place.members.contains(holder)) {
-        let name = document[MEMBERS][holder.to_string()]["name"].as_str();
-        let name = name.map_or_else(|| Name::from_hostname(&holder.short()), Name::from_hostname);
-        let exposure = SecretExposure { name, value: id.clone(), reason: LOST.to_owned(), at: now };
-        current.exposed.insert(*holder, exposure);
+
+    for recipient in current.keys.keys().filter(|recipient| !target.members.contains(recipient)) {
+        let name = document[MEMBERS][recipient.to_string()]["name"].as_str();
+        let name =
+            name.map_or_else(|| Name::from_hostname(&recipient.short()), Name::from_hostname);
+        let exposure = SecretExposure {
+            name,
+            value: id.clone(),
+            reason: NOT_A_MEMBER_REASON.to_owned(),
+            at: now,
+        };
+        current.exposed.insert(*recipient, exposure);
     }
-    for (holder, exposure) in &mut current.exposed {
-        if document[MEMBERS][holder.to_string()]["stolen"] == true {
+    for (recipient, exposure) in &mut current.exposed {
+        if document[MEMBERS][recipient.to_string()]["stolen"] == true {
             STOLEN_REASON.clone_into(&mut exposure.reason);
         }
     }
-    current.keys.retain(|holder, _| place.members.contains(holder));
-    let sealed = seal_key(&value_key, AgeRecipient::of(place.writer), &seed)?;
-    current.keys.insert(place.writer, sealed);
+
+    current.keys.retain(|recipient, _| target.members.contains(recipient));
+    let sealed = seal_key(&value_key, AgeRecipient::of(target.writer), &seed)?;
+    current.keys.insert(target.writer, sealed);
     record.values = [(id, current)].into();
     Ok(record)
 }
 
-fn batches(changes: Vec<FieldChange>) -> Vec<Vec<FieldChange>> {
+/// Groups consecutive changes into batches of at most [`BATCH_SIZE_MAX`] bytes. A larger change gets its own batch.
+fn split_into_batches(changes: Vec<FieldChange>) -> Vec<Vec<FieldChange>> {
     let mut batches: Vec<Vec<FieldChange>> = Vec::new();
     let mut size = usize::MAX;
     for change in changes {
@@ -328,7 +386,8 @@ mod tests {
             },
         });
         let key = AgeIdentity::from_seed(&[1; 32]);
-        let restored = restored(&document, &key, &founded(1), Timestamp::from_millis(1)).unwrap();
+        let restored =
+            restored(&document, &key, &new_cluster(1), Timestamp::from_millis(1)).unwrap();
         let written: Vec<Vec<String>> =
             restored.batches.iter().map(|batch| batch.iter().map(path).collect()).collect();
         assert_eq!(written.len(), 3, "{written:?}");
@@ -351,7 +410,7 @@ mod tests {
     fn restore_into_a_running_cluster_only_adds_to_the_history_of_a_volume() {
         let history = json!({"generations": {"first": {"epoch": 0}}});
         let document = json!({"apps": {}, "volumes": {"shop": {"histories": {"db": history}}}});
-        let running = RestoreTarget { ancestors: None, ..founded(1) };
+        let running = RestoreTarget { ancestors: None, ..new_cluster(1) };
         let key = AgeIdentity::from_seed(&[1; 32]);
 
         let restored = restored(&document, &key, &running, Timestamp::from_millis(1)).unwrap();
@@ -359,28 +418,30 @@ mod tests {
         assert_eq!(paths, ["volumes.shop.histories.db.generations.first", "apps", "config"]);
     }
 
-    fn founded(writer: u64) -> RestoreTarget {
+    fn new_cluster(writer: u64) -> RestoreTarget {
         let writer = raptor_model::identity::testing::key(writer).node_id();
         RestoreTarget { writer, members: [writer].into(), ancestors: Some(AncestorClusters::new()) }
     }
 
     #[test]
     fn restore_asks_to_rotate_secrets_that_former_members_know() {
-        let (key, now) = (AgeIdentity::from_seed(&[1; 32]), Timestamp::from_millis(1));
+        let key = AgeIdentity::from_seed(&[1; 32]);
+        let now = Timestamp::from_millis(1);
         let node = |seed: u64| raptor_model::identity::testing::key(seed).node_id();
         let sealed = |text: &str| {
-            let holders = [node(1), node(2)];
+            let recipients = [node(1), node(2)];
             let value =
-                raptor_store::secrets::seal(text, holders, &[key.recipient()], now, &[3; 32]);
+                raptor_store::secrets::seal(text, recipients, &[key.recipient()], now, &[3; 32]);
             json!({"values": {"a": value.unwrap()}})
         };
         let secrets = json!({"token": sealed("t"), CLUSTER_KEY: sealed("k")});
         let thief = json!({node(2).to_string(): {"name": "laptop", "stolen": true}});
         let document = json!({"secrets": secrets, "members": thief});
-        let rotate = |place: &RestoreTarget| {
-            let restored = restored(&document, &key, place, now).unwrap();
+        let rotate = |target: &RestoreTarget| {
+            let restored = restored(&document, &key, target, now).unwrap();
             let written = restored.batches.concat();
-            let FieldChange::Set { path, value } = &written[usize::from(place.ancestors.is_some())]
+            let FieldChange::Set { path, value } =
+                &written[usize::from(target.ancestors.is_some())]
             else {
                 panic!("{written:?}")
             };
@@ -397,6 +458,6 @@ mod tests {
         assert_eq!(rotate(&living), (Vec::new(), None));
         let mut before = vec![node(1), node(2)];
         before.sort();
-        assert_eq!(rotate(&founded(5)), (before, "laptop".parse().ok()));
+        assert_eq!(rotate(&new_cluster(5)), (before, "laptop".parse().ok()));
     }
 }

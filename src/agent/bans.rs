@@ -1,6 +1,6 @@
-//! Addresses that all members shut out: this member's list, its file and its packet filter.
+//! Cluster-wide bans of IP addresses: this member's copy of the ban list, its file and its packet filter.
 //!
-//! [`raptor_store::bans`] makes the decisions. While the list is not in use, everything here sleeps.
+//! [`raptor_store::bans`] makes the decisions. All loops in this module sleep while the list is not in use.
 
 mod exchange;
 mod filter;
@@ -45,12 +45,14 @@ use crate::peers::api::MemberApi;
 /// How often the rules are checked, and the list is compared with another member's.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The pause after a round, in which changes collect. It grows with the list, which a round writes whole.
+/// The minimum pause after an enforcement round, during which changes are batched.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_OF_ENTRY: Duration = Duration::from_micros(200);
+/// The pause after an enforcement round for each entry of the list, because a round writes the whole list.
+const PAUSE_PER_ENTRY: Duration = Duration::from_micros(200);
 
-/// How often logins are read while the list does not change, and how long anybody waits for that.
+/// How often SSH logins are read while the ban list does not change.
 const LOGINS_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a caller waits for the SSH logins to be read.
 const LOGINS_WAIT: Duration = Duration::from_secs(5);
 
 const FILE_VERSION: u32 = 1;
@@ -71,39 +73,48 @@ struct BanFile {
     entries: Vec<BanEntry>,
 }
 
-/// Work that one loop does for all who ask for it meanwhile.
+/// Requests a run of a background loop. Requests that arrive together are served by a single run.
 #[derive(Default)]
 struct Trigger {
+    /// Wakes the loop when a run is requested.
     wanted: Notify,
     /// When the last finished run began.
     done: watch::Sender<Option<Instant>>,
 }
 
 impl Trigger {
-    /// Whether a run that began after this call ends within `limit`.
+    /// Requests a run and waits for it.
+    /// Returns `false` unless a run that began after this call finishes within `limit`.
     async fn run(&self, limit: Duration) -> bool {
-        let (asked, mut done) = (Some(Instant::now()), self.done.subscribe());
+        let requested_at = Some(Instant::now());
+        let mut done = self.done.subscribe();
         self.wanted.notify_one();
-        timeout(limit, done.wait_for(|began| *began >= asked)).await.is_ok()
+        timeout(limit, done.wait_for(|began| *began >= requested_at)).await.is_ok()
     }
 }
 
-pub struct Bans {
+/// This member's ban list and packet filter, shared by the background loops and the request handlers.
+pub(crate) struct Bans {
     home: Home,
     list: Mutex<BanList>,
-    /// None after an eviction.
+    /// The packet filter, or `None` after this member has been evicted.
     filter: Mutex<Option<BanFilter>>,
-    /// What the last round found.
+    /// The faults that the last enforcement round found.
     faults: Mutex<Vec<BanFault>>,
+    /// Triggers an enforcement round, which updates the packet filter and the file.
     rounds: Trigger,
+    /// Triggers a read of the SSH logins.
     logins: Trigger,
+    /// Wakes the loop that sends changes to the other members.
     has_unsent: Notify,
 }
 
-/// What the rounds remember: the revisions of the list that they have handled.
+/// The revisions of the ban list that earlier enforcement rounds have already handled.
 #[derive(Default)]
 struct Progress {
+    /// The revision that was last saved to the file.
     saved: Option<u64>,
+    /// The revision for which the SSH logins were last read, and the time of that read.
     logins_read: Option<(u64, Instant)>,
 }
 
@@ -128,35 +139,45 @@ impl Bans {
         lock(&self.list)
     }
 
-    /// Lets everybody in again, for good.
+    /// Removes the packet filter permanently, which unblocks all addresses on this machine.
     pub(crate) fn retire(&self) {
         lock(&self.filter).take();
         release(&self.home);
     }
 
-    /// Brings the packet filter and the file in line with the list. Returns the problems.
+    /// Updates the packet filter and the file to match the ban list. Returns the faults that occurred.
     fn apply(&self, view: &BanView, progress: &mut Progress) -> Vec<BanFault> {
         let mut filter = lock(&self.filter);
         let Some(filter) = filter.as_mut() else { return Vec::new() };
-        let (mut list, now) = (self.list(), wall_clock());
+
+        let mut list = self.list();
+        let now = wall_clock();
         list.expire(now);
-        let (wanted, revision) = (list.enforced(&view.own, now), list.revision());
-        let (is_in_use, is_full) = (list.is_in_use(), list.entries().len() >= ENTRIES_MAX);
-        let unsaved = (progress.saved != Some(revision)).then(|| list.entries().cloned().collect());
+        let wanted = list.enforced(&view.own, now);
+        let revision = list.revision();
+        let is_in_use = list.is_in_use();
+        let is_full = list.entries().len() >= ENTRIES_MAX;
+        let needs_saving = is_in_use && progress.saved != Some(revision);
+        let unsaved = if needs_saving { Some(list.entries().cloned().collect()) } else { None };
         drop(list);
-        // The file comes before the rules and goes after them: it tells the next agent to look for rules.
+
+        // The file is written before the rules and removed after them, because it tells the next agent to look
+        // for rules.
         let mut problems = Vec::new();
-        if let Some(entries) = unsaved.filter(|_| is_in_use) {
+        if let Some(entries) = unsaved {
             match save(&self.home, view.cluster, entries) {
                 Ok(()) => progress.saved = Some(revision),
                 Err(error) => problems.push(BanFault::NotSaved { cause: chain(&error) }),
             }
         }
-        problems.extend(enforce(filter, view, wanted, now));
-        if !is_in_use && problems.is_empty() {
-            // A file that stays is tried again at the next start.
-            let _ = std::fs::remove_file(file_of(&self.home));
+        if let Some(fault) = update_filter(filter, view, wanted, now) {
+            problems.push(fault);
         }
+        if !is_in_use && problems.is_empty() {
+            // If this fails, the next agent tries again when it starts.
+            let _ = std::fs::remove_file(file_path(&self.home));
+        }
+
         if is_full {
             problems.push(BanFault::ListFull { entries: ENTRIES_MAX });
         }
@@ -164,23 +185,23 @@ impl Bans {
     }
 }
 
-/// Runs until it is dropped.
+/// Runs the loops that enforce bans, exchange them with other members and read SSH logins. Never returns.
 pub(crate) async fn run(agent: BanContext, driver: ControllerDriver) {
     let enforcer = BanEnforcer {
         agent: &agent,
         progress: Progress::default(),
         load_problem: lock(&agent.bans.faults).first().cloned(),
         // Even without a ban, a file means that the last agent may have left rules.
-        is_active: file_of(&agent.bans.home).exists(),
+        is_active: file_path(&agent.bans.home).exists(),
     };
     tokio::join!(driver.run(enforcer), exchange::run(&agent), logins::run(&agent));
 }
 
-/// Brings the packet filter and the file in line with the list.
+/// The controller that updates the packet filter and the file to match the ban list.
 struct BanEnforcer<'a> {
     agent: &'a BanContext,
     progress: Progress,
-    /// Why the stored list was lost. This is reported until the list is in use again.
+    /// The error from loading the stored list. It is reported until the list is in use again.
     load_problem: Option<BanFault>,
     /// Whether the list is in use, or there may be rules to remove.
     is_active: bool,
@@ -189,7 +210,7 @@ struct BanEnforcer<'a> {
 impl BanEnforcer<'_> {
     async fn enforce(&mut self) -> Result<(), AgentError> {
         let bans = &self.agent.bans;
-        let mut faults = Box::pin(round(self.agent, &mut self.progress)).await?;
+        let mut faults = Box::pin(run_round(self.agent, &mut self.progress)).await?;
         if faults.is_empty() {
             faults.extend(self.load_problem.clone());
         }
@@ -236,7 +257,7 @@ impl Controller for BanEnforcer<'_> {
             return Duration::ZERO;
         }
         let entries = u32::try_from(self.agent.bans.list().entries().len()).unwrap_or(u32::MAX);
-        PAUSE_OF_ENTRY.saturating_mul(entries).max(PAUSE_MIN)
+        PAUSE_PER_ENTRY.saturating_mul(entries).max(PAUSE_MIN)
     }
 
     fn lasting_failure(&self) -> Option<String> {
@@ -244,24 +265,31 @@ impl Controller for BanEnforcer<'_> {
     }
 }
 
-async fn round(agent: &BanContext, progress: &mut Progress) -> Result<Vec<BanFault>, AgentError> {
+/// Runs one enforcement round: refreshes the SSH logins if they are stale, then applies the ban list.
+async fn run_round(
+    agent: &BanContext,
+    progress: &mut Progress,
+) -> Result<Vec<BanFault>, AgentError> {
     let bans = Arc::clone(&agent.bans);
     let revision = bans.list().revision();
     let is_fresh = |(read, at): (u64, Instant)| read == revision && at.elapsed() < LOGINS_INTERVAL;
-    let mut unread = None;
+    let mut login_fault = None;
     if !progress.logins_read.is_some_and(is_fresh) {
-        unread = logins::refresh(&bans).await;
-        progress.logins_read = unread.is_none().then(|| (revision, Instant::now()));
+        login_fault = logins::refresh(&bans).await;
+        progress.logins_read =
+            if login_fault.is_none() { Some((revision, Instant::now())) } else { None };
     }
+
     let mut view = agent.cluster.event_loop().ask(Command::BanView).await?;
     if let Err(error) = add_networks(&mut view) {
         return Ok(vec![BanFault::NetworksUnknown { cause: error.to_string() }]);
     }
+
     let mut moved = std::mem::take(progress);
     let applied = spawn_blocking(move || (bans.apply(&view, &mut moved), moved)).await;
     let (mut problems, moved) = applied.map_err(|_| AgentError::stopping())?;
     *progress = moved;
-    problems.extend(unread);
+    problems.extend(login_fault);
     Ok(problems)
 }
 
@@ -277,8 +305,9 @@ fn add_networks(view: &mut BanView) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// Returns why some address is not shut out, or not let in again.
-fn enforce(
+/// Makes the packet filter block exactly the `wanted` addresses. Returns a fault if an address could not be blocked
+/// or unblocked.
+fn update_filter(
     filter: &mut BanFilter,
     view: &BanView,
     wanted: BTreeMap<IpAddr, Timestamp>,
@@ -288,12 +317,16 @@ fn enforce(
     if view.shares_computer {
         return is_needed.then_some(BanFault::SharesComputer);
     }
+
     let error = filter.set(wanted, view.mesh_port, now).err()?;
     if is_needed {
         return Some(not_enforced(&error));
     }
-    let has_rules = filter.is_installed().unwrap_or(false);
-    has_rules.then(|| BanFault::NotLifted { cause: error.to_string() })
+
+    if filter.is_installed().unwrap_or(false) {
+        return Some(BanFault::NotLifted { cause: error.to_string() });
+    }
+    None
 }
 
 fn not_enforced(error: &io::Error) -> BanFault {
@@ -311,10 +344,10 @@ fn describe(faults: &[BanFault]) -> Option<String> {
         parts.push(fault.to_string());
         parts.extend(fault.remedy().map(str::to_owned));
     }
-    (!parts.is_empty()).then(|| parts.join("; "))
+    if parts.is_empty() { None } else { Some(parts.join("; ")) }
 }
 
-/// One sentence for each problem, with the members that have it.
+/// Returns one warning for each distinct problem, which names the members that have the problem.
 fn warnings(problems: impl IntoIterator<Item = (Name, String)>) -> Vec<String> {
     let mut members = BTreeMap::<String, Vec<Name>>::new();
     for (name, problem) in problems {
@@ -324,7 +357,9 @@ fn warnings(problems: impl IntoIterator<Item = (Name, String)>) -> Vec<String> {
     sentences.map(|(problem, names)| format!("bans on {}: {problem}", some_names(&names))).collect()
 }
 
-/// Removes the rules of the member in `home`, whose agent must not make new ones.
+/// Removes the nftables rules for the bans of the member in `home`, and logs a warning if that fails.
+///
+/// The caller must ensure that the member's agent does not install the rules again.
 pub fn release(home: &Home) {
     let Ok((key, file)) = initialise::load(home) else { return };
     let filter = BanFilter::new(key.node_id().address());
@@ -336,7 +371,7 @@ pub fn release(home: &Home) {
     }
 }
 
-fn file_of(home: &Home) -> PathBuf {
+fn file_path(home: &Home) -> PathBuf {
     home.agent_folder().join("bans.json")
 }
 
@@ -351,10 +386,12 @@ enum LoadError {
 }
 
 fn load(home: &Home) -> Result<BanList, LoadError> {
-    let (mut list, path) = (BanList::default(), file_of(home));
+    let mut list = BanList::default();
+    let path = file_path(home);
     if !path.exists() {
         return Ok(list);
     }
+
     let text = read_bounded(&path, FILE_SIZE_MAX)?;
     let invalid = |source| LoadError::Invalid { path, source };
     let file: BanFile = serde_json::from_slice(&text).map_err(invalid)?;
@@ -369,7 +406,8 @@ fn load(home: &Home) -> Result<BanList, LoadError> {
 }
 
 fn save(home: &Home, cluster: ClusterId, entries: Vec<BanEntry>) -> Result<(), FileError> {
-    let (path, file) = (file_of(home), BanFile { version: FILE_VERSION, cluster, entries });
+    let path = file_path(home);
+    let file = BanFile { version: FILE_VERSION, cluster, entries };
     let text = serde_json::to_vec(&file).map_err(io::Error::from);
     write_atomic(&path, &text.map_err(FileError::new("write", &path))?)
 }

@@ -1,6 +1,7 @@
-//! The fleet controller: observes, plans and runs this member's steps whenever something changes.
+//! The fleet controller, which creates and destroys machines according to the rules. Whenever something changes, it
+//! observes the cluster, plans, and runs the steps that are assigned to this member.
 //!
-//! [`raptor_planner::machines`] makes the decisions, [`raptor_machines::executor`] performs them.
+//! [`raptor_planner::machines`] makes the decisions, and [`raptor_machines::executor`] performs them.
 
 mod fingerprint;
 mod hooks;
@@ -43,17 +44,19 @@ use crate::hooks::HookQueue;
 use crate::journal::JournalHandle;
 use crate::secrets::Vault;
 
-/// Time between two rounds: while steps are running, with rules, and without rules.
+/// The interval between two planning rounds while steps are running or changes are pending.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between two planning rounds while the fleet matches its rules.
 const CALM_INTERVAL: Duration = Duration::from_secs(15);
+/// The interval between two planning rounds while this member has no machines to manage.
 const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Minimum time between two rounds, so that changes are batched.
+/// The minimum interval between two planning rounds, so that changes are batched.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
-const CONCURRENT: usize = 8;
+const CONCURRENT_STEPS: usize = 8;
 
-/// Values that stay the same while an agent runs.
+/// The parts of the agent that the fleet controller uses.
 pub(crate) struct FleetContext {
     pub(crate) infrastructure: Arc<dyn Infrastructure>,
     pub(crate) home: Home,
@@ -64,11 +67,13 @@ pub(crate) struct FleetContext {
     pub(crate) faults: Arc<watch::Sender<Vec<Problem>>>,
 }
 
+/// The controller that plans and runs the steps that create and destroy machines.
 pub(crate) struct FleetController {
     context: FleetContext,
     clock: Clock,
     executor: FleetExecutor,
     observer: FleetObserver,
+    /// Runs the steps. `None` before the first round, and while the local configuration file is invalid.
     runner: Option<StepRunner>,
     fingerprints: DriverFingerprints,
     spare_hosts: SpareHostMonitor,
@@ -78,12 +83,13 @@ pub(crate) struct FleetController {
     reports: mpsc::Sender<(OperationId, StepResult)>,
     finished_steps: mpsc::Receiver<(OperationId, StepResult)>,
     requests: FleetRequests,
-    /// The requests that the next run responds to.
+    /// The pending requests for a [`FleetSnapshot`], which the next round responds to.
     received_requests: Vec<oneshot::Sender<FleetSnapshot>>,
-    /// The executor needs this signal, but it is never sent: the agent cancels the steps instead.
+    /// The interrupt signal that the executor requires. It is never sent, because the agent cancels steps instead.
     interrupt: watch::Sender<bool>,
 }
 
+/// The part of the cluster view whose changes trigger a planning round.
 #[derive(PartialEq)]
 pub(crate) struct FleetInput {
     document: Arc<DocumentView>,
@@ -142,11 +148,11 @@ impl FleetController {
         journal: JournalHandle,
         requests: FleetRequests,
     ) -> Self {
-        let (reports, finished_steps) = mpsc::channel(CONCURRENT * 2);
+        let (reports, finished_steps) = mpsc::channel(CONCURRENT_STEPS * 2);
         Self {
             context,
             clock: Clock::start(),
-            executor: FleetExecutor::new(CONCURRENT),
+            executor: FleetExecutor::new(CONCURRENT_STEPS),
             observer: FleetObserver::new(),
             runner: None,
             fingerprints: DriverFingerprints::new(),
@@ -169,29 +175,37 @@ impl FleetController {
         self.step_events.forget_obsolete(&view, &plan);
         let failing = Vec::from_iter(self.step_events.failing(now));
         self.context.cluster.announce(Fact::Faults(Subsystem::Fleet, failing)).await;
+
         if view.has_nothing_to_tend() {
-            return if self.membership.is_unsteady() { BUSY_INTERVAL } else { IDLE_INTERVAL };
+            return if self.membership.has_pending_change() {
+                BUSY_INTERVAL
+            } else {
+                IDLE_INTERVAL
+            };
         }
         if view.members.get(&view.me).is_some_and(|me| me.role.is_worker()) {
             return IDLE_INTERVAL;
         }
+
         if let Some(runner) = &self.runner {
             let is_local = sibling_home(&self.context.home) != self.context.home;
             if plan.waits.iter().any(|wait| wait.why == BlockReason::NoDriver) {
-                self.fingerprints.hurry(now);
+                self.fingerprints.check_soon(now);
             }
             self.fingerprints.poll(now, &self.context.cluster, runner, is_local);
             for order in self.executor.advance(now, &view, &plan) {
                 tracing::info!(step = ?order.step, "fleet: step started");
                 self.step_events.started(order.id, &order.step, &view);
-                let (runner, reports) = (runner.clone(), self.reports.clone());
+                let runner = runner.clone();
+                let reports = self.reports.clone();
                 spawn(async move {
-                    let done = runner.perform(order.step).await;
-                    let _ = reports.send((order.id, done)).await;
+                    let result = runner.perform(order.step).await;
+                    let _ = reports.send((order.id, result)).await;
                 });
             }
         }
-        let is_calm = plan.is_calm() && !self.membership.is_unsteady();
+
+        let is_calm = plan.is_calm() && !self.membership.has_pending_change();
         if is_calm && self.executor.busy().is_empty() { CALM_INTERVAL } else { BUSY_INTERVAL }
     }
 
@@ -200,9 +214,9 @@ impl FleetController {
         let me = inputs.me;
         let event = self.membership.observe(now, me, &inputs.members);
         self.observer.set_config_layer(&inputs.config);
-        if self.observer.config_changed() || self.runner.is_none() {
-            self.runner = self.open_runner(me);
-            self.fingerprints.renew(now);
+        if self.observer.take_config_changed() || self.runner.is_none() {
+            self.runner = self.build_runner(me);
+            self.fingerprints.restart(now);
         }
         if let (Some(event), Some(runner)) = (event, &self.runner) {
             runner.queue_hooks(event, None);
@@ -210,13 +224,14 @@ impl FleetController {
         Ok(self.observer.view(now, wall_clock(), inputs, self.executor.busy()))
     }
 
-    fn open_runner(&mut self, me: NodeId) -> Option<StepRunner> {
+    /// Loads the configuration and builds a step runner from it. Returns `None` if the configuration is invalid.
+    fn build_runner(&mut self, me: NodeId) -> Option<StepRunner> {
         let shared_home = sibling_home(&self.context.home);
         let loaded = load::load(&shared_home, None, Some(self.observer.config_layer()));
         let LoadedConfig { modules, mut config, warnings, .. } = match loaded {
             Ok(loaded) => loaded,
             Err(error) => {
-                // Only a local file can be the reason. Report it and read it again later.
+                // Only a local file can cause this error. The next round reads the file again.
                 let name = self.context.cluster.own_name();
                 let problem = Fault::LocalFileInvalid.describe(&[name], Role::Full);
                 if *self.context.faults.borrow() != [problem.clone()] {
@@ -267,27 +282,28 @@ impl FleetController {
         Some(StepRunner::new(executor, &self.context))
     }
 
-    fn report(&mut self, now: Moment, id: OperationId, done: StepResult) {
-        if let StepOutcome::Failed(why) = &done.outcome {
+    /// Records the result of a finished step in the journal, the observer and the executor.
+    fn report(&mut self, now: Moment, id: OperationId, result: StepResult) {
+        if let StepOutcome::Failed(why) = &result.outcome {
             tracing::warn!(%why, "fleet: step failed");
         }
-        let event = self.step_events.finished(now, id, &done.outcome, done.was_needless);
+        let event = self.step_events.finished(now, id, &result.outcome, result.was_needless);
         if let Some(event) = event {
             self.journal.record_event(event);
         }
-        if let Some((compute_type, machines)) = done.listed {
-            self.observer.listed(now, compute_type, machines);
+        if let Some((compute_type, machines)) = result.listing {
+            self.observer.record_listing(now, compute_type, machines);
         }
-        if let Some(request_id) = done.gone {
+        if let Some(request_id) = result.destroyed {
             self.observer.mark_destroyed(request_id);
         }
-        self.executor.finished(now, id, &done.outcome);
+        self.executor.finished(now, id, &result.outcome);
     }
 }
 
-const ASKS: usize = 8;
+const REQUEST_QUEUE_SIZE: usize = 8;
 
-/// The controller's current state, for the handlers of requests.
+/// A copy of the fleet controller's current state, for request handlers.
 pub struct FleetSnapshot {
     pub view: FleetView,
     pub cluster: ClusterId,
@@ -295,24 +311,24 @@ pub struct FleetSnapshot {
     pub executor: Option<MachineExecutor>,
 }
 
-/// The controller's end of a [`FleetHandle`].
+/// The receiver through which the fleet controller gets the requests of a [`FleetHandle`].
 pub struct FleetRequests(pub(crate) mpsc::Receiver<oneshot::Sender<FleetSnapshot>>);
 
 /// Connects the fleet controller with the API and the event loop.
 #[derive(Clone)]
 pub(crate) struct FleetHandle {
-    /// Problems of the configuration.
+    /// The problems that the controller has found in the configuration.
     pub(crate) faults: Arc<watch::Sender<Vec<Problem>>>,
     requests: mpsc::Sender<oneshot::Sender<FleetSnapshot>>,
 }
 
 impl FleetHandle {
     pub(crate) fn new() -> (Self, FleetRequests) {
-        let (requests, queue) = mpsc::channel(ASKS);
+        let (requests, queue) = mpsc::channel(REQUEST_QUEUE_SIZE);
         (Self { faults: Arc::default(), requests }, FleetRequests(queue))
     }
 
-    /// Returns `None` if no controller is running.
+    /// Requests the controller's current state. Returns `None` if no controller is running.
     pub(crate) async fn snapshot(&self) -> Option<FleetSnapshot> {
         let (reply, response) = oneshot::channel();
         self.requests.send(reply).await.ok()?;

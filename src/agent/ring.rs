@@ -1,6 +1,8 @@
-//! Passes the token on, serves its watchers and runs the hook `tick`. [`raptor_mesh::token_ring`] decides.
+//! The token ring: forwards the token, serves the clients that watch it, and runs the `tick` hooks.
+//! [`raptor_mesh::token_ring`] makes the decisions.
 //!
-//! A lap starts only while a watcher's request waits for it. While a `tick` hook exists, one agent is a watcher.
+//! The *monitor* is the member that starts each lap, and does so only while a watcher's request is waiting. While a
+//! `tick` hook exists, one agent acts as a watcher.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -32,11 +34,11 @@ use crate::cluster::view::ClusterView;
 use crate::hooks::HookRunner;
 use crate::peers::api::MemberApi;
 
-/// How long the monitor holds back its answer to [`NextLap`]. It is well below [`HOP_TIMEOUT`], so that a
-/// monitor that waits differs from one that hangs.
+/// How long the monitor holds a [`NextLap`] request open while no lap completes. This is well below
+/// [`HOP_TIMEOUT`], so that a waiting monitor can be told apart from one that hangs.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
-/// How soon a new hook starts the token, and how soon a change in this machine's own file is noticed.
+/// How often the `tick` hooks are reloaded, to notice new hooks and changes in this machine's configuration file.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The parts of the agent that the token ring uses.
@@ -47,6 +49,7 @@ pub struct RingContext {
     pub(crate) api: MemberApi,
 }
 
+/// This member's state in the token ring.
 pub struct RingState {
     station: Mutex<Station>,
     /// Notified when a token has come back to this member.
@@ -56,7 +59,7 @@ pub struct RingState {
     hooks: Mutex<Option<TickHooks>>,
 }
 
-/// Loading the configuration costs many times more than a hop.
+/// The cached hooks, because loading the configuration takes much longer than forwarding the token.
 struct TickHooks {
     hooks: Hooks,
     layer: Arc<Value>,
@@ -65,7 +68,7 @@ struct TickHooks {
 
 impl RingState {
     pub fn new(key: &SecretKey, home: &Home) -> Self {
-        // The number has to be new, not secret.
+        // The run number only has to differ from earlier runs. It need not be secret.
         let run = clock::random().map_or_else(|_| wall_clock().as_millis(), u64::from_le_bytes);
         Self {
             station: Mutex::new(Station::new(key.clone(), run)),
@@ -76,6 +79,7 @@ impl RingState {
         }
     }
 
+    /// Returns the challenge that another member must sign in order to pass the token to this member.
     pub fn challenge(&self) -> TokenChallenge {
         lock(&self.station).challenge(self.clock.now())
     }
@@ -96,7 +100,8 @@ impl RingState {
     }
 }
 
-/// Workers are left out: they may not call other members, nor cause programs to run there.
+/// Returns the current ring of full members. Workers are excluded, because they may neither call other members nor
+/// cause commands to run there.
 async fn view(agent: &RingContext) -> Result<Ring, AgentError> {
     let members = agent.cluster.observe().await?.members;
     let full = members.into_iter().filter(|(_, seen)| seen.role == Role::Full);
@@ -111,32 +116,37 @@ async fn call<R>(agent: &RingContext, node: NodeId, request: &R) -> Result<R::An
 where
     R: Request<Answer: DeserializeOwned>,
 {
-    let late = |_| Err(AgentError::Unavailable("it did not answer in time".to_owned()));
-    timeout(HOP_TIMEOUT, agent.api.call(node, request)).await.unwrap_or_else(late)
+    let timed_out = |_| Err(AgentError::Unavailable("it did not answer in time".to_owned()));
+    timeout(HOP_TIMEOUT, agent.api.call(node, request)).await.unwrap_or_else(timed_out)
 }
 
-fn interval(every_ms: u64) -> Result<Duration, AgentError> {
-    let (least, most) = EVERY_MS_RANGE.into_inner();
-    let every = EVERY_MS_RANGE.contains(&every_ms).then(|| Duration::from_millis(every_ms));
-    every.ok_or_else(|| AgentError::Invalid(format!("every_ms must be between {least} and {most}")))
+/// Converts the requested interval between laps to a duration. Fails if it is outside [`EVERY_MS_RANGE`].
+fn lap_interval(every_ms: u64) -> Result<Duration, AgentError> {
+    if !EVERY_MS_RANGE.contains(&every_ms) {
+        let (least, most) = EVERY_MS_RANGE.into_inner();
+        return Err(AgentError::Invalid(format!("every_ms must be between {least} and {most}")));
+    }
+    Ok(Duration::from_millis(every_ms))
 }
 
+/// Returns a stream of the token's completed laps. Fails if the interval is invalid or this member is not in the ring.
 pub async fn watch(
     agent: RingContext,
     request: WatchRing,
 ) -> Result<impl Stream<Item = Lap> + Send + 'static, AgentError> {
     let every_ms = request.every_ms.unwrap_or(EVERY_MS_DEFAULT);
-    interval(every_ms)?;
+    lap_interval(every_ms)?;
     if view(&agent).await?.member(agent.cluster.me()).is_none() {
-        let why = "this member is not in the ring: it is a worker, or has not finished joining";
-        return Err(AgentError::Unavailable(why.to_owned()));
+        let message = "this member is not in the ring: it is a worker, or has not finished joining";
+        return Err(AgentError::Unavailable(message.to_owned()));
     }
-    // The first lap does not wait for its turn.
+
+    // The first lap is requested with the shortest interval, so that the watcher does not have to wait for it.
     let first = (agent, None, *EVERY_MS_RANGE.start());
     let laps = stream::unfold(first, move |(agent, mut last, wait_ms)| async move {
         loop {
             let ring = view(&agent).await.ok()?;
-            if let Some(lap) = ask_monitor(&agent, &ring, wait_ms, &mut last).await {
+            if let Some(lap) = request_next_lap(&agent, &ring, wait_ms, &mut last).await {
                 return Some((lap, (agent, last, every_ms)));
             }
         }
@@ -147,7 +157,16 @@ pub async fn watch(
 /// Watches the token for as long as this member is responsible for a `tick` hook.
 pub(crate) struct TickWatcher {
     agent: RingContext,
-    last_lap: Option<(NodeId, u64)>,
+    last_lap: Option<LastLap>,
+}
+
+/// The last lap that a watcher has seen.
+#[derive(Clone, Copy)]
+struct LastLap {
+    /// The member that reported the lap.
+    monitor: NodeId,
+    /// The lap's number, from [`NextLapAnswer::seen`].
+    number: u64,
 }
 
 impl TickWatcher {
@@ -167,12 +186,14 @@ impl Controller for TickWatcher {
         let Some(ring) = ring_to_watch(&self.agent).await? else {
             return Ok(Requeue::After(RELOAD_INTERVAL));
         };
-        ask_monitor(&self.agent, &ring, EVERY_MS_DEFAULT, &mut self.last_lap).await;
+        request_next_lap(&self.agent, &ring, EVERY_MS_DEFAULT, &mut self.last_lap).await;
         Ok(Requeue::After(Duration::ZERO))
     }
 }
 
-/// The monitor watches for the hooks in the document, and each member watches for those in its own file.
+/// Returns the ring if this member must keep the token moving for a `tick` hook, and `None` otherwise.
+///
+/// The monitor is responsible for the hooks in the document. Each member is responsible for those in its own file.
 async fn ring_to_watch(agent: &RingContext) -> anyhow::Result<Option<Ring>> {
     let layer = agent.cluster.document().config.clone();
     let mut shared_hooks = layer["hooks"].as_object().into_iter().flatten();
@@ -200,55 +221,64 @@ async fn has_own_tick_hook(agent: &RingContext) -> anyhow::Result<bool> {
     Ok(tick_hooks(agent).await?.values().any(|hook| hook.event == HookEvent::Tick))
 }
 
-/// `last` is the monitor that answered last, with its [`NextLapAnswer::seen`].
-async fn ask_monitor(
+/// Requests the next lap from the first reachable member of the ring, and updates `last`.
+/// Returns `None` if no lap completed in time or no member responded.
+async fn request_next_lap(
     agent: &RingContext,
     ring: &Ring,
     every_ms: u64,
-    last: &mut Option<(NodeId, u64)>,
+    last: &mut Option<LastLap>,
 ) -> Option<Lap> {
     for node in ring.living() {
-        let seen = last.filter(|(monitor, _)| *monitor == node).map(|(_, seen)| seen);
-        if let Ok(answer) = call(agent, node, &NextLap { seen, every_ms }).await {
-            *last = Some((node, answer.seen));
-            return answer.lap;
+        let seen = last.filter(|lap| lap.monitor == node).map(|lap| lap.number);
+        if let Ok(response) = call(agent, node, &NextLap { seen, every_ms }).await {
+            *last = Some(LastLap { monitor: node, number: response.seen });
+            return response.lap;
         }
     }
     sleep(HOLD_TIME).await;
     None
 }
 
+/// Handles a watcher's request as the monitor: starts a lap if one is due, and waits up to [`HOLD_TIME`] for a lap.
 pub async fn next_lap(agent: RingContext, request: NextLap) -> Result<NextLapAnswer, AgentError> {
-    let (state, every) = (&agent.ring, interval(request.every_ms)?);
+    let state = &agent.ring;
+    let every = lap_interval(request.every_ms)?;
     let seen = request.seen.unwrap_or_else(|| lock(&state.station).latest_lap());
-    let (ring, end) = (view(&agent).await?, state.clock.now() + HOLD_TIME);
+    let ring = view(&agent).await?;
+    let deadline = state.clock.now() + HOLD_TIME;
+
     loop {
-        let (returned, now) = (state.returned.notified(), state.clock.now());
+        let returned = state.returned.notified();
+        let now = state.clock.now();
         let step = lock(&state.station).watch((now, wall_clock()), &ring, seen, every);
         match step {
             MonitorStep::Answer(lap) => return Ok(NextLapAnswer { seen: lap.lap, lap: Some(lap) }),
             MonitorStep::Start(handover) => {
-                spawn(start(agent.clone(), ring.clone(), handover));
+                spawn(start_lap(agent.clone(), ring.clone(), handover));
             }
-            MonitorStep::Wait(_) if now >= end => return Ok(NextLapAnswer { seen, lap: None }),
+            MonitorStep::Wait(_) if now >= deadline => {
+                return Ok(NextLapAnswer { seen, lap: None });
+            }
             MonitorStep::Wait(until) => {
-                let _ = timeout(until.min(end).since(now), returned).await;
+                let _ = timeout(until.min(deadline).since(now), returned).await;
             }
         }
     }
 }
 
-async fn start(agent: RingContext, ring: Ring, handover: Handover) {
-    // The watcher may have missed the real monitor, which others still follow.
+async fn start_lap(agent: RingContext, ring: Ring, handover: Handover) {
+    // The watcher may have failed to reach the real monitor, which other members still follow.
     for earlier in ring.living().take_while(|node| *node != agent.cluster.me()) {
         if call(&agent, earlier, &OfferToken).await.is_ok() {
             return;
         }
     }
-    pass_on(agent, handover).await;
+    forward_token(agent, handover).await;
 }
 
-async fn pass_on(agent: RingContext, mut handover: Handover) {
+/// Passes the token to the next member that accepts it, and skips unreachable members.
+async fn forward_token(agent: RingContext, mut handover: Handover) {
     let state = &agent.ring;
     while let Some(node) = handover.next_member() {
         let passing = async {
@@ -263,17 +293,21 @@ async fn pass_on(agent: RingContext, mut handover: Handover) {
     }
 }
 
+/// Accepts the token from another member, forwards it, and runs the `tick` hooks.
 pub async fn receive(agent: RingContext, request: PassToken) -> Result<(), AgentError> {
-    let (state, ring) = (&agent.ring, view(&agent).await?);
-    // What is not base64 counts as forged.
+    let state = &agent.ring;
+    let ring = view(&agent).await?;
+
+    // A token that is not valid Base64 counts as forged.
     let token = BASE64.decode(request.token.as_bytes()).unwrap_or_default();
     let arrival = lock(&state.station).receive(state.clock.now(), &ring, &token);
     let arrival = arrival.map_err(|error| match error {
         TokenError::Duplicate => AgentError::Conflict(error.to_string()),
         TokenError::Forged | TokenError::Replayed => AgentError::Invalid(error.to_string()),
     })?;
+
     match arrival.onward {
-        Some(handover) => drop(spawn(pass_on(agent.clone(), handover))),
+        Some(handover) => drop(spawn(forward_token(agent.clone(), handover))),
         None => state.returned.notify_waiters(),
     }
     if let Some(tick) = arrival.tick {
@@ -282,7 +316,8 @@ pub async fn receive(agent: RingContext, request: PassToken) -> Result<(), Agent
     Ok(())
 }
 
-/// Ticks have a queue of their own, so that they do not crowd out the hooks of rare events.
+/// Runs the `tick` hooks for `first` and for any ticks that arrive meanwhile.
+/// Ticks have their own queue, so that they do not crowd out the hooks of rare events.
 async fn run_hooks(agent: RingContext, first: Tick) {
     let state = &agent.ring;
     let runner = HookRunner::new(&state.home, &agent.cluster);

@@ -1,7 +1,9 @@
-//! Follows the upgrade in the document on this member. `planner::upgrade` says when it is its turn.
+//! Performs this member's part of the cluster upgrade in the document. `planner::upgrade` decides when it is this
+//! member's turn.
 //!
-//! Three agents take part: the old one installs the program and restarts; the new one runs as its child until
-//! it has been healthy for a while ([`launcher`]); then it starts for good and replaces the gateway.
+//! The old agent installs the new binary and restarts. The new binary then runs on trial, as a child of the old one,
+//! until it has been healthy for a while ([`launcher`]). Finally, the new agent starts permanently and replaces the
+//! gateway.
 
 pub mod launcher;
 pub(crate) mod library;
@@ -42,13 +44,13 @@ use crate::upgrade::state::{Trial, UpgradeState};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A new agent replaces the gateway at its start. After this time that is tried once more.
+/// How long to wait for a new agent to replace the gateway at its start, before trying once more.
 const GATEWAY_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// How long a new agent must be healthy without a break.
+/// How long an upgraded agent must be continuously healthy to pass its trial.
 pub const MIN_HEALTHY_TIME: Duration = Duration::from_secs(5);
 
-/// Why this member takes no part in an upgrade.
+/// The reason why this member skips an upgrade.
 #[derive(Debug, thiserror::Error)]
 enum SkipReason {
     #[error("{REFUSED}")]
@@ -59,7 +61,7 @@ enum SkipReason {
     NoBinary { architecture: String },
 }
 
-/// Why an upgrade has failed on this member. [`launcher`] has the failures of the trial.
+/// The reason why an upgrade has failed on this member. Failures of the trial itself are defined in [`launcher`].
 #[derive(Debug, thiserror::Error)]
 enum UpgradeError {
     #[error("the new program cannot be installed")]
@@ -83,11 +85,12 @@ pub(crate) struct UpgradeContext {
     pub(crate) download_errors: DownloadErrors,
 }
 
-/// What the first facts of a new agent say.
+/// Returns the upgrade progress that the previous agent saved, which a starting agent publishes in its first facts.
 pub(crate) fn stored_progress(home: &Home) -> UpgradeProgress {
     UpgradeState::load(home).progress
 }
 
+/// Finishes the trial of a new binary, if there is one, and then performs upgrades as they appear in the document.
 pub(crate) async fn run(agent: UpgradeContext, home: Home, driver: ControllerDriver) {
     let state = UpgradeState::load(&home);
     let mut upgrader = Upgrader { agent, home, state, own_sha256: OnceCell::new() };
@@ -114,7 +117,7 @@ impl Controller for Upgrader {
     }
 
     async fn reconcile(&mut self, upgrade: &Self::Input) -> ReconcileResult {
-        if upgrade.is_some() && self.follow().await? {
+        if upgrade.is_some() && self.advance().await? {
             return Ok(Requeue::After(POLL_INTERVAL));
         }
         Ok(Requeue::OnChange)
@@ -140,69 +143,75 @@ impl Upgrader {
             } else {
                 Some(UpgradeError::OldBinary)
             };
-            self.end(failure).await?;
+            self.finish(failure).await?;
         }
         Ok(())
     }
 
-    /// Takes the next step. False if there is no more until the document changes.
-    async fn follow(&mut self) -> Result<bool, AgentError> {
-        let seen = self.agent.cluster.event_loop().ask(Command::Upgrade).await?;
-        let me = seen.view.member(self.agent.cluster.me()).filter(|me| !me.build.is_empty());
-        let (Some(upgrade), Some(me)) = (&seen.view.upgrade, me) else { return Ok(true) };
-        let failure = seen.view.failure_for(me.role);
-        if let Some(failure) =
-            failure.as_ref().filter(|_| upgrade.stopped.is_none() && !me.role.is_worker())
+    /// Performs the next step of the upgrade. Returns `false` if there is nothing to do until the document changes.
+    async fn advance(&mut self) -> Result<bool, AgentError> {
+        let observation = self.agent.cluster.event_loop().ask(Command::Upgrade).await?;
+        let me = observation.view.member(self.agent.cluster.me()).filter(|me| !me.build.is_empty());
+        let (Some(upgrade), Some(me)) = (&observation.view.upgrade, me) else { return Ok(true) };
+
+        let failure = observation.view.failure_for(me.role);
+        if let Some(failure) = &failure
+            && upgrade.stopped.is_none()
+            && !me.role.is_worker()
         {
             self.record_failure(upgrade, failure).await;
         }
+
         let progress = &mut self.state.progress;
         if progress.upgrade != upgrade.id {
             *progress =
                 UpgradeProgress { upgrade: upgrade.id.clone(), ..UpgradeProgress::default() };
         } else if matches!(progress.phase, UpgradePhase::Done | UpgradePhase::Failed) {
-            // Until its own facts say so, the failure cannot have been recorded.
+            // Keep polling until the failure appears in this member's facts, because only then can it be recorded.
             return Ok(progress.phase == UpgradePhase::Failed && failure.is_none());
         }
-        let program = match self.program_for(upgrade, me) {
-            Ok(program) => program,
+
+        let binary = match self.binary_for(upgrade, me) {
+            Ok(binary) => binary,
             Err(reason) => {
-                return self
-                    .report(UpgradePhase::Skipped, &reason.to_string())
-                    .await
-                    .map(|()| false);
+                self.report(UpgradePhase::Skipped, &reason.to_string()).await?;
+                return Ok(false);
             }
         };
-        if program.sha256 == self.own_sha256().await {
+        if binary.sha256 == self.own_sha256().await {
             let outcome = match self.replace_gateway(upgrade.timeout_ms).await {
                 Ok(()) => UpgradeState::unchanged(&upgrade.id),
                 Err(failure) => UpgradeState::ended(&upgrade.id, Some(chain(&failure))),
             };
-            return self.end_with(outcome).await.map(|()| true);
+            self.finish_with(outcome).await?;
+            return Ok(true);
         }
         if failure.is_some() {
-            // A worker's failure is not recorded, so it ends when that worker is evicted.
-            return self.report(UpgradePhase::Idle, "").await.map(|()| upgrade.stopped.is_none());
+            // A worker's failure is not recorded in the document, so it is cleared when that worker is evicted.
+            self.report(UpgradePhase::Idle, "").await?;
+            return Ok(upgrade.stopped.is_none());
         }
-        if self.agent.artefacts.find(&program.sha256).is_none() {
-            let error = self.agent.download_errors.borrow().get(&program.sha256).cloned();
+
+        if self.agent.artefacts.find(&binary.sha256).is_none() {
+            let error = self.agent.download_errors.borrow().get(&binary.sha256).cloned();
             self.report(UpgradePhase::Downloading, &error.unwrap_or_default()).await?;
-        } else if !seen.is_settled || seen.view.predecessor(me.id).is_some() {
+        } else if !observation.is_settled || observation.view.predecessor(me.id).is_some() {
             self.report(UpgradePhase::Waiting, "").await?;
-        } else if let Err(failure) = self.prepare_trial(upgrade, program, &seen).await {
-            self.end(Some(failure)).await?;
+        } else if let Err(failure) = self.prepare_trial(upgrade, binary, &observation).await {
+            self.finish(Some(failure)).await?;
         } else {
             self.restart().await?;
         }
         Ok(true)
     }
 
-    fn program_for<'u>(
+    /// Returns the binary that this member should install, or the reason why it skips the upgrade.
+    fn binary_for<'u>(
         &self,
         upgrade: &'u Upgrade,
         me: &UpgradeMember,
     ) -> Result<&'u ProgramFile, SkipReason> {
-        // The files count at once: their owner may have just closed the machine.
+        // Read the files again, because the machine's owner may have disallowed upgrades since the agent started.
         let accept = load::accept(&self.home).and(load::accept(&sibling_home(&self.home)));
         if !accept.and(self.agent.tasks.accept).takes_upgrades() {
             return Err(SkipReason::Refused);
@@ -210,8 +219,8 @@ impl Upgrader {
         if !upgrade.concerns(me) {
             return Err(SkipReason::UpToDate { build: me.build.clone() });
         }
-        let program = upgrade.programs.get(&me.architecture);
-        program.ok_or_else(|| SkipReason::NoBinary { architecture: me.architecture.clone() })
+        let binary = upgrade.programs.get(&me.architecture);
+        binary.ok_or_else(|| SkipReason::NoBinary { architecture: me.architecture.clone() })
     }
 
     async fn own_sha256(&self) -> &str {
@@ -219,21 +228,25 @@ impl Upgrader {
         self.own_sha256.get_or_init(async || spawn_blocking(hash).await.unwrap_or_default()).await
     }
 
+    /// Installs the new binary, and saves the trial that the launcher runs after the next restart.
     async fn prepare_trial(
         &mut self,
         upgrade: &Upgrade,
-        ProgramFile { sha256, .. }: &ProgramFile,
-        seen: &UpgradeObservation,
+        binary: &ProgramFile,
+        observation: &UpgradeObservation,
     ) -> Result<(), UpgradeError> {
-        let (library, release) = (Library::of(&self.home), release_name(&upgrade.version, sha256));
-        let (file, sha256) = (self.agent.artefacts.folder().join(sha256), sha256.clone());
+        let library = Library::of(&self.home);
+        let sha256 = binary.sha256.clone();
+        let release = release_name(&upgrade.version, &sha256);
+        let file = self.agent.artefacts.folder().join(&sha256);
         AddRelease { library, release: release.clone(), file, sha256: sha256.clone() }
             .run()
             .await
             .map_err(UpgradeError::Install)?;
+
         let tasks = self.agent.tasks.task_readiness().unwrap_or_default();
-        (self.state.progress.phase, self.state.progress.reason) =
-            (UpgradePhase::Restarting, String::new());
+        self.state.progress.phase = UpgradePhase::Restarting;
+        self.state.progress.reason = String::new();
         self.state.trial = Some(Trial {
             release,
             sha256,
@@ -242,48 +255,53 @@ impl Upgrader {
                 .into_iter()
                 .filter_map(|(id, is_ready)| is_ready.then_some(id))
                 .collect(),
-            known_faults: seen.faults.keys().cloned().collect(),
+            known_faults: observation.faults.keys().cloned().collect(),
             ..Trial::default()
         });
         self.state.save(&self.home).map_err(UpgradeError::SaveState)
     }
 
-    /// The old program ends this one if that takes too long.
+    /// Waits until this agent has been healthy for [`MIN_HEALTHY_TIME`].
+    /// There is no timeout here, because the old binary terminates this process if the trial takes too long.
     async fn wait_until_healthy(&mut self, mut trial: Trial) -> Result<(), AgentError> {
         let mut healthy_since = Instant::now();
         while healthy_since.elapsed() < MIN_HEALTHY_TIME {
             sleep(POLL_INTERVAL).await;
-            let seen = self.agent.cluster.event_loop().ask(Command::Upgrade).await?;
-            let answer = async { ApiClient::new(&self.home.socket_file())?.status().await };
-            let fault = answer.await.err().map(|error| error.to_string());
-            let Some(fault) =
-                fault.or_else(|| regression(&trial, &seen, self.agent.tasks.task_readiness()))
+            let observation = self.agent.cluster.event_loop().ask(Command::Upgrade).await?;
+            let response = async { ApiClient::new(&self.home.socket_file())?.status().await };
+            let fault = response.await.err().map(|error| error.to_string());
+            let Some(fault) = fault
+                .or_else(|| regression(&trial, &observation, self.agent.tasks.task_readiness()))
             else {
                 continue;
             };
+
             healthy_since = Instant::now();
             if trial.fault.as_ref() != Some(&fault) {
                 trial.fault = Some(fault);
                 self.state.trial = Some(trial.clone());
-                // It only makes the message better.
+                // The saved fault only improves the error message of a failed trial.
                 let _ = self.state.save(&self.home);
             }
         }
         Ok(())
     }
 
-    /// Waits until the gateway runs this program, too.
+    /// Waits until the gateway runs the same binary as this agent, and starts a new gateway if that takes too long.
     async fn replace_gateway(&self, timeout_ms: u64) -> Result<(), UpgradeError> {
-        let (gateway, began) = (GatewayClient::new(&self.home.gateway_folder()), Instant::now());
+        let gateway = GatewayClient::new(&self.home.gateway_folder());
+        let began = Instant::now();
         let mut is_retried = false;
-        // Without apps a gateway ends by itself.
+
+        // If there are no apps, the gateway exits by itself.
         while !self.agent.cluster.apps().is_empty()
             && gateway.status().await.is_ok_and(|status| is_outdated(&self.home, &status))
         {
             if began.elapsed() > Duration::from_millis(timeout_ms) {
                 return Err(UpgradeError::GatewayTimedOut);
             }
-            if began.elapsed() > GATEWAY_RETRY_DELAY && !std::mem::replace(&mut is_retried, true) {
+            if began.elapsed() > GATEWAY_RETRY_DELAY && !is_retried {
+                is_retried = true;
                 start_gateway(&self.home, true).map_err(UpgradeError::GatewayNotStarted)?;
             }
             sleep(POLL_INTERVAL).await;
@@ -299,13 +317,13 @@ impl Upgrader {
         std::future::pending().await
     }
 
-    /// Remembers the outcome, so that this upgrade does not undo what a person installs here later.
-    async fn end(&mut self, failure: Option<UpgradeError>) -> Result<(), AgentError> {
+    /// Saves and reports the outcome, so that this upgrade never replaces a binary that an operator installs later.
+    async fn finish(&mut self, failure: Option<UpgradeError>) -> Result<(), AgentError> {
         let failure = failure.map(|error| chain(&error));
-        self.end_with(UpgradeState::ended(&self.state.progress.upgrade, failure)).await
+        self.finish_with(UpgradeState::ended(&self.state.progress.upgrade, failure)).await
     }
 
-    async fn end_with(&mut self, outcome: UpgradeState) -> Result<(), AgentError> {
+    async fn finish_with(&mut self, outcome: UpgradeState) -> Result<(), AgentError> {
         self.state = outcome;
         if let Err(error) = self.state.save(&self.home) {
             tracing::warn!(error = chain(&error), "the outcome of the upgrade is not on disk");
@@ -316,7 +334,8 @@ impl Upgrader {
     }
 
     async fn report(&mut self, phase: UpgradePhase, reason: &str) -> Result<(), AgentError> {
-        (self.state.progress.phase, self.state.progress.reason) = (phase, reason.to_owned());
+        self.state.progress.phase = phase;
+        self.state.progress.reason = reason.to_owned();
         let progress = self.state.progress.clone();
         self.agent
             .cluster
@@ -335,23 +354,29 @@ impl Upgrader {
     }
 }
 
-/// What worked under the old agent and does not work now. A member that is cut off is not blamed for its
-/// tasks, which may need others.
+/// Describes something that worked under the old agent and does not work now, if there is anything.
+///
+/// `tasks` maps task IDs to their readiness. Unready tasks are ignored while this member is cut off from the
+/// cluster, because they may depend on other members.
 fn regression(
     trial: &Trial,
-    seen: &UpgradeObservation,
+    observation: &UpgradeObservation,
     tasks: Option<BTreeMap<String, bool>>,
 ) -> Option<String> {
-    if let Some((_, fault)) = seen.faults.iter().find(|(key, _)| !trial.known_faults.contains(*key))
+    if let Some((_, fault)) =
+        observation.faults.iter().find(|(key, _)| !trial.known_faults.contains(*key))
     {
         return Some(fault.clone());
     }
     if trial.ready_tasks.is_empty() {
         return None;
     }
+
     let Some(tasks) = tasks else { return Some("it does not find its tasks".to_owned()) };
-    let unready =
-        trial.ready_tasks.iter().find(|id| tasks.get(*id) == Some(&false) && !seen.is_cut_off);
+    let unready = trial
+        .ready_tasks
+        .iter()
+        .find(|id| tasks.get(*id) == Some(&false) && !observation.is_cut_off);
     unready.map(|id| format!("the task {id} is not ready any more"))
 }
 
@@ -370,7 +395,7 @@ mod tests {
         };
         let blame = |fault: &str, is_cut_off, tasks: Option<(&str, bool)>| {
             let faults = [(fault.to_owned(), format!("no {fault}"))].into();
-            let seen = UpgradeObservation {
+            let observation = UpgradeObservation {
                 view: UpgradeView::default(),
                 faults,
                 is_cut_off,
@@ -378,7 +403,7 @@ mod tests {
             };
             regression(
                 &trial,
-                &seen,
+                &observation,
                 tasks.map(|(id, is_ready)| [(id.to_owned(), is_ready)].into()),
             )
         };

@@ -3,7 +3,7 @@
 
 use netlink_packet_core::{NLA_ALIGNTO, NLA_F_NESTED, NLA_HEADER_SIZE, NlasIterator};
 
-/// A list of encoded attributes.
+/// A builder for a list of encoded netlink attributes.
 #[derive(Debug, Default)]
 pub(crate) struct Attributes(Vec<u8>);
 

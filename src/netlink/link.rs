@@ -43,23 +43,23 @@ pub fn subscribe_to_changes() -> io::Result<OwnedFd> {
     Ok(os::open(Protocol::Route, RTMGRP_LINK | RTMGRP_IPV4_IFADDR | RTMGRP_IPV6_IFADDR)?)
 }
 
-/// Sets the MTU, and the most segments that the kernel passes to the interface as one packet (GSO).
+/// Returns a request that sets an interface's MTU, and the maximum number of GSO segments in one packet.
 pub fn set_packet_sizes(index: u32, mtu: u32, gso_segments: u32) -> Request {
     set_attributes(index, vec![LinkAttribute::Mtu(mtu), LinkAttribute::GsoMaxSegs(gso_segments)])
 }
 
-/// Sets the length of the transmit queue, in packets.
+/// Returns a request that sets the length of an interface's transmit queue, in packets.
 pub fn set_queue_length(index: u32, packets: u32) -> Request {
     set_attributes(index, vec![LinkAttribute::TxQueueLen(packets)])
 }
 
-/// Gives the interface no link-local IPv6 address, which also disables router discovery.
+/// Returns a request that gives an interface no link-local IPv6 address, which also disables router discovery.
 pub fn disable_link_local_address(index: u32) -> Request {
     let ipv6 = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
     set_attributes(index, vec![LinkAttribute::AfSpecUnspec(vec![ipv6])])
 }
 
-/// Brings the interface up.
+/// Returns a request that brings an interface up.
 pub fn set_up(index: u32) -> Request {
     let mut message = LinkMessage::default();
     message.header.index = index;
@@ -75,8 +75,8 @@ fn set_attributes(index: u32, attributes: Vec<LinkAttribute>) -> Request {
     Request::from_message(RTM_NEWLINK, 0, &message)
 }
 
-/// Adds a single address, without a route and without duplicate address detection. The interface may already
-/// have the address.
+/// Returns a request that adds an address to an interface, without a route and without duplicate address detection.
+/// The request succeeds even if the interface already has the address.
 pub fn add_address(index: u32, address: IpAddr) -> Request {
     let mut message = address_message(index, address);
     let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
@@ -84,7 +84,7 @@ pub fn add_address(index: u32, address: IpAddr) -> Request {
     Request::from_message(RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, &message)
 }
 
-/// Deletes an address. The request fails with `EADDRNOTAVAIL` if the interface does not have it.
+/// Returns a request that deletes an address. The request fails with `EADDRNOTAVAIL` if the interface lacks it.
 pub fn delete_address(index: u32, address: IpAddr) -> Request {
     Request::from_message(RTM_DELADDR, 0, &address_message(index, address))
 }

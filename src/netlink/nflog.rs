@@ -17,13 +17,15 @@ const NFULNL_CFG_CMD_BIND: u8 = 1;
 const NFULNL_COPY_PACKET: u8 = 2;
 const NFULA_PAYLOAD: u16 = 9;
 
-/// The last group that [`listen`] tries.
+/// The highest log group number that [`listen`] tries to bind.
 const LAST_GROUP: u16 = 16;
 
 /// A socket that receives one datagram for each packet that is logged to `group`. See [`packet_in`].
 #[derive(Debug)]
 pub struct Listener {
+    /// The netlink socket from which the caller reads the datagrams.
     pub socket: OwnedFd,
+    /// The number of the log group, for use in [`crate::nftables::Expr::Log`].
     pub group: u16,
 }
 
@@ -52,7 +54,7 @@ pub fn packet_in(datagram: &[u8]) -> Option<&[u8]> {
     attributes::find(datagram.get(NLMSG_HDRLEN + NFGENMSG_LEN..)?, NFULA_PAYLOAD)
 }
 
-/// Asks for whole packets, each without delay.
+/// Returns the request that subscribes to a log group, so that each packet is delivered whole and without delay.
 fn bind(group: u16) -> Request {
     // `struct nfulnl_msg_config_mode`: the most bytes to copy, the mode, and padding.
     let mode = [&u32::from(u16::MAX).to_be_bytes()[..], &[NFULNL_COPY_PACKET, 0]].concat();

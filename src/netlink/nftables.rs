@@ -30,6 +30,7 @@ use crate::socket::{Netlink, Protocol, Request, Response};
 /// A rule that the kernel has reported. Its expressions are not parsed.
 #[derive(Debug)]
 pub struct ActiveRule {
+    /// The name of the chain that contains the rule.
     pub chain: String,
 }
 
@@ -82,7 +83,7 @@ impl Nftables {
         }
     }
 
-    /// Returns whether the table is active and has as many rules as its definition. Other programs may flush
+    /// Returns whether the table is active and has as many rules as its definition. Other processes may flush
     /// or reload the whole ruleset at any time.
     ///
     /// # Errors

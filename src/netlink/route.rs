@@ -33,12 +33,14 @@ pub const RT_TABLE_LOCAL: u32 = 255;
 /// An IP network, such as `10.0.0.0/8`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Network {
+    /// The network's base address.
     pub address: IpAddr,
     /// The length of the prefix, in bits.
     pub prefix: u8,
 }
 
 impl Network {
+    /// The network `0.0.0.0/0`, which contains every IPv4 address.
     pub const ALL_IPV4: Self = Self { address: IpAddr::V4(Ipv4Addr::UNSPECIFIED), prefix: 0 };
 
     /// Returns the network that contains only `address`.
@@ -50,10 +52,13 @@ impl Network {
 /// A route to create or delete.
 #[derive(Debug, Clone)]
 pub struct Route {
+    /// The addresses to which the route applies.
     pub destination: Network,
+    /// The type of the route, such as unicast, local or unreachable.
     pub kind: RouteType,
     /// Identifies who created the route.
     pub protocol: RouteProtocol,
+    /// The number of the routing table, such as [`RT_TABLE_MAIN`].
     pub table: u32,
     /// The index of the outgoing interface.
     pub interface: Option<u32>,
@@ -127,17 +132,21 @@ fn message_for(destination: Network) -> RouteMessage {
 /// A route that the kernel has reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouteEntry {
-    /// `None` for a default route.
+    /// The addresses to which the route applies, or `None` for a default route.
     pub destination: Option<Network>,
+    /// The type of the route, such as unicast, local or unreachable.
     pub kind: RouteType,
+    /// Identifies who created the route.
     pub protocol: RouteProtocol,
     /// The index of the outgoing interface.
     pub interface: Option<u32>,
 }
 
 impl RouteEntry {
-    /// Reads only the attributes that raptor needs. `RouteMessage::parse` rejects a whole route if any
-    /// attribute has an unexpected format, which depends on the kernel's version and on other programs' routes.
+    /// Parses a route message, and reads only the attributes that raptor needs.
+    ///
+    /// `RouteMessage::parse` rejects a whole route if any attribute has an unexpected format, which depends on the
+    /// kernel's version and on the routes of other software.
     fn parse(payload: &[u8]) -> Option<Self> {
         let header = RouteHeader::parse(payload).ok()?;
         let attributes = payload.get(header.buffer_len()..)?;
@@ -184,9 +193,11 @@ fn query(netlink: &mut Netlink, flags: u16, message: &RouteMessage) -> io::Resul
 /// A policy routing rule, which selects the routing table for matching packets.
 #[derive(Debug, Clone)]
 pub struct RoutingRule {
+    /// The destination addresses that the rule matches.
     pub destination: Network,
+    /// The number of the routing table in which matching packets are looked up.
     pub table: u32,
-    /// The lowest number comes first. A rule that is created without a priority comes before all others.
+    /// The position among the rules, lowest first. A rule that is created with `None` comes before all others.
     pub priority: Option<u32>,
     /// Matches only packets with this firewall mark.
     pub mark: Option<u32>,

@@ -17,7 +17,7 @@ use rustix::net::{RecvFlags, SendFlags};
 pub(crate) const NLMSG_HDRLEN: usize = 16;
 const NLMSG_ALIGNTO: usize = 4;
 
-/// The most independent requests that are sent at once. Their responses must fit into the socket's queue.
+/// The maximum number of independent requests in one send call. Their responses must fit into the socket's queue.
 const REQUESTS_PER_SEND: usize = 64;
 
 const RECEIVE_BUFFER_BYTES: usize = 65_536;

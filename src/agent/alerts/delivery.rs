@@ -32,7 +32,7 @@ const MEMBER_TIMEOUT: Duration = RESPONSE_TIMEOUT.saturating_add(Duration::from_
 /// The cause of the last failure of each target whose last request has failed.
 pub(crate) type Failures = Arc<Mutex<BTreeMap<String, String>>>;
 
-/// Clones are cheap, and share the failures.
+/// Delivers notifications to their targets. Clones are cheap, and share the record of failed deliveries.
 #[derive(Clone)]
 pub(crate) struct Notifier {
     pub(crate) host: Arc<dyn Host>,
@@ -61,7 +61,7 @@ impl Notifier {
 
     /// Sends `notification`, or a heartbeat, and tells all members whether the target works.
     ///
-    /// `attempt` counts the earlier failures. It selects the members that help.
+    /// `attempt` is the number of earlier failures. It selects which members try to reach the target.
     pub(super) async fn deliver(
         &self,
         target: &str,
@@ -83,7 +83,7 @@ impl Notifier {
         result
     }
 
-    /// Withdraws the warnings about the targets that `is_kept` rejects.
+    /// Clears the recorded failure of every target for which `is_kept` returns `false`.
     pub(super) async fn forget_failures_unless(&self, is_kept: impl Fn(&str) -> bool) {
         self.update_failures(|failures| failures.retain(|target, _| is_kept(target))).await;
     }
@@ -172,7 +172,7 @@ fn not_sent(cause: &impl ToString) -> DeliveryError {
     DeliveryError::NotSent { cause: cause.to_string() }
 }
 
-/// Makes the HTTP request on this member.
+/// Sends a notification or heartbeat to its target directly from this member.
 ///
 /// # Errors
 ///

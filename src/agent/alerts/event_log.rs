@@ -1,7 +1,7 @@
 //! The events about problems and notifications: those in the journal, and those that wait for the disk.
 //!
-//! A full or hanging disk is one of the things that people must be told about. So an event counts from the moment it
-//! is added, and the journal gets it as soon as possible.
+//! Operators must be notified even if the disk is full or hangs. An event therefore takes effect as soon as it is
+//! added, and is written to the journal as soon as possible.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::journal::JournalHandle;
 /// How long one read or one batch of writes may take.
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The most events that wait for the disk. Beyond that, the oldest are dropped.
+/// The maximum number of events that are not yet in the journal. Beyond this limit, the oldest are dropped.
 const UNSAVED_MAX: usize = 4096;
 
 pub(super) struct EventLog {
@@ -28,7 +28,7 @@ pub(super) struct EventLog {
     saved: Vec<Event>,
     /// The journal's digest when `saved` was read.
     digest: Option<u64>,
-    /// Oldest first.
+    /// The events that have not been written to the journal yet, oldest first.
     unsaved: VecDeque<Event>,
     /// The index of `saved` and `unsaved`.
     history: History,
@@ -65,10 +65,10 @@ impl EventLog {
                 content,
             });
         }
-        self.index();
+        self.rebuild_history();
     }
 
-    /// Reads the journal again if it has changed. If that fails, the known events stay.
+    /// Reloads the saved events if the journal has changed. Keeps the previous events if reading fails.
     pub(super) async fn refresh(&mut self) {
         let digest = self.journal.digest();
         if self.digest == Some(digest) {
@@ -78,11 +78,11 @@ impl EventLog {
         if let Ok(Ok(events)) = timeout(JOURNAL_TIMEOUT, read(&self.journal)).await {
             self.saved = events;
             self.digest = Some(digest);
-            self.index();
+            self.rebuild_history();
         }
     }
 
-    /// Writes as many unsaved events as the journal takes in a short time. The journal reports its own failures.
+    /// Writes unsaved events to the journal until [`JOURNAL_TIMEOUT`] expires. The journal reports its own failures.
     pub(super) async fn save(&mut self) {
         let writes = async {
             while let Some(event) = self.unsaved.front() {
@@ -100,15 +100,15 @@ impl EventLog {
         let _ = timeout(JOURNAL_TIMEOUT, writes).await;
     }
 
-    /// Frees the memory of the events that the journal has.
+    /// Drops the in-memory copies of the events that are already in the journal.
     pub(super) fn forget_saved(&mut self) {
         if self.digest.take().is_some() {
             self.saved = Vec::new();
-            self.index();
+            self.rebuild_history();
         }
     }
 
-    fn index(&mut self) {
+    fn rebuild_history(&mut self) {
         self.history = History::new(self.saved.iter().chain(&self.unsaved));
     }
 }
@@ -116,8 +116,8 @@ impl EventLog {
 async fn read(journal: &JournalHandle) -> Result<Vec<Event>, AgentError> {
     let mut events = Vec::new();
     for kind in [EventKind::Problem, EventKind::Notification, EventKind::Machine] {
-        events
-            .extend(journal.list(ListEvents { kind: Some(kind), since: None, limit: None }).await?);
+        let request = ListEvents { kind: Some(kind), since: None, limit: None };
+        events.extend(journal.list(request).await?);
     }
     events.retain(|event| event.content.detail.is_some());
     Ok(events)

@@ -17,7 +17,7 @@ const SLACK_BYTES_MAX: usize = 4000;
 /// Discord rejects a message of over 2,000 characters (<https://discord.com/developers/docs/resources/webhook>).
 const DISCORD_BYTES_MAX: usize = 2000;
 
-/// Returns `None` if `format` needs a notification, and there is none.
+/// Builds the HTTP request for a target. Returns `None` if `format` needs a notification, and there is none.
 pub(super) fn request(
     format: NotifyFormat,
     url: Url,
@@ -30,12 +30,12 @@ pub(super) fn request(
         NotifyFormat::Ntfy => ntfy(url, notification?),
         NotifyFormat::Slack => {
             // Slack reads `<!channel>` as a mention, and a part of the text comes from tasks and workers.
-            let text = shortened(&notification?.text, SLACK_BYTES_MAX);
+            let text = truncate(&notification?.text, SLACK_BYTES_MAX);
             let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
             post_json(url, &json!({ "text": text }))
         }
         NotifyFormat::Discord => {
-            let text = shortened(&notification?.text, DISCORD_BYTES_MAX);
+            let text = truncate(&notification?.text, DISCORD_BYTES_MAX);
             post_json(url, &json!({ "content": text, "allowed_mentions": { "parse": [] } }))
         }
         NotifyFormat::Json => {
@@ -54,7 +54,7 @@ fn ntfy(url: Url, notification: &Notification) -> WebhookRequest {
         NotificationStatus::Resolved => ("default", "white_check_mark"),
         NotificationStatus::Info | NotificationStatus::Test => ("default", "information_source"),
     };
-    let title = shortened(&notification.title, NTFY_TITLE_BYTES_MAX);
+    let title = truncate(&notification.title, NTFY_TITLE_BYTES_MAX);
     let title =
         title.replace(|character: char| character != ' ' && !character.is_ascii_graphic(), "?");
 
@@ -65,7 +65,7 @@ fn ntfy(url: Url, notification: &Notification) -> WebhookRequest {
         // A repeated message replaces the first one on the phone.
         ("X-Sequence-ID", notification.id.clone()),
     ];
-    let body = shortened(&notification.text, NTFY_BYTES_MAX);
+    let body = truncate(&notification.text, NTFY_BYTES_MAX);
     WebhookRequest { method: Method::POST, url, headers, body }
 }
 
@@ -75,7 +75,7 @@ fn post_json(url: Url, body: &Value) -> WebhookRequest {
 }
 
 /// Returns at most `bytes_max` bytes of `text`, and marks a cut with three dots.
-fn shortened(text: &str, bytes_max: usize) -> String {
+fn truncate(text: &str, bytes_max: usize) -> String {
     const MARK: &str = "...";
 
     if text.len() <= bytes_max {

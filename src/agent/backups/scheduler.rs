@@ -1,5 +1,5 @@
-//! Automatic backups. The living full member with the lowest key creates them when they are due and records
-//! the result in the document.
+//! Automatic backups. The reachable full member with the lowest ID creates them when they are due, and records the
+//! result in the document.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,24 +26,28 @@ use crate::cluster::observations::FleetObservation;
 use crate::cluster::view::ClusterView;
 use crate::secrets::{Vault, VaultError};
 
-/// Time between two checks while a backup is due.
+/// The interval between two checks while a backup is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 
-const CONCURRENT: usize = 4;
+const CONCURRENT_UPLOADS: usize = 4;
 
-/// The member that writes backups; none while this one does not know its cluster.
+/// Returns the member that writes backups. Returns `None` if no member qualifies, or if this member has not
+/// synchronised with the cluster yet.
 pub(crate) fn backup_member(fleet: &FleetObservation) -> Option<NodeId> {
-    let living = fleet
+    if fleet.not_synced.is_some() {
+        return None;
+    }
+
+    let alive = fleet
         .members
         .iter()
         .filter(|(_, member)| member.role == Role::Full && member.status == Status::Alive);
-    let lowest = living.map(|(node, _)| *node).filter(|node| fleet.accept(*node).commands).min();
-    lowest.filter(|_| fleet.not_synced.is_none())
+    alive.map(|(node, _)| *node).filter(|node| fleet.accept(*node).commands).min()
 }
 
-/// Why a backup target cannot be opened or written.
+/// An error from opening or writing to a backup target.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TargetError {
     #[error("the secret {name:?}: {error}")]
@@ -52,7 +56,7 @@ pub(crate) enum TargetError {
     Store(#[from] BackupStoreError),
 }
 
-/// Why there is no archive to write.
+/// An error from creating the archive of a scheduled backup.
 #[derive(Debug, thiserror::Error)]
 enum ArchiveError {
     #[error(transparent)]
@@ -61,10 +65,10 @@ enum ArchiveError {
     Create(#[from] BackupError),
 }
 
-/// Why one target has not got its backup.
+/// The reason why one backup target did not receive a backup.
 #[derive(Debug, thiserror::Error)]
 enum AttemptError {
-    /// All targets share this error.
+    /// The archive could not be created. All targets share this error.
     #[error(transparent)]
     Archive(Arc<ArchiveError>),
     #[error(transparent)]
@@ -76,7 +80,7 @@ struct Attempt {
     result: Result<BackupReceipt, AttemptError>,
 }
 
-/// Connects to nothing yet.
+/// Prepares access to a backup target with its credentials, without connecting to it.
 ///
 /// # Errors
 ///
@@ -98,6 +102,7 @@ pub(crate) fn open_target(
     Ok(store::open(&target.url, access)?)
 }
 
+/// The controller that writes a backup to each target when it is due.
 pub(crate) struct BackupScheduler {
     pub(crate) home: Home,
     pub(crate) cluster: Cluster,
@@ -112,11 +117,11 @@ impl Controller for BackupScheduler {
         Arc::clone(&view.document.backups)
     }
 
-    async fn reconcile(&mut self, spec: &Self::Input) -> ReconcileResult {
+    async fn reconcile(&mut self, state: &Self::Input) -> ReconcileResult {
         let now = wall_clock();
-        let names = spec.config.targets.keys();
+        let names = state.config.targets.keys();
         let due: Vec<(&String, Timestamp)> =
-            names.filter_map(|name| Some((name, spec.due_at(name)?))).collect();
+            names.filter_map(|name| Some((name, state.due_at(name)?))).collect();
         let Some(next) = due.iter().map(|(_, at)| *at).min() else {
             return Ok(Requeue::After(IDLE_INTERVAL));
         };
@@ -124,18 +129,21 @@ impl Controller for BackupScheduler {
             return Ok(Requeue::After(next.since(now).min(IDLE_INTERVAL)));
         }
 
-        let Some(me) = self.chosen().await else { return Ok(Requeue::After(POLL_INTERVAL)) };
+        let Some(me) = self.own_id_if_responsible().await else {
+            return Ok(Requeue::After(POLL_INTERVAL));
+        };
         let due = due.into_iter().filter(|(_, at)| *at <= now).map(|(name, _)| name.clone());
         let due: Vec<(String, BackupTarget)> = due
-            .filter_map(|name| Some((name.clone(), spec.config.targets.get(&name)?.clone())))
+            .filter_map(|name| Some((name.clone(), state.config.targets.get(&name)?.clone())))
             .collect();
-        let made = self.make().await.map_err(Arc::new);
-        let keep = spec.config.keep;
+
+        let created = self.create_archive().await.map_err(Arc::new);
+        let keep = state.config.keep;
         let writing = due.into_iter().map(|(name, target)| {
-            let made = &made;
+            let created = &created;
             let scheduler = &*self;
             async move {
-                let result = match made {
+                let result = match created {
                     Ok((head, archive)) => scheduler
                         .write(&target, head, archive, keep)
                         .await
@@ -146,10 +154,12 @@ impl Controller for BackupScheduler {
             }
         });
         let attempts: Vec<_> =
-            futures_util::stream::iter(writing).buffered(CONCURRENT).collect().await;
+            futures_util::stream::iter(writing).buffered(CONCURRENT_UPLOADS).collect().await;
 
         // The document holds the error of each target, so that every member can report it.
-        self.note(spec, me, attempts).await.context("cannot record the result of a backup")?;
+        self.record_attempts(state, me, attempts)
+            .await
+            .context("cannot record the result of a backup")?;
         Ok(Requeue::After(POLL_INTERVAL))
     }
 
@@ -164,13 +174,13 @@ impl Controller for BackupScheduler {
 }
 
 impl BackupScheduler {
-    /// This machine's node id, if this member is responsible for backups.
-    async fn chosen(&self) -> Option<NodeId> {
+    /// Returns this member's ID if this member is responsible for backups.
+    async fn own_id_if_responsible(&self) -> Option<NodeId> {
         let fleet = self.cluster.observe().await.ok()?;
         backup_member(&fleet).filter(|node| *node == fleet.me)
     }
 
-    async fn make(&self) -> Result<(ArchiveHeader, Vec<u8>), ArchiveError> {
+    async fn create_archive(&self) -> Result<(ArchiveHeader, Vec<u8>), ArchiveError> {
         let document = self.cluster.export_document().await?;
         let status = self.cluster.agent_status().await?;
         let home = sibling_home(&self.home);
@@ -190,23 +200,25 @@ impl BackupScheduler {
         Ok(catalog::write(&target, head, archive, keep).await?)
     }
 
-    /// Records the result, so that all members know when the next backup is due.
-    async fn note(
+    /// Records the result for each target in the document, so that all members know when the next backup is due.
+    async fn record_attempts(
         &self,
-        spec: &BackupState,
+        state: &BackupState,
         me: NodeId,
         attempts: Vec<Attempt>,
     ) -> Result<(), AgentError> {
         let now = wall_clock();
         let change = |Attempt { target, result }| {
-            let before = spec.record(&target);
+            let before = state.record(&target);
             let mut record = before.clone();
             record.tried_at = Some(now);
             record.by = Some(me);
             match result {
                 Ok(written) => {
                     record.left = written.left.map(|error| chain(&error));
-                    (record.at, record.name, record.error) = (Some(now), Some(written.name), None);
+                    record.at = Some(now);
+                    record.name = Some(written.name);
+                    record.error = None;
                 }
                 Err(error) => {
                     let why = chain(&error);

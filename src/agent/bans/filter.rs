@@ -17,7 +17,7 @@ use raptor_netlink::nftables::{
 /// The kernel rounds a timeout down to its clock ticks, and treats 0 as no timeout.
 const TIMEOUT_MIN: Duration = Duration::from_millis(20);
 
-/// The most addresses in one batch, which must fit into the socket's buffer.
+/// The maximum number of addresses in one batch, which must fit into the socket's buffer.
 const ADDRESSES_PER_BATCH: usize = 1_000;
 
 /// The table has a rule for TCP and a rule for UDP for each set.
@@ -49,6 +49,7 @@ const SETS: [AddressSet; 2] = [
 /// When the ban of each address expires.
 type Expiries = BTreeMap<IpAddr, Timestamp>;
 
+/// This member's nftables table of banned addresses.
 #[derive(Debug)]
 pub(crate) struct BanFilter {
     table_id: TableId,
@@ -71,7 +72,7 @@ impl BanFilter {
     }
 
     /// Blocks exactly the `wanted` addresses until their bans expire, except on the UDP port `mesh_port`.
-    /// Sends only the differences, unless another program has changed the rules.
+    /// Sends only the differences to the kernel, unless another process has changed the rules.
     pub(crate) fn set(
         &mut self,
         wanted: Expiries,
@@ -102,7 +103,7 @@ impl BanFilter {
         Nftables::open()?.delete(&self.table_id)
     }
 
-    /// Returns the addresses that the kernel has now, with their expiries from `last_sent`. Other programs may
+    /// Returns the addresses that the kernel has now, with their expiries from `last_sent`. Other processes may
     /// delete addresses or restore a saved table. An address that this filter did not add gets the earliest time.
     fn read_back(&self, last_sent: &Expiries) -> io::Result<Expiries> {
         let mut nftables = Nftables::open()?;

@@ -1,5 +1,6 @@
-//! Finds the addresses from which operators logged in to this machine. raptor's commands record their own;
-//! those of plain `ssh` are in the logs of `sshd`.
+//! Finds the addresses from which operators have logged in to this machine, so that they are never banned.
+//!
+//! raptor's commands record their own SSH client. Logins with plain `ssh` are read from the logs of `sshd`.
 
 use std::collections::BTreeMap;
 use std::io::{self, SeekFrom};
@@ -21,71 +22,80 @@ use tokio::time::{Instant, timeout};
 
 use crate::bans::{BanContext, Bans, LOGINS_WAIT};
 
-const LOGS: [&str; 4] =
+const LOG_FILES: [&str; 4] =
     ["/var/log/auth.log", "/var/log/auth.log.1", "/var/log/secure", "/var/log/messages"];
 
-/// Only the end of a longer log is read.
+/// The maximum number of bytes that are read from a log file. Only the end of a larger file is read.
 const LOG_SIZE_MAX: u64 = 256 * 1024 * 1024;
 
-/// So much of a log is read again, because its last line may have been incomplete.
+/// How many bytes at the end of a log file are read again next time, because the last line may have been incomplete.
 const OVERLAP_BYTES: u64 = 4096;
-const OVERLAP_S: u64 = 60;
+/// How far consecutive reads of the systemd journal overlap, in seconds.
+const OVERLAP_SECONDS: u64 = 60;
 
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(300);
 
-const CONNECTION: &str = "SSH_CONNECTION";
+const SSH_CONNECTION_VARIABLE: &str = "SSH_CONNECTION";
 
 const LOGINS_MAX: usize = 10_000;
 
+/// The time of the latest login from each address.
 type Logins = BTreeMap<IpAddr, Timestamp>;
 
-/// The client of the SSH session in which this process runs, also below `sudo`.
+/// Returns the client address of the SSH session in which this process runs, even under `sudo`.
+/// Returns `None` outside an SSH session, and for a loopback address.
 pub fn ssh_client() -> Option<IpAddr> {
-    let connection = process::inherited_variable(CONNECTION)?;
+    let connection = process::inherited_variable(SSH_CONNECTION_VARIABLE)?;
     let address: IpAddr = connection.to_str()?.split(' ').next()?.parse().ok()?;
     Some(address.to_canonical()).filter(|address| !address.is_loopback())
 }
 
-/// Whether this process runs in an SSH session whose client it cannot find out. In many containers even root
-/// may not read the variables of `sudo`.
+/// Returns whether this process runs in an SSH session whose client address it cannot determine.
+/// In many containers, even root may not read the environment variables of `sudo`.
 pub fn is_ssh_client_hidden() -> bool {
-    process::inherited_variable(CONNECTION).is_none() && process::descends_from("sshd")
+    process::inherited_variable(SSH_CONNECTION_VARIABLE).is_none() && process::descends_from("sshd")
 }
 
-/// Records the client of this process's SSH session, if it has one. A daemon that somebody started through
-/// SSH long ago still has the variable, but no session.
+/// Records the SSH client's address as an operator's login, if this process descends from `sshd`.
+///
+/// The check excludes daemons that were started over SSH long ago, which still have `SSH_CONNECTION` set.
 pub fn record_session(home: &Home) {
     if home.agent_folder().is_dir() && process::descends_from("sshd") {
         record_client(home);
     }
 }
 
-/// The same for a command that no daemon runs. Its SSH server may have another name than `sshd`.
+/// Records the SSH client's address as an operator's login, even if the SSH server is not called `sshd`.
+///
+/// Use this only in commands that no daemon runs. Other commands use [`record_session`].
 pub fn record_client(home: &Home) {
     if let Some(address) = ssh_client() {
         record(home, address);
     }
 }
 
-/// Records that an operator is here from `address`. Each address is an empty file, so that this needs neither
-/// a lock nor a running agent. The command must work even if this fails; a member that cannot write refuses
-/// to add bans.
+/// Records an operator's login from `address`, and deletes expired logins.
+///
+/// Each address is an empty file, so recording needs neither a lock nor a running agent. Errors are ignored, because
+/// the command must work anyway. A member that cannot write to its disk rejects an operator's new bans instead.
 pub(super) fn record(home: &Home, address: IpAddr) {
-    let (folder, now) = (folder(home), wall_clock());
-    let path = folder.join(address.to_string());
+    let directory = logins_directory(home);
+    let now = wall_clock();
+    let path = directory.join(address.to_string());
     let is_recent = |at: Timestamp| at <= now && now.since(at) < LOGIN_RENEWAL;
     if modified(&path).is_some_and(is_recent) || !home.agent_folder().is_dir() {
         return;
     }
-    let _ = create_folder(&folder).and_then(|()| write_atomic(&path, b""));
+
+    let _ = create_folder(&directory).and_then(|()| write_atomic(&path, b""));
     for (address, at) in recorded(home) {
         if now.since(at) > LOGIN_TTL {
-            let _ = std::fs::remove_file(folder.join(address.to_string()));
+            let _ = std::fs::remove_file(directory.join(address.to_string()));
         }
     }
 }
 
-fn folder(home: &Home) -> PathBuf {
+fn logins_directory(home: &Home) -> PathBuf {
     home.agent_folder().join("logins")
 }
 
@@ -94,25 +104,28 @@ fn modified(path: &Path) -> Option<Timestamp> {
 }
 
 fn recorded(home: &Home) -> Logins {
-    let files = std::fs::read_dir(folder(home)).into_iter().flatten().flatten();
+    let files = std::fs::read_dir(logins_directory(home)).into_iter().flatten().flatten();
     let logins = files.filter_map(|file| {
         Some((file.file_name().to_str()?.parse().ok()?, modified(&file.path())?))
     });
     logins.take(LOGINS_MAX).collect()
 }
 
-/// Brings the logins up to now into the list. Returns a problem if that takes long.
+/// Adds the latest SSH logins to the ban list. Returns a fault if that takes longer than [`LOGINS_WAIT`].
 pub(super) async fn refresh(bans: &Bans) -> Option<BanFault> {
     if bans.logins.run(LOGINS_WAIT).await { None } else { Some(BanFault::LoginsUnread) }
 }
 
-/// Reads logins whenever somebody asks, and each time only the new part of the logs.
+/// Reads the SSH logins whenever [`refresh`] is called. Each run reads only the new part of the logs. Never returns.
 pub(super) async fn run(agent: &BanContext) {
     let bans = &agent.bans;
-    let (mut journal_read_at, mut offsets) = (Timestamp::default(), BTreeMap::new());
+    let mut journal_read_at = Timestamp::default();
+    let mut offsets = BTreeMap::new();
+
     loop {
         bans.logins.wanted.notified().await;
-        let (began, now) = (Instant::now(), wall_clock());
+        let began = Instant::now();
+        let now = wall_clock();
         let name = agent.cluster.own_name().to_string();
         let add = |logins: Logins| {
             let mut list = bans.list();
@@ -120,20 +133,28 @@ pub(super) async fn run(agent: &BanContext) {
                 list.record_login(address, &name, at.min(now));
             }
         };
-        // First, because nobody waits long for the logs.
+
+        // The recorded logins come first, because callers do not wait long for the logs.
         add(recorded(&bans.home));
-        let (mut logins, before) = (Logins::new(), std::mem::take(&mut offsets));
-        for path in LOGS {
-            // Most machines have only some of them.
-            let read = Box::pin(read_log(Path::new(path), &before, &mut logins)).await;
-            offsets.extend(read.ok());
+
+        let mut logins = Logins::new();
+        let previous_offsets = std::mem::take(&mut offsets);
+        for path in LOG_FILES {
+            // Errors are expected, because most machines have only some of these files.
+            let read = Box::pin(read_log(Path::new(path), &previous_offsets, &mut logins)).await;
+            if let Ok((inode, offset)) = read {
+                offsets.insert(inode, offset);
+            }
         }
-        let back_s = now.since(journal_read_at).min(LOGIN_TTL).as_secs() + OVERLAP_S;
-        let reading = Box::pin(read_journal(back_s, &mut logins));
+
+        let lookback_seconds =
+            now.since(journal_read_at).min(LOGIN_TTL).as_secs() + OVERLAP_SECONDS;
+        let reading = Box::pin(read_journal(lookback_seconds, &mut logins));
         let read = timeout(JOURNAL_TIMEOUT, reading).await;
         if matches!(read, Ok(Ok(()))) {
             journal_read_at = now;
         }
+
         let revision = bans.list().revision();
         add(logins);
         if bans.list().revision() != revision {
@@ -145,7 +166,10 @@ pub(super) async fn run(agent: &BanContext) {
     }
 }
 
-/// Returns the file's inode, which stays when it is rotated, and where to go on.
+/// Adds the logins in the unread part of a log file to `logins`.
+///
+/// `offsets` maps inodes to the position at which reading continues; an inode survives log rotation. Returns the
+/// file's inode and its next offset.
 async fn read_log(
     path: &Path,
     offsets: &BTreeMap<u64, u64>,
@@ -155,21 +179,29 @@ async fn read_log(
     let metadata = file.metadata().await?;
     let offset = offsets.get(&metadata.ino()).copied().filter(|offset| *offset <= metadata.len());
     let offset = offset.unwrap_or_default().max(metadata.len().saturating_sub(LOG_SIZE_MAX));
+
     file.seek(SeekFrom::Start(offset)).await?;
     let mut file = BufReader::new(file);
     if offset > 0 {
-        // The rest of a line may be text of a visitor.
+        // Skip the partial line, because a remote client may have chosen its text.
         file.read_until(b'\n', &mut Vec::new()).await?;
     }
-    // The lines of syslog have no year, so all count as late as they can be.
+
+    // Syslog lines have no year, so every login is dated to the file's modification time.
     read_lines(file, metadata.modified()?.into(), logins).await?;
     Ok((metadata.ino(), metadata.len().saturating_sub(OVERLAP_BYTES)))
 }
 
-async fn read_journal(back_s: u64, logins: &mut Logins) -> io::Result<()> {
+/// Adds the logins of the last `lookback_seconds` seconds in the systemd journal to `logins`.
+async fn read_journal(lookback_seconds: u64, logins: &mut Logins) -> io::Result<()> {
     let mut child = tokio::process::Command::new("journalctl")
-        .args(["--quiet", "--no-pager", "--output=short-unix", &format!("--since=-{back_s}s")])
-        // The latest logins must be among those that are read in time.
+        .args([
+            "--quiet",
+            "--no-pager",
+            "--output=short-unix",
+            &format!("--since=-{lookback_seconds}s"),
+        ])
+        // Read the latest logins first, in case the timeout expires.
         .arg("--reverse")
         .args(["_UID=0", "SYSLOG_IDENTIFIER=sshd", "SYSLOG_IDENTIFIER=sshd-session"])
         .stdin(Stdio::null())
@@ -190,7 +222,7 @@ async fn read_lines(
 ) -> io::Result<()> {
     let mut lines = BufReader::new(log).split(b'\n');
     while let Some(line) = lines.next_segment().await? {
-        if let Some((address, at)) = login(&String::from_utf8_lossy(&line)) {
+        if let Some((address, at)) = parse_login(&String::from_utf8_lossy(&line)) {
             let known = logins.entry(address).or_default();
             *known = at.unwrap_or(latest).max(*known);
             if logins.len() > LOGINS_MAX {
@@ -201,12 +233,18 @@ async fn read_lines(
     Ok(())
 }
 
-/// Reads `TIME HOST sshd[PID]: Accepted METHOD for USER from ADDRESS port ...`. Visitors choose the names in
-/// sshd's other messages, so only the beginning of a message counts.
-fn login(line: &str) -> Option<(IpAddr, Option<Timestamp>)> {
+/// Parses a line like `TIME HOST sshd[PID]: Accepted METHOD for USER from ADDRESS port ...`.
+///
+/// Returns the client's address, and the time if the line has a Unix timestamp. Only the start of a message is
+/// matched, because remote clients choose the user names in the other messages of `sshd`.
+fn parse_login(line: &str) -> Option<(IpAddr, Option<Timestamp>)> {
     let (head, message) = line.split_once(": ")?;
-    let program = head.rsplit(' ').next()?.split('[').next()?;
-    let rest = message.strip_prefix("Accepted ").filter(|_| program.starts_with("sshd"))?;
+    let process = head.rsplit(' ').next()?.split('[').next()?;
+    if !process.starts_with("sshd") {
+        return None;
+    }
+
+    let rest = message.strip_prefix("Accepted ")?;
     let address = rest.split_once(" from ")?.1.split(' ').next()?.parse().ok()?;
     let seconds = head.split_once('.').and_then(|(seconds, _)| seconds.parse::<u64>().ok());
     Some((address, seconds.map(|seconds| Timestamp::from_millis(seconds.saturating_mul(1000)))))
@@ -226,13 +264,16 @@ mod tests {
         let address = "2001:db8::7".parse().unwrap();
         let at = Some(Timestamp::from_millis(1_800_000_000_000));
         let journal = format!("1800000000.123456 box sshd-session[7]: {ACCEPTED}");
-        assert_eq!(login(&journal), Some((address, at)));
+        assert_eq!(parse_login(&journal), Some((address, at)));
         for head in ["Dec 26 07:55:05 box", "2026-12-26T07:55:05.1+00:00 box.example.org"] {
-            assert_eq!(login(&format!("{head} sshd[7]: {ACCEPTED}")), Some((address, None)));
-            assert_eq!(login(&format!("{head} nginx[7]: {ACCEPTED}")), None);
-            assert_eq!(login(&format!("{head} sshd[7]: Invalid user sshd[7]: {ACCEPTED}")), None);
+            assert_eq!(parse_login(&format!("{head} sshd[7]: {ACCEPTED}")), Some((address, None)));
+            assert_eq!(parse_login(&format!("{head} nginx[7]: {ACCEPTED}")), None);
+            assert_eq!(
+                parse_login(&format!("{head} sshd[7]: Invalid user sshd[7]: {ACCEPTED}")),
+                None
+            );
             let failed = "Failed password for root from 2001:db8::7 port 5 ssh2";
-            assert_eq!(login(&format!("{head} sshd[7]: {failed}")), None);
+            assert_eq!(parse_login(&format!("{head} sshd[7]: {failed}")), None);
         }
     }
 

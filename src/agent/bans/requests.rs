@@ -1,4 +1,4 @@
-//! Answers the API's requests about bans.
+//! Handles the API requests that list, add, remove and replicate bans.
 
 use std::io::Write as _;
 use std::net::IpAddr;
@@ -21,15 +21,21 @@ use crate::bans::filter::BanFilter;
 use crate::bans::{BanContext, Bans, describe, logins, not_enforced, view, warnings};
 use crate::cluster::observations::BanView;
 
-/// How long a person waits for another member, and for this one to enforce and store a change.
+/// How long an operator's request waits for the response of another member.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long an operator's request waits for this member to enforce and save a change.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(25);
 
-const SILENT: &str = "no answer, so its logins are unknown; it gets the list when it is back";
-const STAYS: &str = "no answer, so it may still have the ban; run this again when it is back";
+const UNREACHABLE_WARNING: &str =
+    "no answer, so its logins are unknown; it gets the list when it is back";
+const BAN_MAY_REMAIN_WARNING: &str =
+    "no answer, so it may still have the ban; run this again when it is back";
 
+/// Returns the active bans, with warnings about members that cannot enforce them.
 pub(crate) async fn list(agent: BanContext, _: ListBans) -> Result<BanOverview, AgentError> {
-    let (view, now) = (view(&agent).await?, wall_clock());
+    let view = view(&agent).await?;
+    let now = wall_clock();
+
     let mut overview = BanOverview::default();
     {
         let list = agent.bans.list();
@@ -42,16 +48,21 @@ pub(crate) async fn list(agent: BanContext, _: ListBans) -> Result<BanOverview, 
             suspended: list.protection(ban.address, &view.own, now),
         }));
     }
+
     if !overview.bans.is_empty() {
-        overview.warnings = ask_all(&agent, &view, Vec::new()).await.change.warnings;
+        overview.warnings = survey_members(&agent, &view, Vec::new()).await.change.warnings;
     }
     Ok(overview)
 }
 
+/// Bans the requested addresses, except those that a member protects, such as an operator's own address.
 pub(crate) async fn add(agent: BanContext, request: AddBans) -> Result<BanChange, AgentError> {
-    let (bans, view) = (&agent.bans, commanding(&agent).await?);
+    let bans = &agent.bans;
+    let view = view_as_full_member(&agent).await?;
     let AddBans { addresses, ttl_ms, reason, operator, source, login, dry_run } = request;
-    let (addresses, ttl) = (canonical(addresses), Duration::from_millis(ttl_ms));
+    let addresses = canonical(addresses);
+    let ttl = Duration::from_millis(ttl_ms);
+
     if ttl.is_zero() || ttl > TTL_MAX {
         return Err(AgentError::Invalid("a ban lasts more than 0 and at most 30 days".to_owned()));
     }
@@ -59,29 +70,37 @@ pub(crate) async fn add(agent: BanContext, request: AddBans) -> Result<BanChange
         let limit = format!("reason, source and operator have at most {TEXT_SIZE_MAX} bytes each");
         return Err(AgentError::Invalid(limit));
     }
-    let (name, is_person) = (&view.own.name, source.is_none());
-    if is_person {
+
+    let name = &view.own.name;
+    let is_operator = source.is_none();
+    if is_operator {
         check_disk(bans, &view)?;
     }
     if let Some(login) = login {
         logins::record(&bans.home, login);
     }
-    // Members share their logins while the list is in use, so a flood need not ask them each time.
-    let asks_all = is_person || !bans.list().is_in_use();
-    let Survey { mut change, own_faults } =
-        if asks_all { ask_all(&agent, &view, addresses.clone()).await } else { Survey::default() };
+
+    // Members share their logins while the list is in use, so a flood of automatic bans need not query them each time.
+    let asks_all = is_operator || !bans.list().is_in_use();
+    let Survey { mut change, own_faults } = if asks_all {
+        survey_members(&agent, &view, addresses.clone()).await
+    } else {
+        Survey::default()
+    };
     let (origin, by) = match source {
-        Some(source) => (program(&view, source.clone()), format!("{source} on {name}")),
+        Some(source) => (automatic_origin(&view, source.clone()), format!("{source} on {name}")),
         None => (Origin::Person, operator),
     };
+
     {
-        let (mut list, now) = (bans.list(), wall_clock());
+        let mut list = bans.list();
+        let now = wall_clock();
         if let Some(login) = login {
             list.record_login(login, &name.to_string(), now);
         }
         for address in addresses {
-            if let Some(why) = list.protection(address, &view.own, now) {
-                change.refused.insert(address, why);
+            if let Some(protection) = list.protection(address, &view.own, now) {
+                change.refused.insert(address, protection);
             } else if !change.refused.contains_key(&address) {
                 change.changed.push(address);
                 if !dry_run {
@@ -90,23 +109,28 @@ pub(crate) async fn add(agent: BanContext, request: AddBans) -> Result<BanChange
             }
         }
     }
+
     if change.changed.is_empty() {
         change.warnings.clear();
     } else if !dry_run {
-        settle(bans, &view, is_person, &own_faults, &mut change).await;
+        enforce_change(bans, &view, is_operator, &own_faults, &mut change).await;
     }
     Ok(change)
 }
 
+/// Lifts the bans of the requested addresses. A request with a `source` lifts only the bans that this source added.
 pub(crate) async fn remove(
     agent: BanContext,
     request: RemoveBans,
 ) -> Result<BanChange, AgentError> {
-    let (bans, view) = (&agent.bans, commanding(&agent).await?);
-    let only = request.source.map(|source| program(&view, source));
+    let bans = &agent.bans;
+    let view = view_as_full_member(&agent).await?;
+    let only = request.source.map(|source| automatic_origin(&view, source));
+
     let mut change = BanChange::default();
     for address in canonical(request.addresses) {
-        let (mut list, now) = (bans.list(), wall_clock());
+        let mut list = bans.list();
+        let now = wall_clock();
         let mut origins: Vec<Origin> =
             list.bans_of(address, now).map(|ban| ban.origin.clone()).collect();
         origins.retain(|origin| only.as_ref().is_none_or(|only| only == origin));
@@ -115,27 +139,33 @@ pub(crate) async fn remove(
         } else if only.is_none() {
             change.refused.insert(address, "it is not banned".to_owned());
         }
-        for origin in origins.into_iter().filter(|_| !request.dry_run) {
-            list.write((address, origin), Duration::ZERO, "", "", now);
+        if !request.dry_run {
+            for origin in origins {
+                list.write((address, origin), Duration::ZERO, "", "", now);
+            }
         }
     }
+
     if !change.changed.is_empty() && !request.dry_run {
-        settle(bans, &view, only.is_none(), &[], &mut change).await;
+        enforce_change(bans, &view, only.is_none(), &[], &mut change).await;
     }
     if only.is_none() {
-        // Also if nothing was banned here: a member that is away may know a ban that nobody else does.
-        let answers = check_all(&agent, &view, Vec::new()).await;
-        let silent = answers.into_iter().filter(|(_, answer)| answer.is_none());
-        change.warnings.extend(warnings(silent.map(|(name, _)| (name, STAYS.to_owned()))));
+        // Warn even if nothing was banned here, because an unreachable member may have a ban that no other has.
+        let responses = check_all(&agent, &view, Vec::new()).await;
+        let unreachable = responses.into_iter().filter(|(_, response)| response.is_none());
+        change.warnings.extend(warnings(
+            unreachable.map(|(name, _)| (name, BAN_MAY_REMAIN_WARNING.to_owned())),
+        ));
     }
     Ok(change)
 }
 
+/// Returns which of the requested addresses this member protects, and the faults that affect its bans.
 pub(crate) async fn check(agent: BanContext, request: CheckBans) -> Result<BanCheck, AgentError> {
     let bans = &agent.bans;
-    let unread = if request.addresses.is_empty() { None } else { logins::refresh(bans).await };
+    let login_fault = if request.addresses.is_empty() { None } else { logins::refresh(bans).await };
     let view = view(&agent).await?;
-    let unable = if view.shares_computer {
+    let enforcement_fault = if view.shares_computer {
         Some(BanFault::SharesComputer)
     } else {
         let filter = BanFilter::new(agent.cluster.me().address());
@@ -145,19 +175,21 @@ pub(crate) async fn check(agent: BanContext, request: CheckBans) -> Result<BanCh
 
     let mut faults = lock(&bans.faults).clone();
     if faults.is_empty() {
-        faults.extend(unable);
+        faults.extend(enforcement_fault);
     }
-    if let Some(unread) = unread
-        && !faults.contains(&unread)
+    if let Some(login_fault) = login_fault
+        && !faults.contains(&login_fault)
     {
-        faults.push(unread);
+        faults.push(login_fault);
     }
 
-    let (list, now) = (bans.list(), wall_clock());
+    let list = bans.list();
+    let now = wall_clock();
     let refusal = |address| Some((address, list.protection(address, &view.own, now)?));
     Ok(BanCheck { refused: request.addresses.into_iter().filter_map(refusal).collect(), faults })
 }
 
+/// Merges the entries that another member has pushed into the ban list.
 pub(crate) fn push(bans: &Bans, request: PushBans) {
     let mut list = bans.list();
     let before = list.revision();
@@ -167,30 +199,31 @@ pub(crate) fn push(bans: &Bans, request: PushBans) {
     }
 }
 
+/// Compares another member's digest with this member's ban list. Returns the digest of each bucket if they differ.
 pub(crate) fn compare(bans: &Bans, request: &CompareBans) -> Option<Vec<u64>> {
     let mut list = bans.list();
     list.expire(wall_clock());
-    (list.digest() != request.digest).then(|| list.bucket_digests())
+    if list.digest() == request.digest { None } else { Some(list.bucket_digests()) }
 }
 
-/// The answer of each member; none if it is silent.
+/// Sends [`CheckBans`] to every member, and returns each member's response, or `None` if the request failed.
 async fn check_all(
     agent: &BanContext,
     view: &BanView,
     addresses: Vec<IpAddr>,
 ) -> Vec<(Name, Option<BanCheck>)> {
     let request = &CheckBans { addresses };
-    let asked = view.members.iter().map(|(node, name, status)| async move {
+    let calls = view.members.iter().map(|(node, name, status)| async move {
         if matches!(status, Status::Failed | Status::Left) {
             return (name.clone(), None);
         }
-        let answer = timeout(CHECK_TIMEOUT, agent.api.call(*node, request)).await;
-        (name.clone(), answer.ok().and_then(Result::ok))
+        let response = timeout(CHECK_TIMEOUT, agent.api.call(*node, request)).await;
+        (name.clone(), response.ok().and_then(Result::ok))
     });
-    join_all(asked).await
+    join_all(calls).await
 }
 
-/// What all members have against banning some addresses, and which of them cannot enforce bans.
+/// The combined responses of all members: which addresses they protect, and which members cannot enforce bans.
 #[derive(Default)]
 struct Survey {
     change: BanChange,
@@ -198,12 +231,12 @@ struct Survey {
     own_faults: Vec<BanFault>,
 }
 
-async fn ask_all(agent: &BanContext, view: &BanView, addresses: Vec<IpAddr>) -> Survey {
+async fn survey_members(agent: &BanContext, view: &BanView, addresses: Vec<IpAddr>) -> Survey {
     let mut survey = Survey::default();
     let mut problems = Vec::new();
-    for (name, answer) in check_all(agent, view, addresses).await {
-        let Some(BanCheck { refused, faults }) = answer else {
-            problems.push((name, SILENT.to_owned()));
+    for (name, response) in check_all(agent, view, addresses).await {
+        let Some(BanCheck { refused, faults }) = response else {
+            problems.push((name, UNREACHABLE_WARNING.to_owned()));
             continue;
         };
 
@@ -217,15 +250,16 @@ async fn ask_all(agent: &BanContext, view: &BanView, addresses: Vec<IpAddr>) -> 
     survey
 }
 
-/// Starts a round. A person waits for it, and hears of the faults that are not `reported` yet.
-async fn settle(
+/// Triggers an enforcement round. For an operator's request, also waits for the round and adds a warning to `change`
+/// for the faults that are not in `reported`.
+async fn enforce_change(
     bans: &Bans,
     view: &BanView,
-    is_person: bool,
+    is_operator: bool,
     reported: &[BanFault],
     change: &mut BanChange,
 ) {
-    if !is_person {
+    if !is_operator {
         return bans.rounds.wanted.notify_one();
     }
 
@@ -239,7 +273,7 @@ async fn settle(
     change.warnings.extend(warnings(problem.map(|problem| (view.own.name.clone(), problem))));
 }
 
-/// With a full disk the caller's own login may not be recorded.
+/// Fails if this member cannot write to its disk, because the operator's own login may then not have been recorded.
 fn check_disk(bans: &Bans, view: &BanView) -> Result<(), AgentError> {
     let probe = tempfile::tempfile_in(bans.home.agent_folder());
     probe.and_then(|mut file| file.write_all(b"\n")).map_err(|error| {
@@ -251,19 +285,21 @@ fn check_disk(bans: &Bans, view: &BanView) -> Result<(), AgentError> {
     })
 }
 
-async fn commanding(agent: &BanContext) -> Result<BanView, AgentError> {
+/// Returns the ban view, or fails if this member is a worker and therefore may not change bans.
+async fn view_as_full_member(agent: &BanContext) -> Result<BanView, AgentError> {
     let view = view(agent).await?;
     if view.role != Role::Full {
-        let why = format!("{} is a worker; only full members change bans", view.own.name);
-        return Err(AgentError::Forbidden(why));
+        let message = format!("{} is a worker; only full members change bans", view.own.name);
+        return Err(AgentError::Forbidden(message));
     }
     Ok(view)
 }
 
-fn program(view: &BanView, source: String) -> Origin {
+fn automatic_origin(view: &BanView, source: String) -> Origin {
     Origin::Program { member: view.own.name.clone(), source }
 }
 
+/// Converts IPv4-mapped addresses to IPv4, sorts the addresses and removes duplicates.
 fn canonical(mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
     for address in &mut addresses {
         *address = address.to_canonical();

@@ -1,5 +1,5 @@
-//! Finds out which drivers work on this machine. It asks all drivers in parallel and outside the event loop,
-//! because some are slow: Vagrant takes seconds to print its version.
+//! Detects which compute drivers work on this machine. All drivers are checked in parallel and outside the event
+//! loop, because some are slow: Vagrant takes seconds to print its version.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,45 +15,52 @@ use crate::fleet::step_runner::StepRunner;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The same while a rule finds no source: Docker may start after the agent, or may have just been installed.
+/// The interval between driver checks while a rule finds no working driver. Docker may start after the agent, or may
+/// have just been installed.
 const SHORTAGE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Pause before another attempt to publish this member's SSH key.
-const KEY_INTERVAL: Duration = Duration::from_secs(5);
+/// The delay before another attempt to publish this member's SSH key.
+const KEY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Working compute types, and the scope of each.
+/// The scope of each working compute type, keyed by the compute type's name.
 type AvailableDrivers = BTreeMap<String, String>;
 
+/// Periodically checks which drivers work on this machine, and publishes the result to the cluster.
 pub(crate) struct DriverFingerprints {
     due_at: Moment,
-    asking: JoinSet<FingerprintResult>,
+    running_check: JoinSet<FingerprintResult>,
     /// The last published result.
     available: AvailableDrivers,
 }
 
 struct FingerprintResult {
     available: AvailableDrivers,
-    /// True if all SSH keys of this member are published.
+    /// Whether all SSH keys of this member are published.
     is_published: bool,
 }
 
 impl DriverFingerprints {
     pub(crate) fn new() -> Self {
-        Self { due_at: Moment::START, asking: JoinSet::new(), available: AvailableDrivers::new() }
+        Self {
+            due_at: Moment::START,
+            running_check: JoinSet::new(),
+            available: AvailableDrivers::new(),
+        }
     }
 
-    /// The configuration has changed: discards the running check and starts again.
-    pub(crate) fn renew(&mut self, now: Moment) {
-        self.asking = JoinSet::new();
+    /// Cancels the running check and makes a new check due immediately. Call this when the configuration changes.
+    pub(crate) fn restart(&mut self, now: Moment) {
+        self.running_check = JoinSet::new();
         self.due_at = now;
     }
 
-    pub(crate) fn hurry(&mut self, now: Moment) {
+    /// Makes the next check due within [`SHORTAGE_INTERVAL`].
+    pub(crate) fn check_soon(&mut self, now: Moment) {
         self.due_at = self.due_at.min(now + SHORTAGE_INTERVAL);
     }
 
-    /// Starts a round if it is due. `is_local` is true if the compute type `local` creates machines on this
-    /// computer.
+    /// Collects the result of a finished check, and starts a new check if one is due.
+    /// `is_local` is `true` if the compute type `local` creates machines on this host.
     pub(crate) fn poll(
         &mut self,
         now: Moment,
@@ -61,35 +68,40 @@ impl DriverFingerprints {
         runner: &StepRunner,
         is_local: bool,
     ) {
-        if let Some(Ok(asked)) = self.asking.try_join_next() {
-            self.available = asked.available;
-            if !asked.is_published {
-                self.due_at = now + KEY_INTERVAL;
+        if let Some(Ok(result)) = self.running_check.try_join_next() {
+            self.available = result.available;
+            if !result.is_published {
+                self.due_at = now + KEY_RETRY_INTERVAL;
             }
         }
-        if now < self.due_at || !self.asking.is_empty() {
+        if now < self.due_at || !self.running_check.is_empty() {
             return;
         }
         self.due_at = now + CHECK_INTERVAL;
-        self.asking.spawn(ask(cluster.clone(), runner.clone(), is_local, self.available.clone()));
+        self.running_check.spawn(check_drivers(
+            cluster.clone(),
+            runner.clone(),
+            is_local,
+            self.available.clone(),
+        ));
     }
 }
 
-/// Asks all drivers and publishes the result after each answer. Until a driver has answered, its last result
-/// (`available`) is used.
-async fn ask(
+/// Checks all drivers in parallel, and publishes the changes as the results arrive. Until a driver's check has
+/// finished, its previous result in `available` is used.
+async fn check_drivers(
     cluster: Cluster,
     runner: StepRunner,
     is_local: bool,
     mut available: AvailableDrivers,
 ) -> FingerprintResult {
-    // Only computers that already have local machines can create more, not every machine.
+    // Only a host that already has local machines may create more of them.
     let candidates: Vec<&String> = runner
         .executor()
         .config()
         .compute_types
         .iter()
-        // A driver runs the programs that the document names.
+        // A driver runs commands that the document specifies.
         .filter(|(_, compute_type)| {
             compute_type.available && runner.executor().config().accept.commands
         })
@@ -97,20 +109,21 @@ async fn ask(
         .map(|(name, _)| name)
         .collect();
     available.retain(|name, _| candidates.contains(&name));
-    let asks =
+
+    let checks =
         candidates.iter().map(|name| async { (*name, check(&cluster, &runner, name).await) });
-    let mut answers: FuturesUnordered<_> = asks.collect();
+    let mut results: FuturesUnordered<_> = checks.collect();
     let mut is_published = true;
-    while let Some((name, scope)) = answers.next().await {
-        let is_as_before = match scope {
+    while let Some((name, scope)) = results.next().await {
+        let is_unchanged = match scope {
             Some(scope) => {
                 is_published &= runner.publish_key(name).await;
                 available.insert(name.clone(), scope.clone()) == Some(scope)
             }
             None => available.remove(name.as_str()).is_none(),
         };
-        if !is_as_before || answers.is_empty() {
-            let fact = Fact::Drives { scopes: available.clone(), is_complete: answers.is_empty() };
+        if !is_unchanged || results.is_empty() {
+            let fact = Fact::Drives { scopes: available.clone(), is_complete: results.is_empty() };
             cluster.announce(fact).await;
         }
     }

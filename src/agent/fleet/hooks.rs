@@ -10,57 +10,62 @@ use serde_json::json;
 use crate::fleet::step_runner::StepRunner;
 use crate::process::hooks;
 
-/// The membership must be stable for this long. Many changes cause one event.
-const STEADY_FOR: Duration = Duration::from_secs(1);
+/// How long the membership must be stable before a change is reported, so that a burst of changes causes one event.
+const DEBOUNCE_TIME: Duration = Duration::from_secs(1);
 
-/// The last reported state, and the time of the last change.
+/// Turns changes of the set of reachable members into debounced hook events.
 #[derive(Debug, Default)]
 pub(crate) struct MembershipWatcher {
+    /// The reachable members at the last event. `None` until this member has joined the mesh.
     reported: Option<BTreeSet<NodeId>>,
-    new: Option<(BTreeSet<NodeId>, Moment)>,
+    /// The changed set of members that has not been reported yet, and when it was first seen.
+    pending: Option<(BTreeSet<NodeId>, Moment)>,
 }
 
 impl MembershipWatcher {
-    /// The events at `now`, as the member `me` sees the others.
+    /// Records the current `members`, as the member `me` sees them. Returns the hook event that is due, if any.
     pub(crate) fn observe(
         &mut self,
         now: Moment,
         me: NodeId,
         members: &BTreeMap<NodeId, SeenMember>,
     ) -> Option<HookEvent> {
-        let is_there = |seen: &SeenMember| matches!(seen.status, Status::Alive | Status::Suspect);
+        let is_reachable =
+            |seen: &SeenMember| matches!(seen.status, Status::Alive | Status::Suspect);
         let alive: BTreeSet<NodeId> =
-            members.iter().filter(|(_, seen)| is_there(seen)).map(|(node, _)| *node).collect();
+            members.iter().filter(|(_, seen)| is_reachable(seen)).map(|(node, _)| *node).collect();
         let Some(reported) = &self.reported else {
-            // A single member has joined at once; others have when they see another member.
-            let has_found = members.contains_key(&me) && (members.len() == 1 || alive.len() > 1);
-            return has_found.then(|| {
-                self.reported = Some(alive);
-                HookEvent::AfterMesh
-            });
+            // A cluster's only member has joined immediately. Any other member has joined once it sees a peer.
+            let has_joined = members.contains_key(&me) && (members.len() == 1 || alive.len() > 1);
+            if !has_joined {
+                return None;
+            }
+            self.reported = Some(alive);
+            return Some(HookEvent::AfterMesh);
         };
         if *reported == alive {
-            self.new = None;
+            self.pending = None;
             return None;
         }
-        match &self.new {
-            Some((new, since)) if *new == alive => {
-                if now.since(*since) < STEADY_FOR {
+
+        match &self.pending {
+            Some((pending, since)) if *pending == alive => {
+                if now.since(*since) < DEBOUNCE_TIME {
                     return None;
                 }
-                self.reported = self.new.take().map(|(new, _)| new);
+                self.reported = self.pending.take().map(|(pending, _)| pending);
                 Some(HookEvent::ClusterChange)
             }
             _ => {
-                self.new = Some((alive, now));
+                self.pending = Some((alive, now));
                 None
             }
         }
     }
 
-    /// True if a change is not reported yet.
-    pub(crate) fn is_unsteady(&self) -> bool {
-        self.new.is_some()
+    /// Returns whether a membership change has been seen but not yet reported.
+    pub(crate) fn has_pending_change(&self) -> bool {
+        self.pending.is_some()
     }
 }
 
@@ -111,11 +116,14 @@ mod tests {
 
     #[test]
     fn lasting_membership_change_triggers_one_event() {
-        let (me, mut events) = (key(1).node_id(), MembershipWatcher::default());
+        let me = key(1).node_id();
+        let mut events = MembershipWatcher::default();
         let mut at = |second: u64, statuses: &[Status]| {
             events.observe(Moment::at(Duration::from_secs(second)), me, &members(statuses))
         };
-        let (alive, failed, suspect) = (Status::Alive, Status::Failed, Status::Suspect);
+        let alive = Status::Alive;
+        let failed = Status::Failed;
+        let suspect = Status::Suspect;
         assert_eq!(at(0, &[alive, Status::Booting]), None, "it sees nobody yet");
         assert_eq!(at(1, &[alive, alive]), Some(HookEvent::AfterMesh));
         assert_eq!(at(2, &[alive, suspect]), None);
@@ -126,11 +134,12 @@ mod tests {
         assert_eq!(at(6, &[alive, failed]), None);
         assert_eq!(at(7, &[alive, failed, alive]), None);
         assert_eq!(at(9, &[alive, failed, alive]), Some(HookEvent::ClusterChange));
-        let (me, mut first) = (key(1).node_id(), MembershipWatcher::default());
+
+        let mut first = MembershipWatcher::default();
         assert_eq!(
             first.observe(Moment::START, me, &members(&[alive])),
             Some(HookEvent::AfterMesh)
         );
-        assert!(!first.is_unsteady());
+        assert!(!first.has_pending_change());
     }
 }

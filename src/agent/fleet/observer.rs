@@ -1,5 +1,7 @@
-//! What the controller has observed, and since when: the document does not contain this. It includes the
-//! remaining lifetimes of machines, and whether a new agent has seen enough to act. Pure.
+//! Tracks what the fleet controller has observed and for how long, which the document does not record.
+//!
+//! This includes the remaining lifetime of each machine, and whether a new agent has observed the cluster for long
+//! enough to act. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +25,8 @@ use crate::cluster::observations::FleetObservation;
 /// Clocks that differ by less than this count as equal.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
-/// The member `node` as the document and `me` see it, without its own facts.
+/// Describes the member `node` from its record in the document and its status as seen by `me`.
+/// The fields that a member reports about itself are left empty.
 pub fn seen_member(
     me: NodeId,
     node: NodeId,
@@ -52,21 +55,29 @@ pub fn seen_member(
     }
 }
 
-/// The last machine list of a driver.
+/// The most recent list of machines that a driver has returned.
 struct InstanceList {
     at: Moment,
-    /// Each listed machine, with the time since when it is listed.
-    machines: BTreeMap<RequestId, (Name, bool, Moment)>,
+    machines: BTreeMap<RequestId, ListedInstance>,
 }
 
-/// Remembers how long leases, removal marks and machines have been seen, and builds the planner's [`FleetView`].
+/// A machine in a driver's list.
+struct ListedInstance {
+    name: Name,
+    running: bool,
+    /// When the machine first appeared in the list.
+    since: Moment,
+}
+
+/// Remembers how long claims, removal marks and machines have been seen, and builds the planner's [`FleetView`].
 /// The observer reads no clock; its caller passes in the time.
 pub struct FleetObserver {
     leases: UnchangedSince<CreationLease>,
     marks: UnchangedSince<RemovalMark>,
     ttl: TtlTracker,
+    /// The latest list of machines for each compute type.
     listings: BTreeMap<String, InstanceList>,
-    /// Since when there are rules or machines to manage.
+    /// The time since which there have been rules or machines to manage. `None` while there are none.
     managed_since: Option<Moment>,
     config: Arc<Value>,
     config_changed: bool,
@@ -107,7 +118,7 @@ impl FleetObserver {
         &self.config
     }
 
-    /// Takes the configuration layer of the document.
+    /// Stores the document's configuration layer, and parses its rules and limits if the layer has changed.
     pub(crate) fn set_config_layer(&mut self, layer: &Arc<Value>) {
         if !Arc::ptr_eq(layer, &self.config) && *layer != self.config {
             self.config_changed = true;
@@ -119,8 +130,8 @@ impl FleetObserver {
         self.config = Arc::clone(layer);
     }
 
-    /// True if the layer has changed since the last call.
-    pub(crate) fn config_changed(&mut self) -> bool {
+    /// Returns whether the configuration layer has changed since the last call.
+    pub(crate) fn take_config_changed(&mut self) -> bool {
         std::mem::take(&mut self.config_changed)
     }
 
@@ -130,19 +141,17 @@ impl FleetObserver {
         self.sources = source_settings(config, modules);
     }
 
-    pub fn listed(&mut self, now: Moment, compute_type: String, machines: Vec<Machine>) {
-        let before = self.listings.remove(&compute_type);
-        let since = |request_id: &RequestId| {
-            let known = before.as_ref().and_then(|before| before.machines.get(request_id));
-            known.map_or(now, |(_, _, since)| *since)
-        };
-        let machines = machines
-            .into_iter()
-            .map(|machine| {
-                (machine.request_id, (machine.name, machine.running, since(&machine.request_id)))
-            })
-            .collect();
-        self.listings.insert(compute_type, InstanceList { at: now, machines });
+    /// Stores the machines that the driver of `compute_type` has just listed.
+    pub fn record_listing(&mut self, now: Moment, compute_type: String, machines: Vec<Machine>) {
+        let previous = self.listings.remove(&compute_type);
+
+        let mut instances = BTreeMap::new();
+        for Machine { request_id, name, running, .. } in machines {
+            let known = previous.as_ref().and_then(|list| list.machines.get(&request_id));
+            let since = known.map_or(now, |instance| instance.since);
+            instances.insert(request_id, ListedInstance { name, running, since });
+        }
+        self.listings.insert(compute_type, InstanceList { at: now, machines: instances });
     }
 
     /// Removes a destroyed machine from older lists; otherwise it would be destroyed again.
@@ -152,7 +161,7 @@ impl FleetObserver {
         }
     }
 
-    /// The cluster's state at `now`; `wall` is the same moment as a date.
+    /// Builds the planner's view of the fleet. `now` and `wall` are the current monotonic and wall-clock times.
     pub fn view(
         &mut self,
         now: Moment,
@@ -165,6 +174,7 @@ impl FleetObserver {
         let mut rules = self.rules.clone();
         rules.retain(|_, rule| !rule.has_ended(wall));
         let settled = inputs.members.values().map(|member| member.status_for).min();
+
         let mut view = FleetView {
             me: inputs.me,
             now: wall,
@@ -191,11 +201,12 @@ impl FleetObserver {
             settled_for: settled.unwrap_or_default(),
             tended_for: Duration::ZERO,
             members: inputs.members,
-            listings: self.show_listings(now),
+            listings: self.driver_listings(now),
             busy,
             data: inputs.data,
             not_synced: inputs.not_synced,
         };
+
         if view.has_nothing_to_tend() {
             self.managed_since = None;
         } else {
@@ -204,16 +215,17 @@ impl FleetObserver {
         view
     }
 
-    fn show_listings(&self, now: Moment) -> BTreeMap<String, DriverListing> {
+    fn driver_listings(&self, now: Moment) -> BTreeMap<String, DriverListing> {
         let mut listings = BTreeMap::new();
         for (compute_type, list) in &self.listings {
             let mut machines = BTreeMap::new();
-            for (request_id, (name, running, since)) in &list.machines {
-                let (name, running) = (name.clone(), *running);
-                machines.insert(
-                    *request_id,
-                    ListedMachine { name, running, listed_for: now.since(*since) },
-                );
+            for (request_id, instance) in &list.machines {
+                let machine = ListedMachine {
+                    name: instance.name.clone(),
+                    running: instance.running,
+                    listed_for: now.since(instance.since),
+                };
+                machines.insert(*request_id, machine);
             }
             listings
                 .insert(compute_type.clone(), DriverListing { age: now.since(list.at), machines });
@@ -222,10 +234,10 @@ impl FleetObserver {
     }
 }
 
-/// Values from the machines' records, with the time since when each is unchanged.
+/// One value from each machine's record, with the time at which that value was first seen.
 type UnchangedSince<T> = BTreeMap<RequestId, (T, Moment)>;
 
-/// Updates `known`: records since when the value that `field` returns is unchanged.
+/// Returns how long the value of `field` has been unchanged for each machine that has one, and updates `known`.
 fn track_unchanged<T: Clone + PartialEq>(
     known: &mut UnchangedSince<T>,
     now: Moment,
@@ -241,14 +253,15 @@ fn track_unchanged<T: Clone + PartialEq>(
     known.iter().map(|(request_id, (_, since))| (*request_id, now.since(*since))).collect()
 }
 
-/// When this member first saw the requests of machines with a time to live, by its monotonic clock.
+/// Tracks the remaining lifetime of machines with a TTL, from the monotonic time at which each request was first seen.
 #[derive(Debug, Default)]
 pub(crate) struct TtlTracker(BTreeMap<RequestId, Moment>);
 
 impl TtlTracker {
-    /// The remaining lifetime of each machine with a time to live, at `now`, when the wall clock shows
-    /// `wall`. A lifetime starts when this member sees the request. If the machine existed before that,
-    /// only the wall clock can tell.
+    /// Returns the remaining lifetime of each machine that has a TTL.
+    ///
+    /// A lifetime is measured with the monotonic clock `now` from the moment this member first sees the request.
+    /// If the machine had already joined by then, its expiry is compared with the wall clock `wall` instead.
     fn time_left(
         &mut self,
         now: Moment,
@@ -272,10 +285,11 @@ impl TtlTracker {
     }
 }
 
-/// The clock that decides whether a machine has expired: the median of this machine's clock, `own`, and those
-/// of its `neighbours`. Of two different clocks the earlier one counts, because a machine that runs too long
-/// does less harm than one that is destroyed early. [`raptor_store::document::agreed`] trusts the own
-/// clock instead.
+/// Returns the time that decides whether a machine has expired: the median of this machine's clock `own` and the
+/// clocks of its `neighbours`.
+///
+/// Of two clocks that disagree, the earlier one wins, because a machine that runs too long does less harm than one
+/// that is destroyed early. In contrast, [`raptor_store::document::agreed`] trusts the local clock in that case.
 fn clock_for_expiry(own: Timestamp, mut neighbours: Vec<Timestamp>) -> Timestamp {
     neighbours.push(own);
     neighbours.sort_unstable();
@@ -347,15 +361,16 @@ pub(crate) mod tests {
             running: false,
             access: None,
         };
-        let (mut observer, list) = (FleetObserver::new(), vec![machine]);
+        let mut observer = FleetObserver::new();
+        let list = vec![machine];
         let is_listed = |observer: &FleetObserver| {
-            observer.show_listings(Moment::START)["local"].machines.contains_key(&request_id)
+            observer.driver_listings(Moment::START)["local"].machines.contains_key(&request_id)
         };
-        observer.listed(Moment::START, "local".to_owned(), list.clone());
+        observer.record_listing(Moment::START, "local".to_owned(), list.clone());
         assert!(is_listed(&observer));
         observer.mark_destroyed(request_id);
         assert!(!is_listed(&observer));
-        observer.listed(Moment::START, "local".to_owned(), list);
+        observer.record_listing(Moment::START, "local".to_owned(), list);
         assert!(is_listed(&observer));
     }
 
@@ -365,12 +380,12 @@ pub(crate) mod tests {
         Timestamp::from_millis(1_795_246_200_000).after(HOUR * hours)
     }
 
-    /// A machine that lives two hours, requested at the hour `made` by the clock of who did.
-    fn machines(made: u32, is_there: bool) -> MachineRecords {
+    /// Returns the record of a machine with a TTL of two hours, requested at the given hour.
+    fn machines(requested_at: u32, has_joined: bool) -> MachineRecords {
         let record = json!({
             "name": "web-1", "compute_type": "local", "server_type": "headless",
-            "created_at": at(made), "expires_at": at(made + 2),
-            "node": is_there.then(|| key(1).node_id()),
+            "created_at": at(requested_at), "expires_at": at(requested_at + 2),
+            "node": has_joined.then(|| key(1).node_id()),
         });
         [(RequestId::from_bytes([1; 10]), serde_json::from_value(record).unwrap())].into()
     }
@@ -382,11 +397,11 @@ pub(crate) mod tests {
 
     #[test]
     fn wrong_clocks_do_not_change_the_lifetime_of_an_observed_machine() {
-        for (made, wall) in [(10, 10), (3, 10), (10, 3), (20, 10)] {
+        for (requested_at, wall) in [(10, 10), (3, 10), (10, 3), (20, 10)] {
             let mut tracker = TtlTracker::default();
-            assert_eq!(left(&mut tracker, 5, wall, &machines(made, false)), HOUR * 2);
-            assert_eq!(left(&mut tracker, 6, wall + 1, &machines(made, true)), HOUR);
-            assert_eq!(left(&mut tracker, 7, 0, &machines(made, true)), Duration::ZERO);
+            assert_eq!(left(&mut tracker, 5, wall, &machines(requested_at, false)), HOUR * 2);
+            assert_eq!(left(&mut tracker, 6, wall + 1, &machines(requested_at, true)), HOUR);
+            assert_eq!(left(&mut tracker, 7, 0, &machines(requested_at, true)), Duration::ZERO);
         }
         // A member that started later has only the wall clock.
         assert_eq!(left(&mut TtlTracker::default(), 0, 11, &machines(10, true)), HOUR);

@@ -1,4 +1,4 @@
-//! Checks the spare hosts in the background, and publishes which of them this member could take over.
+//! Checks the spare hosts in the background, and publishes which of them this member could add to the cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,12 +16,14 @@ use crate::fleet::step_runner::StepRunner;
 
 const RETRY_MIN: Duration = Duration::from_secs(1);
 
-/// The longest pause for a host that is off, or is about to be released.
+/// The maximum delay between checks of a spare host that is off, or is about to be released.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// The pause for a host that responds. Each check is a line in its log, and fail2ban counts rejected logins.
+/// The interval between checks of a reachable spare host. Each check adds a line to the host's log, and fail2ban
+/// counts rejected logins.
 const CHECK_INTERVAL: Duration = Duration::from_secs(150);
 
+/// Runs one background task for each spare host, which checks the host's state.
 #[derive(Default)]
 pub(crate) struct SpareHostMonitor {
     watches: BTreeMap<String, Watch>,
@@ -35,7 +37,8 @@ struct Watch {
 }
 
 impl SpareHostMonitor {
-    /// Keeps one task for each listed host. A host is checked at once when it is added again or released.
+    /// Starts and stops tasks to match the configured spare hosts. A host is checked immediately when it is added again
+    /// or released.
     pub(crate) fn update(
         &mut self,
         view: &FleetView,

@@ -8,12 +8,13 @@ use raptor_planner::machines::{FleetPlan, FleetStep, FleetView, OperationId, Ste
 
 use crate::cluster::faults::Fault;
 
-/// A step that keeps failing is written once in this time.
+/// The minimum interval between two journal events about a step that keeps failing.
 const FAILURE_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
-/// A step that has failed so often in a row is a problem, until it succeeds or is not tried for a while.
-const FAILING_MIN: u32 = 3;
-const FAILING_KEPT: Duration = Duration::from_secs(10 * 60);
+/// The number of consecutive failures after which a step is reported as a problem.
+const FAILURE_THRESHOLD: u32 = 3;
+/// How long consecutive failures are remembered if the step is not tried again.
+const STREAK_TTL: Duration = Duration::from_secs(10 * 60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum StepKind {
@@ -23,12 +24,12 @@ enum StepKind {
     CheckDisk,
     Evict,
     Destroy,
-    /// Destroys what a failed creation has left.
+    /// Destroys the remains of a machine whose creation has failed.
     CleanUp,
 }
 
 impl StepKind {
-    /// Returns the verb that follows "could not".
+    /// Returns the verb for this step in a message such as "could not create web-1".
     fn verb(self) -> &'static str {
         match self {
             Self::Create | Self::Enter => "create",
@@ -38,7 +39,7 @@ impl StepKind {
         }
     }
 
-    /// Returns `None` if the success of the step is not worth an event.
+    /// Returns the verb for a message such as "created web-1", or `None` if success is not recorded in the journal.
     fn past_tense(self) -> Option<&'static str> {
         match self {
             Self::Enter => Some("created"),
@@ -48,7 +49,7 @@ impl StepKind {
         }
     }
 
-    /// Returns `None` if the success of the step is not worth a notification.
+    /// Returns the event detail that triggers a notification when the step succeeds, or `None` if there is none.
     fn detail(self) -> Option<EventDetail> {
         match self {
             Self::Enter => Some(EventDetail::MachineCreated),
@@ -63,13 +64,13 @@ struct StepSummary {
     machine: String,
     compute_type: String,
     kind: StepKind,
-    /// What follows the machine's name.
+    /// The text after the machine's name in an event: its compute type, its rule and the reason for its removal.
     details: String,
-    /// The recorded machine that the step removes.
+    /// The machine that the step removes, if that machine has a record in the document.
     removes: Option<RequestId>,
 }
 
-/// The failures in a row of one kind of step. The other fields describe the last failure.
+/// The consecutive failures of one kind of step. All fields except `count` describe the last failure.
 #[derive(Debug)]
 struct Streak {
     count: u32,
@@ -78,10 +79,12 @@ struct Streak {
     removes: Option<RequestId>,
 }
 
+/// Turns the outcomes of fleet steps into journal events, and detects steps that keep failing.
 #[derive(Debug, Default)]
 pub(crate) struct StepEvents {
     running: BTreeMap<OperationId, StepSummary>,
-    /// When a failure was last written, by verb and compute type: each attempt may have another name.
+    /// When a failure was last written to the journal, keyed by verb and compute type. The machine's name is not part
+    /// of the key, because it may differ between attempts.
     failures: BTreeMap<(&'static str, String), Moment>,
     /// The consecutive failures of each kind of step, for each compute type.
     streaks: BTreeMap<(StepKind, String), Streak>,
@@ -89,10 +92,13 @@ pub(crate) struct StepEvents {
 
 impl StepEvents {
     pub(crate) fn started(&mut self, id: OperationId, step: &FleetStep, view: &FleetView) {
-        self.running.extend(summarise(step, view).map(|summary| (id, summary)));
+        if let Some(summary) = summarise(step, view) {
+            self.running.insert(id, summary);
+        }
     }
 
-    /// `was_needless`: somebody else had done it before.
+    /// Records the outcome of a step, and returns the event for the journal, if any.
+    /// `was_needless` is `true` if the machine or member that the step should remove was already gone.
     pub(crate) fn finished(
         &mut self,
         now: Moment,
@@ -102,17 +108,18 @@ impl StepEvents {
     ) -> Option<NewEvent> {
         let StepSummary { machine, compute_type, kind, details, removes } =
             self.running.remove(&id)?;
-        self.streaks.retain(|_, streak| now.since(streak.at) < FAILING_KEPT);
+        self.streaks.retain(|_, streak| now.since(streak.at) < STREAK_TTL);
         let step = (kind, compute_type.clone());
         let count = self.streaks.remove(&step).map_or(1, |streak| streak.count.saturating_add(1));
-        let StepOutcome::Failed(why) = outcome else {
+        let StepOutcome::Failed(error) = outcome else {
             if was_needless {
                 return None;
             }
             let text = format!("{} {machine}{details}", kind.past_tense()?);
             return Some(NewEvent { detail: kind.detail(), ..machine_event(machine, text) });
         };
-        self.streaks.insert(step, Streak { count, at: now, reason: why.clone(), removes });
+
+        self.streaks.insert(step, Streak { count, at: now, reason: error.clone(), removes });
         self.failures.retain(|_, written| now.since(*written) < FAILURE_INTERVAL);
         let verb = kind.verb();
         let key = (verb, compute_type);
@@ -121,7 +128,7 @@ impl StepEvents {
         }
         self.failures.insert(key, now);
         let text = format!("could not {verb} {machine}{details}");
-        Some(NewEvent { error: Some(why.clone()), ..machine_event(machine, text) })
+        Some(NewEvent { error: Some(error.clone()), ..machine_event(machine, text) })
     }
 
     /// Forgets the failures of steps that are no longer needed. Their remedies could do harm, such as destroying a
@@ -141,10 +148,10 @@ impl StepEvents {
         });
     }
 
-    /// Describes a step that keeps failing.
+    /// Returns a fault for the first step that keeps failing, if there is one.
     pub(crate) fn failing(&self, now: Moment) -> Option<Fault> {
         let ((kind, compute_type), streak) = self.streaks.iter().find(|(_, streak)| {
-            streak.count >= FAILING_MIN && now.since(streak.at) < FAILING_KEPT
+            streak.count >= FAILURE_THRESHOLD && now.since(streak.at) < STREAK_TTL
         })?;
         Some(Fault::FleetStepFails {
             action: kind.verb().to_owned(),
@@ -154,19 +161,26 @@ impl StepEvents {
     }
 }
 
-/// The journal chooses the event's id.
+/// Builds an event about a machine. The ID is left empty, because the journal assigns it.
 fn machine_event(machine: String, text: String) -> NewEvent {
     NewEvent::new(String::new(), EventKind::Machine, machine, text)
 }
 
+fn summarise_record(
+    record: &MachineRecord,
+    kind: StepKind,
+    removes: Option<RequestId>,
+) -> StepSummary {
+    let compute_type = record.compute_type.clone();
+    let lifecycle = &record.lifecycle;
+    let rule = lifecycle.rule.as_ref().map(|rule| format!(", rule {rule}")).unwrap_or_default();
+    let reason = lifecycle.ending().map(|mark| format!(": {}", mark.reason)).unwrap_or_default();
+    let details = format!(" ({compute_type}{rule}){reason}");
+    StepSummary { machine: record.name.to_string(), compute_type, kind, details, removes }
+}
+
+/// Describes a step for the journal. Returns `None` if the step is not recorded there.
 fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
-    let of = |record: &MachineRecord, kind, removes| {
-        let (compute_type, lifecycle) = (record.compute_type.clone(), &record.lifecycle);
-        let rule = lifecycle.rule.as_ref().map(|rule| format!(", rule {rule}")).unwrap_or_default();
-        let reason = lifecycle.ending().map(|it| format!(": {}", it.reason)).unwrap_or_default();
-        let details = format!(" ({compute_type}{rule}){reason}");
-        StepSummary { machine: record.name.to_string(), compute_type, kind, details, removes }
-    };
     let unrecorded = |machine: String, compute_type: &str, kind| StepSummary {
         machine,
         compute_type: compute_type.to_owned(),
@@ -175,28 +189,31 @@ fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
         removes: None,
     };
     Some(match step {
-        FleetStep::Create { record, .. } => of(record, StepKind::Create, None),
-        FleetStep::Enter { record, .. } => of(record, StepKind::Enter, None),
+        FleetStep::Create { record, .. } => summarise_record(record, StepKind::Create, None),
+        FleetStep::Enter { record, .. } => summarise_record(record, StepKind::Enter, None),
         FleetStep::CheckDisk { record, request_id, .. } => {
-            of(record, StepKind::CheckDisk, Some(*request_id))
+            summarise_record(record, StepKind::CheckDisk, Some(*request_id))
         }
         FleetStep::Evict { node, .. } => {
             let member = view.members.get(node)?;
             match view.machines.iter().find(|(_, record)| record.node == Some(*node)) {
-                Some((request_id, record)) => of(record, StepKind::Evict, Some(*request_id)),
+                Some((request_id, record)) => {
+                    summarise_record(record, StepKind::Evict, Some(*request_id))
+                }
                 None => unrecorded(member.name.to_string(), &member.compute_type, StepKind::Evict),
             }
         }
         FleetStep::Destroy { request_id, compute_type } => {
             let Some(record) = view.machines.get(request_id) else {
-                let name = view.tombstones.get(request_id).map(|it| it.name.to_string());
+                let name =
+                    view.tombstones.get(request_id).map(|tombstone| tombstone.name.to_string());
                 let name = name.unwrap_or_else(|| request_id.to_string());
                 return Some(unrecorded(name, compute_type, StepKind::Destroy));
             };
             let has_existed =
-                record.node.is_some() || record.lifecycle.ending().is_some_and(|it| !it.failed);
+                record.node.is_some() || record.lifecycle.ending().is_some_and(|mark| !mark.failed);
             let kind = if has_existed { StepKind::Destroy } else { StepKind::CleanUp };
-            of(record, kind, Some(*request_id))
+            summarise_record(record, kind, Some(*request_id))
         }
         _ => return None,
     })
@@ -207,7 +224,8 @@ mod tests {
     use super::*;
 
     fn finish(events: &mut StepEvents, minute: u64, outcome: &StepOutcome) -> Option<NewEvent> {
-        let (machine, compute_type) = (format!("web-{minute}"), "hetzner".to_owned());
+        let machine = format!("web-{minute}");
+        let compute_type = "hetzner".to_owned();
         let kind = StepKind::Enter;
         events.running.insert(
             1,
@@ -218,8 +236,8 @@ mod tests {
 
     #[test]
     fn step_that_keeps_failing_is_written_once_in_a_while_and_each_success_at_once() {
-        let (mut events, failed) =
-            (StepEvents::default(), StepOutcome::Failed("no quota".to_owned()));
+        let mut events = StepEvents::default();
+        let failed = StepOutcome::Failed("no quota".to_owned());
         let written: Vec<NewEvent> =
             (0..20).filter_map(|minute| finish(&mut events, minute, &failed)).collect();
         let texts: Vec<&str> = written.iter().map(|event| event.text.as_str()).collect();

@@ -1,7 +1,7 @@
-//! Runs single steps of a plan. The planner makes all decisions.
+//! Runs the individual steps of a fleet plan. The planner makes all decisions.
 //!
-//! One step probes a machine directly instead of through the mesh: on this computer or through SSH. If an
-//! agent answers, it gets the endpoints of the living members.
+//! The step [`FleetStep::Visit`] probes a machine directly, on this host or over SSH, instead of through the mesh.
+//! If an agent responds, it is sent the endpoints of the reachable members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ use tokio::sync::OnceCell;
 use crate::fleet::FleetContext;
 use crate::hooks::HookQueue;
 
-/// Time limit for one check: a login over a slow network and two answers.
+/// The timeout for probing a machine, which covers an SSH login over a slow network and two requests.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const PEERS_MAX: usize = 100;
@@ -41,11 +41,14 @@ const PEERS_MAX: usize = 100;
 /// The app name that is recorded for a volume that belongs to no app. Real app names contain no spaces.
 const NO_APP: &str = "no app";
 
+/// The outcome of a step, with what the step has learnt about the machines.
 pub(crate) struct StepResult {
     pub(crate) outcome: StepOutcome,
-    pub(crate) listed: Option<(String, Vec<Machine>)>,
-    pub(crate) gone: Option<RequestId>,
-    /// True if the machine to destroy or the member to evict was gone already.
+    /// The compute type and its machines, if the step has listed them.
+    pub(crate) listing: Option<(String, Vec<Machine>)>,
+    /// The machine that no longer exists after the step.
+    pub(crate) destroyed: Option<RequestId>,
+    /// Whether the machine to destroy or the member to evict was already gone.
     pub(crate) was_needless: bool,
 }
 
@@ -55,7 +58,7 @@ pub(crate) struct StepRunner {
     executor: MachineExecutor,
     pub(crate) genesis: Genesis,
     pub(crate) client: ApiClient,
-    own: Home,
+    own_home: Home,
     pub(crate) hooks: HookQueue,
 }
 
@@ -65,7 +68,7 @@ impl StepRunner {
             executor,
             genesis: shared.cluster.genesis().clone(),
             client: shared.client.clone(),
-            own: shared.home.clone(),
+            own_home: shared.home.clone(),
             hooks: shared.hooks.clone(),
         }
     }
@@ -74,16 +77,18 @@ impl StepRunner {
         &self.executor
     }
 
-    /// Publishes this member's SSH key for a compute type whose machines have SSH access. Returns true on
-    /// success.
+    /// Publishes this member's SSH key for a compute type whose machines have SSH access. Returns `true` on success.
     pub(crate) async fn publish_key(&self, compute_type: &str) -> bool {
-        let done = self.executor.publish_key(compute_type, &self.client).await;
-        done.inspect_err(|error| tracing::debug!("{}", executor::error_text(error))).is_ok()
+        let result = self.executor.publish_key(compute_type, &self.client).await;
+        result.inspect_err(|error| tracing::debug!("{}", executor::error_text(error))).is_ok()
     }
 
     pub(crate) async fn perform(&self, step: FleetStep) -> StepResult {
-        let (mut listed, mut gone, mut was_needless) = (None, None, false);
-        let done = match step {
+        let mut listing = None;
+        let mut destroyed = None;
+        let mut was_needless = false;
+
+        let result = match step {
             FleetStep::Write(edits) => self.write(edits).await,
             FleetStep::Create { request_id, record } => self.create(request_id, &record).await,
             FleetStep::Enter { request_id, record } => self.enter(request_id, *record).await,
@@ -98,32 +103,39 @@ impl StepRunner {
                 evicted => evicted.map_err(anyhow::Error::from),
             },
             FleetStep::Destroy { request_id, compute_type } => {
-                let destroyed = self.destroy(request_id, &compute_type).await;
-                gone = destroyed.is_ok().then_some(request_id);
-                destroyed.map(|result| was_needless = !matches!(result, DestroyResult::Destroyed))
+                match self.destroy(request_id, &compute_type).await {
+                    Ok(result) => {
+                        destroyed = Some(request_id);
+                        was_needless = !matches!(result, DestroyResult::Destroyed);
+                        Ok(())
+                    }
+                    Err(error) => Err(error),
+                }
             }
-            FleetStep::End { name } => self.end(&name),
+            FleetStep::End { name } => self.destroy_own_machine(&name),
             FleetStep::Visit { request_id, record, answered } => {
-                match self.probe_over_ssh(request_id, *record).await {
+                match self.probe_machine(request_id, *record).await {
                     Ok(()) => self.write(answered).await,
-                    unanswered => unanswered,
+                    Err(error) => Err(error),
                 }
             }
             FleetStep::List { compute_type } => match self.list(&compute_type).await {
                 Ok(machines) => {
-                    listed = Some((compute_type, machines));
+                    listing = Some((compute_type, machines));
                     Ok(())
                 }
                 Err(error) => Err(error),
             },
         };
-        let outcome = match done {
+
+        let outcome = match result {
             Ok(()) => StepOutcome::Done,
             Err(error) => StepOutcome::Failed(executor::error_text(&error)),
         };
-        StepResult { outcome, listed, gone, was_needless }
+        StepResult { outcome, listing, destroyed, was_needless }
     }
 
+    /// Fails if the machine's disk may hold data that the reachable members do not know about.
     async fn check_disk(
         &self,
         request_id: RequestId,
@@ -157,8 +169,10 @@ impl StepRunner {
         self.client.send_eviction(Evict { node: node.to_string(), force, destroys_machine }).await
     }
 
-    /// The eviction repeats this check, but first makes the member refuse data for a minute. A rule tries again
-    /// and again, so it would never let a task with data start on a member that has to stay.
+    /// Fails if removing the member would lose data.
+    ///
+    /// The eviction repeats this check, but first makes the member reject new data for a minute. Because a rule keeps
+    /// retrying, that alone would never let a task with data start on a member that has to stay.
     async fn check_holds_no_data(
         &self,
         node: NodeId,
@@ -183,7 +197,7 @@ impl StepRunner {
         ))))
     }
 
-    /// Once the document has an unused volume, the rule keeps its machine and chooses another.
+    /// Records the member's unused volumes in the document, so that the rule keeps this machine and removes another.
     async fn record_unused_volumes(
         &self,
         member: &Member,
@@ -239,8 +253,9 @@ impl StepRunner {
         Ok(())
     }
 
+    /// Provisions a machine that has been created, and makes it join the cluster.
     async fn enter(&self, request_id: RequestId, mut record: MachineRecord) -> Result<()> {
-        let jobs = vec![job(request_id, record.clone())];
+        let jobs = vec![machine_to_add(request_id, record.clone())];
         let built = self.executor.build(jobs, Some(self.client.clone()));
         let built = built.await?;
         for outcome in built.outcomes {
@@ -257,7 +272,7 @@ impl StepRunner {
 
     async fn destroy(&self, request_id: RequestId, compute_type: &str) -> Result<DestroyResult> {
         let compute = self.executor.compute(compute_type)?;
-        // A machine of another cluster is not the one that the document has.
+        // Never destroy a machine of another cluster, even if it has the same request ID.
         let cluster = Some(self.genesis.cluster_id());
         match destroy_instance(compute.as_ref(), request_id, cluster).await {
             // The machine gets its tombstone, and the next member that finds its claim releases the host.
@@ -275,9 +290,9 @@ impl StepRunner {
         }
     }
 
-    /// Starts a separate process that destroys this machine, because that stops the agent.
-    fn end(&self, name: &Name) -> Result<()> {
-        create::destroy_from_outside(self.executor.home(), &self.own, name)
+    /// Destroys this member's own machine. A separate process does the work, because it stops the agent.
+    fn destroy_own_machine(&self, name: &Name) -> Result<()> {
+        create::destroy_from_outside(self.executor.home(), &self.own_home, name)
     }
 
     async fn list(&self, compute_type: &str) -> Result<Vec<Machine>> {
@@ -285,8 +300,9 @@ impl StepRunner {
         Ok(compute.list(self.genesis.cluster_id()).await?)
     }
 
-    /// Checks the machine of a request. Fails if no agent of this cluster answers.
-    async fn probe_over_ssh(&self, request_id: RequestId, record: MachineRecord) -> Result<()> {
+    /// Contacts a machine's agent outside the mesh and introduces the other members to it.
+    /// Fails if no agent of this cluster responds within [`PROBE_TIMEOUT`].
+    async fn probe_machine(&self, request_id: RequestId, record: MachineRecord) -> Result<()> {
         let visited =
             tokio::time::timeout(PROBE_TIMEOUT, self.probe_agent(request_id, record)).await;
         visited.unwrap_or_else(|_| Err(anyhow!("no answer within {} s", PROBE_TIMEOUT.as_secs())))
@@ -324,11 +340,11 @@ impl StepRunner {
 
     async fn bootstrap(&self, name: Name) -> Result<BootstrapInfo> {
         let members = self.client.members().await?;
-        let living = members
+        let alive = members
             .into_iter()
             .filter(|member| member.status == Status::Alive && !member.endpoints.is_empty());
         let peers =
-            living.map(|member| BootstrapPeer { id: member.id, endpoints: member.endpoints });
+            alive.map(|member| BootstrapPeer { id: member.id, endpoints: member.endpoints });
         let peers = peers.take(PEERS_MAX).collect();
         Ok(BootstrapInfo { genesis: self.genesis.clone(), name, peers })
     }
@@ -338,12 +354,12 @@ impl StepRunner {
         let log_start = std::fs::metadata(home.log_file()).map_or(0, |metadata| metadata.len());
         let infrastructure = Arc::clone(self.executor.infrastructure());
         let client = open_agent(AgentLocation::Local { infrastructure, home, log_start }).await?;
-        // An agent of another cluster refuses this.
+        // An agent of another cluster rejects this request.
         Ok(client.call(&bootstrap).await?)
     }
 }
 
-fn job(request_id: RequestId, record: MachineRecord) -> MachineToAdd {
+fn machine_to_add(request_id: RequestId, record: MachineRecord) -> MachineToAdd {
     MachineToAdd {
         request_id,
         record,

@@ -1,7 +1,7 @@
-//! Certificates of services that are published as `https`. One member orders them (`orders`), and every
-//! member hands them to its gateway (`delivery`). [`raptor_planner::certificates`] decides when one is due.
+//! TLS certificates for services that are published as `https`. One member orders them (`orders`), and every member
+//! passes them to its gateway (`delivery`). [`raptor_planner::certificates`] decides when a certificate is due.
 //!
-//! This file has what both controllers read from the document, and what users are shown.
+//! This file contains what both controllers read from the document, and the status that users see.
 
 mod acme;
 mod authority;
@@ -38,19 +38,19 @@ use crate::secrets::{Vault, VaultError};
 
 pub use raptor_model::secret::ROOT_SECRET;
 
-/// Changes often come together.
+/// The minimum interval between two runs of a certificate controller, so that changes are batched.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
-/// How long before its end an own certificate is a problem.
-const NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
+/// How long before its expiry a user-provided certificate is reported as a problem.
+const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(14 * 24 * 3600);
 
-/// Both parts are in PEM format.
+/// A new certificate chain and its private key, both in PEM format.
 pub(crate) struct IssuedCertificate {
     chain: String,
     key: Zeroizing<String>,
 }
 
-/// The part of the view on which both controllers depend.
+/// The part of the cluster view whose changes trigger the certificate controllers.
 #[derive(PartialEq)]
 pub(crate) struct CertificateInput {
     apps: Arc<AppRecords>,
@@ -70,12 +70,13 @@ impl CertificateInput {
     }
 }
 
-/// Reads the latest view. An order takes long, and depends on its own earlier writes.
+/// Gives the certificate controllers access to the latest hosts, secrets and settings.
+/// A snapshot would not do, because an order takes a long time and depends on its own earlier writes.
 struct Sources {
     home: Home,
     vault: Arc<Vault>,
     view: ViewReader,
-    /// The document's part of the settings, and all of them.
+    /// The cached settings: the document's `certificates` section, and the full settings that were loaded with it.
     settings: Option<(Value, CertificatesConfig)>,
 }
 
@@ -85,7 +86,7 @@ impl Sources {
         Self { home: sibling_home(home), vault, view: cluster.view().clone(), settings: None }
     }
 
-    /// The published hosts with the port that their visitors use.
+    /// Returns the host names that are published as `https`, each with the port that clients connect to.
     fn hosts(&self) -> BTreeMap<String, u16> {
         https_hosts(&self.view.apps())
     }
@@ -94,7 +95,8 @@ impl Sources {
         own_certificates(&self.view.apps())
     }
 
-    /// The settings of the document and of this machine's own file.
+    /// Returns the certificate settings, merged from the document and this machine's configuration file.
+    /// If loading fails, returns the previous settings or the defaults.
     async fn settings(&mut self) -> CertificatesConfig {
         let layer =
             self.view.document().config.get("certificates").cloned().unwrap_or_else(|| json!({}));
@@ -103,7 +105,9 @@ impl Sources {
         {
             return settings.clone();
         }
-        let (home, document) = (self.home.clone(), json!({ "certificates": layer }));
+
+        let home = self.home.clone();
+        let document = json!({ "certificates": layer });
         let loaded = spawn_blocking(move || load::load(&home, None, Some(&document))).await;
         let error = match loaded {
             Ok(Ok(loaded)) => {
@@ -127,7 +131,7 @@ impl Sources {
     }
 }
 
-/// The hosts of all apps that are published as `https`, with the port that their visitors use.
+/// Returns the host names that any app publishes as `https`, each with the port that clients connect to.
 fn https_hosts(apps: &AppRecords) -> BTreeMap<String, u16> {
     let mut hosts = BTreeMap::new();
     for app in apps.values() {
@@ -144,7 +148,8 @@ fn https_hosts(apps: &AppRecords) -> BTreeMap<String, u16> {
     hosts
 }
 
-/// The hosts whose certificate comes from the Compose file. Nothing is ordered for them.
+/// Returns the certificates that users provide in their Compose files, keyed by host name.
+/// raptor orders no certificates for these hosts.
 fn own_certificates(apps: &AppRecords) -> BTreeMap<String, OwnCertificate> {
     let mut hosts = BTreeMap::new();
     for app in apps.values() {
@@ -162,17 +167,18 @@ fn own_certificates(apps: &AppRecords) -> BTreeMap<String, OwnCertificate> {
     hosts
 }
 
-/// Why a certificate from a Compose file cannot be served.
+/// The reason why a certificate from a Compose file cannot be served.
 #[derive(Debug, thiserror::Error)]
 enum OwnCertificateError {
     #[error("the secret {name}: {error}")]
     Secret { name: String, error: VaultError },
-    /// The gateway would reject it.
+    /// The certificate fails the gateway's validation.
     #[error("{reason}")]
     Rejected { reason: raptor_gateway::CertificateError },
 }
 
-fn open_own(
+/// Decrypts a user-provided certificate, and checks that the gateway would accept it for `host`.
+fn open_own_certificate(
     vault: &Vault,
     host: &str,
     own: &OwnCertificate,
@@ -184,31 +190,40 @@ fn open_own(
             .open_in(&secrets, name)
             .map_err(|error| OwnCertificateError::Secret { name: name.to_owned(), error })
     };
-    let (chain, key) = (open(&own.chain)?.to_string(), open(&own.key)?.to_string());
-    // One secret may hold both, and the chain is no secret to whoever gets it.
-    let blocks = chain.split_inclusive("-----END CERTIFICATE-----");
-    let chain =
-        blocks.filter_map(|it| Some(format!("{}\n", &it[it.find("-----BEGIN CERTIFICATE-")?..])));
+    let pem = open(&own.chain)?.to_string();
+    let key = open(&own.key)?.to_string();
+
+    // One secret may hold both the chain and the key. Keep only certificates, because the chain is treated as public.
+    let blocks = pem.split_inclusive("-----END CERTIFICATE-----");
+    let chain = blocks.filter_map(|block| {
+        let start = block.find("-----BEGIN CERTIFICATE-")?;
+        Some(format!("{}\n", &block[start..]))
+    });
     let certificate = TlsCertificate { chain: chain.collect(), key: PrivateKeyPem::new(key) };
     check_certificate(host, &certificate)
         .map_err(|reason| OwnCertificateError::Rejected { reason })?;
     Ok(certificate)
 }
 
-fn own_status(vault: &Vault, host: String, own: &OwnCertificate) -> CertificateStatus {
-    let opened = open_own(vault, &host, own);
-    let expires_at = opened.as_ref().ok().and_then(|it| Some(Validity::of_pem(&it.chain)?.until));
-    let ends_soon = expires_at.is_some_and(|end| end < wall_clock().after(NOTICE));
-    let error = opened
-        .err()
-        .map(|error| error.to_string())
-        .or_else(|| ends_soon.then(|| "it is your own; deploy a new one".into()));
+fn own_certificate_status(vault: &Vault, host: String, own: &OwnCertificate) -> CertificateStatus {
+    let opened = open_own_certificate(vault, &host, own);
+    let validity =
+        opened.as_ref().ok().and_then(|certificate| Validity::of_pem(&certificate.chain));
+    let expires_at = validity.map(|validity| validity.until);
+    let expires_soon =
+        expires_at.is_some_and(|expiry| expiry < wall_clock().after(EXPIRY_WARNING_PERIOD));
+
+    let error = match opened {
+        Err(error) => Some(error.to_string()),
+        Ok(_) if expires_soon => Some("it is your own; deploy a new one".into()),
+        Ok(_) => None,
+    };
     let issuer = CertificateStatus::OWN.to_owned();
     CertificateStatus { host, issuer, expires_at, renews_at: None, error }
 }
 
-/// The secret with the certificate of a host, and what is known about it without decrypting it.
-fn held<'s>(
+/// Returns the metadata and the encrypted value of the certificate that raptor has stored for `host`, if any.
+fn stored_certificate<'s>(
     secrets: &'s SecretRecords,
     host: &str,
 ) -> Option<(HeldCertificate, &'s EncryptedValue)> {
@@ -220,15 +235,16 @@ fn held<'s>(
     Some((HeldCertificate { validity, set_at: value.set_at, is_exposed }, value))
 }
 
+/// Returns the certificate status of every host that is published as `https`.
 pub(crate) fn statuses(document: &DocumentView, vault: &Vault) -> Vec<CertificateStatus> {
     let DocumentView { apps, secrets, certificates, .. } = document;
     let own = own_certificates(apps);
     let status = |host: String| {
         if let Some(own) = own.get(&host) {
-            return own_status(vault, host, own);
+            return own_certificate_status(vault, host, own);
         }
         let record = certificates.get(&host).cloned().unwrap_or_default();
-        let validity = held(secrets, &host).map(|(held, _)| held.validity);
+        let validity = stored_certificate(secrets, &host).map(|(stored, _)| stored.validity);
         CertificateStatus {
             issuer: if validity.is_some() { record.issuer } else { record.asked },
             expires_at: validity.map(|validity| validity.until),
@@ -240,7 +256,7 @@ pub(crate) fn statuses(document: &DocumentView, vault: &Vault) -> Vec<Certificat
     https_hosts(apps).into_keys().map(status).collect()
 }
 
-/// When each certificate ends, for `raptor agent metrics`.
+/// Returns the expiry time of each certificate for `raptor agent metrics`, or `None` if there are no certificates.
 pub(crate) fn metrics(document: &DocumentView, vault: &Vault) -> Option<MetricFamily> {
     let name = "raptor_certificate_expiry_seconds";
     let mut family =
@@ -251,10 +267,10 @@ pub(crate) fn metrics(document: &DocumentView, vault: &Vault) -> Option<MetricFa
         family = family.with(&[("host", &status.host)], count(end.as_millis() / 1_000));
         is_empty = false;
     }
-    (!is_empty).then_some(family)
+    if is_empty { None } else { Some(family) }
 }
 
-/// The orders that have failed.
+/// Returns a problem for each host whose certificate could not be obtained, is invalid or is about to expire.
 pub(crate) fn problems(document: &DocumentView, vault: &Vault) -> Vec<Problem> {
     let failed =
         statuses(document, vault).into_iter().filter(|certificate| certificate.error.is_some());
@@ -276,7 +292,7 @@ pub(crate) fn problems(document: &DocumentView, vault: &Vault) -> Vec<Problem> {
     failed.filter_map(problem).collect()
 }
 
-/// Adds to each service what is wrong with the certificates of its hosts.
+/// Appends the certificate problems of each service's hosts to the service's note.
 pub(crate) fn add_notes(apps: &mut [AppStatus], certificates: &[CertificateStatus]) {
     for service in apps.iter_mut().flat_map(|app| &mut app.services) {
         for url in &service.published {

@@ -1,4 +1,4 @@
-//! Keeps the networks of apps closed to the cloud's metadata service, unless a task in them asks for it.
+//! Blocks access to the cloud's metadata service from the networks of apps, unless a task in the network opts in.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,49 +11,56 @@ use tokio::time::sleep;
 use crate::cluster::view::ViewReader;
 use crate::ingress::metadata_filter;
 
-/// How often to look for tasks that have gone, and for rules that a firewall has flushed.
+/// How often to check for removed tasks, and for rules that a firewall has flushed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Clones share everything.
+/// Maintains the rules that block the metadata service for containers. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct MetadataGuard {
     docker: Arc<dyn TaskRuntime>,
     view: ViewReader,
-    /// The bridges of the last update. The lock keeps an older list from replacing a newer one.
-    closed: Arc<Mutex<BTreeSet<String>>>,
+    /// The bridges that the last update blocked. The lock keeps an older list from replacing a newer one.
+    blocked_bridges: Arc<Mutex<BTreeSet<String>>>,
     problem: watch::Sender<Option<String>>,
 }
 
 impl MetadataGuard {
     pub(crate) fn new(docker: Arc<dyn TaskRuntime>, view: ViewReader) -> Self {
-        Self { docker, view, closed: Arc::default(), problem: watch::Sender::default() }
+        Self { docker, view, blocked_bridges: Arc::default(), problem: watch::Sender::default() }
     }
 
-    /// See [`raptor_api::MemberReport::metadata_problem`].
+    /// Returns the error from installing the rules, if any. See [`raptor_api::MemberReport::metadata_problem`].
     pub(crate) fn problem(&self) -> Option<String> {
         self.problem.borrow().clone()
     }
 
-    /// Call it between the creation of a container and its start.
+    /// Updates the rules to match the current container networks.
+    /// Call this after creating a container and before starting it.
     pub(crate) async fn update(&self) -> Result<(), TaskError> {
         if !self.view.current().machine.may_change_network {
             return Ok(());
         }
-        let mut closed = self.closed.lock().await;
+
+        let mut blocked_bridges = self.blocked_bridges.lock().await;
         let bridges = self.docker.bridges_without_metadata().await?;
-        let is_kept = bridges == *closed && metadata_filter::is_intact(&bridges);
-        let error = if is_kept { None } else { metadata_filter::close(&bridges).err() };
-        self.problem.send_replace(error.filter(|_| !bridges.is_empty()).map(|it| it.to_string()));
-        *closed = bridges;
+        let is_current = bridges == *blocked_bridges && metadata_filter::is_intact(&bridges);
+        let result = if is_current { Ok(()) } else { metadata_filter::block(&bridges) };
+        let problem = match result {
+            Err(error) if !bridges.is_empty() => Some(error.to_string()),
+            _ => None,
+        };
+        self.problem.send_replace(problem);
+        *blocked_bridges = bridges;
         Ok(())
     }
 
-    /// Updates for ever. A machine without containers is left alone: it may have no engine.
+    /// Updates the rules periodically, and notifies `wake` when [`Self::problem`] changes. Never returns.
+    /// A machine without containers is skipped, because it may have no container engine.
     pub(crate) async fn keep(self, has_containers: impl Fn() -> bool, wake: Arc<Notify>) {
         loop {
             let before = self.problem();
-            if has_containers() || !self.closed.lock().await.is_empty() {
-                // Others report an engine that does not answer.
+            if has_containers() || !self.blocked_bridges.lock().await.is_empty() {
+                // An unreachable container engine is reported elsewhere.
                 let _ = self.update().await;
             }
             if self.problem() != before {

@@ -1,8 +1,7 @@
-//! Hands this member's table of published ports to the gateway of the computer, and starts it if there is
-//! none.
+//! Sends this member's table of published ports to the host's gateway, and starts the gateway if necessary.
 //!
-//! The gateway is another process and may hang. So tables are numbered, a future of its own sends the latest
-//! one, and whoever depends on a table waits for its number.
+//! The gateway is a separate process and may hang. Tables are therefore numbered, and a dedicated future sends the
+//! latest one. Code that depends on a table waits until its number has been published.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -33,63 +32,64 @@ use crate::host::gateway::{Gateway, GatewayTable};
 use crate::process::program::is_systemd_unit;
 use crate::process::supervisor;
 
-/// How long a new gateway may take until it answers.
+/// How long to wait for a newly started gateway to respond.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const START_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Pause before a gateway that has ended is started again.
+/// The delay before a gateway that has exited is restarted.
 const RESTART_DELAY: Duration = Duration::from_millis(50);
 
-/// How often to ask whether a taken port has become free.
-const TAKEN_INTERVAL: Duration = Duration::from_secs(5);
+/// How often to retry opening a port that is in use by another process.
+const PORT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Pause after a table could not be sent.
+/// The delay before retrying after a table could not be sent to the gateway.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often to ask for the open requests of a task that drains.
+/// How often to poll the gateway for the open requests of a draining task.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often to ask whether the gateway still answers.
+/// How often to check that the gateway still responds.
 const PING_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long it must go on failing after its first failure to be a problem: the computer may be very busy.
-const FAILING_TIME: Duration = Duration::from_secs(20);
+/// How long the gateway must keep failing before a problem is reported. A short failure may just mean a busy host.
+const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
-/// Its unit, if systemd runs the agent: the gateway outlives it.
+/// The name prefix of the gateway's systemd unit. The gateway has its own unit so that it outlives the agent.
 const UNIT: &str = "raptor-gateway";
 
-/// What became of a table.
+/// The outcome of sending a table of listeners to the gateway.
 #[derive(Debug, Default)]
 pub(crate) struct Published {
-    /// Its number.
+    /// The sequence number of the table, or 0 if no table has been sent yet.
     pub(crate) table: u64,
     pub(crate) listeners: Vec<Listener>,
     /// See [`GatewayTable::port_owners`].
     pub(crate) port_owners: BTreeSet<TaskId>,
-    /// One for each listener. None if the gateway has not taken the table.
+    /// The gateway's report for each listener, in the same order. `None` if the gateway has not accepted the table.
     pub(crate) reports: Option<Vec<ListenerReport>>,
-    /// Why it has not.
+    /// The error from sending the table, if the gateway has not accepted it.
     pub(crate) error: Option<String>,
 }
 
 impl Published {
+    /// Pairs each listener with the gateway's report. Yields nothing if the gateway has not accepted the table.
     pub(crate) fn outcomes(&self) -> impl Iterator<Item = (&Listener, &ListenerReport)> {
         self.listeners.iter().zip(self.reports.iter().flatten())
     }
 }
 
-/// Keeps the gateway up to date. Clones share everything.
+/// A handle that keeps the gateway's table up to date and monitors the gateway. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct GatewayLink {
     gateway: Arc<dyn Gateway>,
-    /// The latest table and its number, from 1.
+    /// The sequence number and the content of the latest table. The first table has number 1.
     wanted: watch::Sender<(u64, GatewayTable)>,
     published: watch::Sender<Arc<Published>>,
     problem: watch::Sender<Option<String>>,
     is_root: watch::Sender<bool>,
 }
 
-/// What a drain waits for.
+/// The kind of traffic that must finish before a task counts as drained.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum OpenTraffic {
     /// HTTP requests whose response is not complete.
@@ -121,12 +121,14 @@ impl GatewayLink {
         }
     }
 
-    /// Returns the table's number at once. An equal table keeps its number.
+    /// Queues a table for the gateway, and returns its sequence number without waiting.
+    /// A table that equals the previous one keeps the same number.
     pub(crate) fn publish(&self, next: GatewayTable) -> u64 {
         self.wanted.send_if_modified(|(number, table)| {
             let is_new = *number == 0 || *table != next;
             if is_new {
-                (*number, *table) = (*number + 1, next);
+                *number += 1;
+                *table = next;
             }
             is_new
         });
@@ -137,18 +139,18 @@ impl GatewayLink {
         Arc::clone(&self.published.borrow())
     }
 
-    /// See [`raptor_api::MemberReport::gateway_problem`].
+    /// Returns the gateway's lasting failure, if any. See [`raptor_api::MemberReport::gateway_problem`].
     pub(crate) fn problem(&self) -> Option<String> {
         self.problem.borrow().clone()
     }
 
-    /// See [`raptor_api::MemberReport::is_gateway_root`].
+    /// Returns whether the gateway runs as root. See [`raptor_api::MemberReport::is_gateway_root`].
     pub(crate) fn is_root(&self) -> bool {
         *self.is_root.borrow()
     }
 
-    /// Asks the gateway for ever while this member has listeners, and notifies `wake` of a new problem or
-    /// its end. A gateway that hangs keeps its sockets, so nothing else shows it.
+    /// Pings the gateway while this member has listeners, and notifies `wake` when its state changes. Never returns.
+    /// Only a ping detects a hanging gateway, because its sockets stay open.
     pub(crate) async fn ping(self, wake: Arc<Notify>) {
         let mut failing_since: Option<Instant> = None;
         loop {
@@ -160,23 +162,36 @@ impl GatewayLink {
                 Ok(_) => self.published().error.clone(),
                 Err(error) => Some(chain(&error)),
             });
-            failing_since = error.is_some().then(|| failing_since.unwrap_or_else(Instant::now));
-            let is_lasting = failing_since.is_some_and(|since| since.elapsed() >= FAILING_TIME);
-            let problem = error.filter(|_| is_lasting);
-            let was =
-                (self.problem.send_replace(problem.clone()), self.is_root.send_replace(is_root));
-            if was != (problem, is_root) {
+
+            if error.is_some() {
+                failing_since.get_or_insert_with(Instant::now);
+            } else {
+                failing_since = None;
+            }
+            let is_lasting =
+                failing_since.is_some_and(|since| since.elapsed() >= FAILURE_GRACE_PERIOD);
+            let problem = if is_lasting { error } else { None };
+
+            let previous_problem = self.problem.send_replace(problem.clone());
+            let was_root = self.is_root.send_replace(is_root);
+            if previous_problem != problem || was_root != is_root {
                 wake.notify_one();
             }
         }
     }
 
-    /// Waits until none of `traffic` is open to a task that drains since `table`.
+    /// Waits until the gateway has no open `traffic` to `task`.
+    /// `table` is the number of the first table that marks the task as draining.
     pub(crate) async fn drained(&self, table: u64, task: &TaskId, traffic: OpenTraffic) {
         let mut published = self.published.subscribe();
         loop {
-            // Before that, the task may still get new requests. `self` keeps the sender.
-            drop(published.wait_for(|now| now.table >= table && now.reports.is_some()).await);
+            // Until the gateway has that table, the task may get new requests. Waiting cannot fail, because `self`
+            // keeps the sender.
+            drop(
+                published
+                    .wait_for(|latest| latest.table >= table && latest.reports.is_some())
+                    .await,
+            );
             if self.published().listeners.is_empty()
                 || self
                     .gateway
@@ -190,37 +205,37 @@ impl GatewayLink {
         }
     }
 
-    /// Sends each new table for ever, and notifies `wake` of the outcome.
+    /// Sends each new table to the gateway, and notifies `wake` of the outcome. Never returns.
     pub(crate) async fn run(self, wake: Arc<Notify>) {
         let mut wanted = self.wanted.subscribe();
-        // Until then the gateway goes on with the table of the agent before.
+        // Until the first table is ready, the gateway keeps using the table of the previous agent.
         drop(wanted.wait_for(|(number, _)| *number > 0).await);
         loop {
             let (number, table) = wanted.borrow_and_update().clone();
-            let answer = self.gateway.put(&table).await;
-            let mut refusal = None;
-            if let Err(error) = &answer {
+            let response = self.gateway.put(&table).await;
+            let mut failure = None;
+            if let Err(error) = &response {
                 tracing::warn!(error = %chain(error), "ports are not published");
-                refusal = Some(chain(error));
+                failure = Some(chain(error));
             }
             let published = Arc::new(Published {
                 table: number,
                 listeners: table.listeners,
                 port_owners: table.port_owners,
-                reports: answer.ok(),
-                error: refusal,
+                reports: response.ok(),
+                error: failure,
             });
             self.published.send_replace(Arc::clone(&published));
             wake.notify_one();
             tokio::select! {
                 Ok(()) = wanted.changed() => {}
-                () = self.outdated(&published) => {}
+                () = self.wait_until_resend_is_due(&published) => {}
             }
         }
     }
 
-    /// Waits until the same table must be sent again.
-    async fn outdated(&self, published: &Published) {
+    /// Waits until an unchanged table must be sent again: after a failure, a port conflict or the gateway's exit.
+    async fn wait_until_resend_is_due(&self, published: &Published) {
         if published.reports.is_none() {
             return sleep(RETRY_INTERVAL).await;
         }
@@ -231,20 +246,19 @@ impl GatewayLink {
         let is_taken = published
             .outcomes()
             .any(|(listener, report)| listener.network.is_none() && report.error.is_some());
-        let _ =
-            timeout(if is_taken { TAKEN_INTERVAL } else { Duration::MAX }, self.gateway.ended())
-                .await;
+        let limit = if is_taken { PORT_RETRY_INTERVAL } else { Duration::MAX };
+        let _ = timeout(limit, self.gateway.ended()).await;
         sleep(RESTART_DELAY).await;
     }
 }
 
-/// The gateway of this computer.
+/// The gateway process on this host, which is started on demand.
 pub(crate) struct LocalGateway {
     client: GatewayClient,
     home: Home,
     cluster: ClusterId,
     me: NodeId,
-    /// Whether this agent has checked that the gateway runs its program.
+    /// Whether this agent has checked that the gateway runs the same binary as the agent.
     is_checked: AtomicBool,
 }
 
@@ -263,10 +277,11 @@ impl Gateway for LocalGateway {
         if table.listeners.is_empty()
             && matches!(running, Err(GatewayClientError::Unreachable { .. }))
         {
-            // Nothing to publish and nothing to take back.
+            // There is nothing to publish, and no running gateway to remove listeners from.
             return Ok(Vec::new());
         }
-        // During a trial the old gateway stays, so that going back does not concern it.
+
+        // The old gateway keeps running during the trial of an upgrade, so that a rollback does not affect it.
         let replace = running.as_ref().is_ok_and(|status| {
             !is_checked && !supervisor::is_trial() && is_outdated(&self.home, status)
         });
@@ -275,22 +290,22 @@ impl Gateway for LocalGateway {
         {
             tracing::warn!(%error, "the gateway cannot be started");
         }
+
         let GatewayTable { listeners, dead, machine, config, containers, workers, .. } =
             table.clone();
         let GatewayConfig { trusted_proxies, proxy_protocol_ports } = config;
-        let (owner, part) = (
-            self.me.to_string(),
-            GatewayPart {
-                cluster: self.cluster.to_string(),
-                listeners,
-                dead,
-                machine,
-                trusted_proxies,
-                proxy_protocol_ports,
-                containers,
-                workers,
-            },
-        );
+        let owner = self.me.to_string();
+        let part = GatewayPart {
+            cluster: self.cluster.to_string(),
+            listeners,
+            dead,
+            machine,
+            trusted_proxies,
+            proxy_protocol_ports,
+            containers,
+            workers,
+        };
+
         let reports = (|| self.client.put(&owner, &part))
             .retry(Backoff::constant(START_INTERVAL).until(START_TIMEOUT))
             .when(|error| matches!(error, GatewayClientError::Unreachable { .. }))
@@ -308,7 +323,8 @@ impl Gateway for LocalGateway {
     }
 }
 
-/// Containers then find only those services that run beside them, by Docker's own names.
+/// Logs a warning if the gateway could not open a listener for service discovery.
+/// Containers then find only the services on the same host, through Docker's own DNS.
 fn warn_of_missing_names(listeners: &[Listener], reports: &[ListenerReport]) {
     let mut names =
         listeners.iter().zip(reports).filter(|(listener, _)| listener.network.is_some());
@@ -317,18 +333,18 @@ fn warn_of_missing_names(listeners: &[Listener], reports: &[ListenerReport]) {
     }
 }
 
-/// Whether a running gateway should be replaced by this program. `local` members share one, and leave a newer
-/// one alone.
+/// Returns whether the running gateway should be replaced by this agent's binary.
+/// `local` members share one gateway, and never replace a newer version.
 pub(crate) fn is_outdated(home: &Home, gateway: &GatewayStatus) -> bool {
     let is_shared = outermost_home(home.root()) != home.root();
     gateway.build_id != build_id() && !(is_shared && is_newer(&gateway.build, BUILD))
 }
 
-/// Starts a gateway. Unless it shall `replace` a running one, it takes over only from an older version.
+/// Starts a gateway process. Unless `replace` is set, it replaces a running gateway only if that is an older version.
 pub(crate) fn start_gateway(home: &Home, replace: bool) -> io::Result<()> {
     let mut command = if is_systemd_unit() {
-        // A gateway that takes over runs beside its predecessor for a while. An upgraded agent keeps its
-        // process id, so the time tells the agents apart.
+        // During a handover, two gateways run at once and need different unit names. An upgraded agent keeps its
+        // process ID, so the name contains the time instead.
         static NAME: LazyLock<String> =
             LazyLock::new(|| format!("{UNIT}-{}", wall_clock().as_millis()));
         let unit = SystemdRun::new(&NAME, UnitRole::Gateway);
@@ -337,13 +353,16 @@ pub(crate) fn start_gateway(home: &Home, replace: bool) -> io::Result<()> {
         command
     } else {
         let mut command = Command::new(OWN_PROGRAM);
-        // Whatever ends the agent's process group must not end the gateway.
+        // A signal to the agent's process group must not terminate the gateway.
         command.as_std_mut().arg0("raptor").process_group(0);
         command
     };
     command.arg("--home").arg(home.root()).args(["agent", "gateway"]).current_dir("/");
-    command.args(replace.then_some("--replace"));
-    // A full disk must not keep the ports closed.
+    if replace {
+        command.arg("--replace");
+    }
+
+    // The gateway must start even if the disk is full and it cannot have a log file.
     let _ = create_folder(&home.gateway_folder());
     let log = home.gateway_folder().join(raptor_gateway::LOG_NAME);
     let log = std::fs::File::options().append(true).create(true).open(log);

@@ -1,5 +1,5 @@
-//! Gives running containers the names of services that were deployed after them. Docker writes a container's
-//! `/etc/hosts` anew at each start, with the names that were known when it was created.
+//! Adds the names of newly deployed services to the `/etc/hosts` of running containers. Docker rewrites that file at
+//! each start, but only with the names that were known when the container was created.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -17,18 +17,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::process::file_job::FileJob;
 
+/// The entries of a hosts file: the address of each name.
 pub(crate) type Hosts = BTreeMap<String, IpAddr>;
 
-/// The container can write the file, too.
+/// The maximum size of a hosts file that is read, in bytes. The limit is needed because the container can write it.
 const FILE_SIZE_MAX: u64 = 1024 * 1024;
 
+/// Adds `hosts` to the hosts file of a task's container. Logs a warning if that fails.
 pub(super) async fn update(docker: Arc<dyn TaskRuntime>, task: TaskId, hosts: Hosts) {
     let updating = async {
         let found = docker.hosts_file(&task).await.map_err(|error| chain(&error))?;
         let Some(path) = found else { return Ok(()) };
         // Usually nothing is missing, and reading needs no process outside the sandbox.
-        let (file, wanted) = (path.clone(), hosts.clone());
-        let is_complete = spawn_blocking(move || matches!(changed(&file, &wanted), Ok(None)));
+        let file = path.clone();
+        let wanted = hosts.clone();
+        let is_complete =
+            spawn_blocking(move || matches!(updated_content(&file, &wanted), Ok(None)));
         if is_complete.await.unwrap_or(false) {
             return Ok(());
         }
@@ -39,9 +43,9 @@ pub(super) async fn update(docker: Arc<dyn TaskRuntime>, task: TaskId, hosts: Ho
     }
 }
 
-/// In place, because the file is mounted.
+/// Adds `hosts` to the file at `path`. Writes in place, because the file is mounted into the container.
 fn write(path: &Path, hosts: &Hosts) -> Result<(), FileError> {
-    let Some(text) = changed(path, hosts)? else { return Ok(()) };
+    let Some(text) = updated_content(path, hosts)? else { return Ok(()) };
     let written = OpenOptions::new().write(true).open(path).and_then(|file| {
         file.write_all_at(text.as_bytes(), 0)?;
         file.set_len(text.len() as u64)
@@ -49,13 +53,14 @@ fn write(path: &Path, hosts: &Hosts) -> Result<(), FileError> {
     written.map_err(FileError::new("write", path))
 }
 
-fn changed(path: &Path, hosts: &Hosts) -> Result<Option<String>, FileError> {
+fn updated_content(path: &Path, hosts: &Hosts) -> Result<Option<String>, FileError> {
     let text = files::read_bounded(path, FILE_SIZE_MAX)?;
     Ok(with_hosts(&String::from_utf8_lossy(&text), hosts))
 }
 
-/// None if it has them all. Of the lines with one name, the first is replaced: those of `--add-host` come
-/// before the container's own.
+/// Returns the hosts file `text` with `hosts` added or updated, or `None` if nothing changes.
+///
+/// Only the first line for each name is replaced, because the lines from `--add-host` precede the container's own.
 fn with_hosts(text: &str, hosts: &Hosts) -> Option<String> {
     let mut missing = hosts.clone();
     let mut lines: Vec<String> = Vec::new();
@@ -67,10 +72,12 @@ fn with_hosts(text: &str, hosts: &Hosts) -> Option<String> {
         }
     }
     lines.extend(missing.iter().map(|(name, address)| format!("{address}\t{name}")));
-    Some(lines.join("\n") + "\n").filter(|changed| changed != text)
+
+    let updated = lines.join("\n") + "\n";
+    if updated == text { None } else { Some(updated) }
 }
 
-/// Writes names into a container's hosts file.
+/// A file job that writes names into a container's hosts file.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SetHosts {
     path: PathBuf,

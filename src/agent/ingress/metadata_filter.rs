@@ -21,7 +21,7 @@ const ADDRESSES: [Ipv4Addr; 4] = [
 const DNS_PORT: u16 = 53;
 
 /// Blocks connections to the metadata service from exactly these bridges.
-pub(crate) fn close(bridges: &BTreeSet<String>) -> io::Result<()> {
+pub(crate) fn block(bridges: &BTreeSet<String>) -> io::Result<()> {
     if bridges.is_empty() {
         release();
         return Ok(());
@@ -32,7 +32,7 @@ pub(crate) fn close(bridges: &BTreeSet<String>) -> io::Result<()> {
     install(&Expr::RejectWithTcpReset).or_else(|_| install(&Expr::Drop))
 }
 
-/// Returns whether the rules that [`close`] has installed for these bridges are still in place.
+/// Returns whether the rules that [`block`] has installed for these bridges are still in place.
 pub(crate) fn is_intact(bridges: &BTreeSet<String>) -> bool {
     if bridges.is_empty() {
         return true;

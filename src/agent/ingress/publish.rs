@@ -1,4 +1,4 @@
-//! What this member asks of the gateway: a listener for each published port, and the tasks behind it.
+//! Builds the listeners that this member needs from the gateway: one for each published port, with its backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,22 +22,22 @@ use raptor_runtime::RuntimeKind;
 use crate::net::dns::answer::DOMAIN;
 use crate::secrets::Vault;
 
-/// Ports on which programs usually speak HTTP.
-const HTTP_TARGETS: [u16; 9] = [80, 3000, 4000, 5000, 8000, 8080, 8081, 8888, 9000];
+/// The ports on which services usually speak HTTP.
+const COMMON_HTTP_PORTS: [u16; 9] = [80, 3000, 4000, 5000, 8000, 8080, 8081, 8888, 9000];
 
-/// What a listener is for. Its text is the listener's name, by which the gateway reports it and other members
-/// ask for it.
+/// The identity of a gateway listener. Its `Display` form is the listener's name, which the gateway uses in reports
+/// and other members use to connect to it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ListenerKey<'a> {
-    /// An entry of `ports`.
+    /// The listener for an entry of a service's `ports`.
     Published { app: &'a str, service: &'a str, port: &'a PublishedPort },
-    /// Takes connections from other members.
+    /// The listener through which other members reach this member's ready tasks.
     Internal { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
-    /// The same for tasks that run, while none is ready.
+    /// The listener through which other members reach this member's running tasks while no task is ready.
     Running { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
-    /// The same for one replica of a service with `balance: hash`.
+    /// The listener through which other members reach one replica of a service with `balance: hash`.
     Slot { app: &'a str, service: &'a str, port: u16, slot: u32 },
-    /// Answers containers under the service's name.
+    /// The listener through which containers reach a service by its name.
     Named { app: &'a str, service: &'a str, network: &'a str, port: u16, protocol: Protocol },
 }
 
@@ -77,7 +77,7 @@ impl fmt::Display for ListenerKey<'_> {
     }
 }
 
-/// A task of this member, as far as its routes depend on it.
+/// The state of a local task that determines how traffic is routed to it.
 pub(crate) struct RoutedTask {
     pub(crate) id: TaskId,
     pub(crate) traffic: Traffic,
@@ -85,53 +85,65 @@ pub(crate) struct RoutedTask {
     pub(crate) is_ready: bool,
     /// The ports that the task's own revision publishes.
     pub(crate) ports: Vec<PublishedPort>,
-    /// Where the gateway reaches each port of the task.
+    /// The address at which the gateway reaches the task, keyed by the task's port.
     pub(crate) addresses: BTreeMap<u16, SocketAddr>,
 }
 
-/// Everything that decides where the ports of an app lead.
+/// The inputs for building the listeners and routes of one app.
 pub(crate) struct Publisher<'a> {
     pub(crate) app: &'a AppSpec,
-    /// Those of this member, in the order of their ids.
+    /// The tasks on this member, sorted by ID.
     pub(crate) tasks: &'a [RoutedTask],
-    /// Says which members have tasks of each service, and which ports those have open.
+    /// The app's record in the document, which lists the members that have tasks of each service.
     pub(crate) record: &'a AppRecord,
     pub(crate) me: NodeId,
     pub(crate) network: &'a MemberNetwork,
-    /// The socket of the own agent's API.
+    /// The path of this agent's API socket.
     pub(crate) socket: &'a Path,
 }
 
-/// The listeners of an app: one for each published port, which leads to the tasks of this member and to the
-/// other members that have some, and one for each port that the others ask for, which leads to this member's
-/// tasks.
+/// Returns the gateway listeners for an app.
+///
+/// Each published port gets a listener that routes to the local tasks and to the other members with tasks. Each port
+/// that other members connect to gets an internal listener that routes only to the local tasks.
 pub(crate) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
-    let (app, mut listeners) = (publisher.app.name.as_str(), Vec::new());
+    let app = publisher.app.name.as_str();
+    let mut listeners = Vec::new();
     for (name, service) in &publisher.app.services {
         let ports =
             service.ports.iter().filter(|port| publisher.network.may_publish(service, port));
         listeners.extend(ports.filter_map(|port| publisher.published(name, port)));
+
         let nodes = publisher.record.observed.nodes.get(name);
         if nodes.is_some_and(|nodes| nodes.contains(&publisher.me)) {
-            let mut asked_for: BTreeSet<_> =
+            let mut internal_ports: BTreeSet<_> =
                 service.ports.iter().map(|port| (port.target, task_protocol(port))).collect();
-            asked_for.extend(name_ports(service));
-            for (port, protocol) in asked_for {
+            internal_ports.extend(discovery_ports(service));
+            for (port, protocol) in internal_ports {
                 let key = ListenerKey::Internal { app, service: name, port, protocol };
-                listeners.push(internal(key, protocol, publisher.own_route(name, port, false)));
+                listeners.push(internal_listener(
+                    key,
+                    protocol,
+                    publisher.own_route(name, port, false),
+                ));
                 if publisher.record.observed.unready.contains_key(name) {
                     let key = ListenerKey::Running { app, service: name, port, protocol };
-                    listeners.push(internal(key, protocol, publisher.own_route(name, port, true)));
+                    listeners.push(internal_listener(
+                        key,
+                        protocol,
+                        publisher.own_route(name, port, true),
+                    ));
                 }
             }
         }
+
         if service.hash_key.is_some() {
             let routes = service.ports.iter().filter(|port| port.http.is_some());
             for port in routes.map(|route| route.target).collect::<BTreeSet<_>>() {
                 for (slot, backend) in publisher.own_slots(name, port) {
                     let key = ListenerKey::Slot { app, service: name, port, slot };
                     let route = publisher.route_to(name, backend.into_iter().collect());
-                    listeners.push(internal(key, Protocol::Http, route));
+                    listeners.push(internal_listener(key, Protocol::Http, route));
                 }
             }
         }
@@ -139,12 +151,12 @@ pub(crate) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
     listeners
 }
 
-/// Removes the listeners of the `old` revision on ports that tasks of the `new` one open themselves. Those
-/// could not start otherwise.
+/// Removes the `old` revision's listeners on host ports that tasks of the `new` revision bind themselves.
+/// The new tasks could not start while the gateway holds those ports.
 pub(crate) fn release_task_ports(listeners: &mut Vec<Listener>, old: &AppSpec, new: &AppSpec) {
     let owners = new.services.iter().filter(|(_, next)| next.may_open_host_ports());
     for (service, spec) in &old.services {
-        // A service that the old revision lacks may be this one under another name.
+        // A service that only the new revision has may be this service under a new name.
         let is_successor = |name: &String| {
             name == service
                 || !old.services.contains_key(name) && !new.services.contains_key(service)
@@ -162,34 +174,39 @@ pub(crate) fn release_task_ports(listeners: &mut Vec<Listener>, old: &AppSpec, n
     }
 }
 
-/// The listeners while the revision of `new` replaces that of `old`. Whatever the old one publishes works
-/// until the new one is accepted.
+fn is_http(listener: &Listener) -> bool {
+    matches!(listener.protocol, Protocol::Http | Protocol::Https)
+}
+
+/// Returns whether two listeners need the same port and transport protocol on overlapping addresses.
+fn has_same_socket(left: &Listener, right: &Listener) -> bool {
+    let is_same_port = left.port.is_some() && left.port == right.port;
+    let is_same_transport = (left.protocol == Protocol::Udp) == (right.protocol == Protocol::Udp);
+    let are_on_host = left.network.is_none() && right.network.is_none();
+    let has_wildcard = left.address.is_unspecified() || right.address.is_unspecified();
+    is_same_port
+        && is_same_transport
+        && (left.address == right.address || are_on_host && has_wildcard)
+}
+
+/// Returns whether two listeners have the same address and protocol, and the same host and path in their first route.
+fn has_same_entry_point(left: &Listener, right: &Listener) -> bool {
+    let left_route = left.routes.first().map(|route| (&route.host, &route.path));
+    let right_route = right.routes.first().map(|route| (&route.host, &route.path));
+    left.address == right.address && left.protocol == right.protocol && left_route == right_route
+}
+
+/// Merges the listeners of the `old` and the `new` revision during a rolling update.
+/// Everything that the old revision publishes keeps working until the new revision is accepted.
 pub(crate) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec<Listener> {
-    let is_http = |it: &Listener| matches!(it.protocol, Protocol::Http | Protocol::Https);
-    let has_same_socket = |one: &Listener, other: &Listener| {
-        one.port.is_some()
-            && one.port == other.port
-            && (one.protocol == Protocol::Udp) == (other.protocol == Protocol::Udp)
-            && (one.address == other.address
-                || one.network.is_none()
-                    && other.network.is_none()
-                    && (one.address.is_unspecified() || other.address.is_unspecified()))
-    };
-    let entry = |it: &Listener| {
-        (
-            it.address,
-            it.protocol,
-            it.routes.first().map(|route| (route.host.clone(), route.path.clone())),
-        )
-    };
     let mut kept = Vec::new();
     for mut listener in old {
         let is_same = |other: &&mut Listener| {
             other.name == listener.name
-                || (has_same_socket(other, &listener) && entry(other) == entry(&listener))
+                || (has_same_socket(other, &listener) && has_same_entry_point(other, &listener))
         };
         if let Some(same) = new.iter_mut().find(is_same) {
-            // The service has another name or port, and both answer.
+            // The service may have a new name or target port. The backends of both revisions serve the route.
             for (route, old) in same.routes.iter_mut().zip(listener.routes) {
                 route.options.restrict_like(&old.options);
                 for backend in old.backends {
@@ -202,7 +219,7 @@ pub(crate) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec
             if is_http(&listener) && !listener.is_internal {
                 restrict_old_routes(&mut listener, &new);
             }
-            // Only routes of HTTP can share a socket.
+            // Only HTTP routes can share a socket.
             let shares = |other: &Listener| {
                 is_http(other)
                     && (other.address, other.protocol) == (listener.address, listener.protocol)
@@ -215,10 +232,14 @@ pub(crate) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec
     new
 }
 
-/// A route that goes away leads to the new tasks, too. They may count on what all their routes demand.
+/// Applies the access restrictions of a service's new routes to its `old` routes, if all new routes are restricted.
+/// An old route also leads to the new tasks, which may rely on those restrictions.
 fn restrict_old_routes(old: &mut Listener, new: &[Listener]) {
-    let published = new.iter().filter(|it| !it.is_internal && it.network.is_none());
-    let routes = published.flat_map(|it| &it.routes).filter(|it| it.options.redirect_to.is_none());
+    let published =
+        new.iter().filter(|listener| !listener.is_internal && listener.network.is_none());
+    let routes = published
+        .flat_map(|listener| &listener.routes)
+        .filter(|route| route.options.redirect_to.is_none());
     for old in &mut old.routes {
         let mut same = routes.clone().filter(|route| route.service == old.service);
         if same.clone().all(|route| route.options.is_restricted())
@@ -229,21 +250,24 @@ fn restrict_old_routes(old: &mut Listener, new: &[Listener]) {
     }
 }
 
-/// Gives each route with `basic_auth` the digests of its logins. Without them it lets nobody in.
+/// Adds the digests of the allowed logins to each route with `basic_auth`.
+/// If the secret cannot be read, the route has no digests and rejects every client.
 pub(crate) fn add_logins(listeners: &mut [Listener], vault: &Vault) {
     let routes = listeners.iter_mut().flat_map(|listener| &mut listener.routes);
     for auth in routes.filter_map(|route| route.options.basic_auth.as_mut()) {
         let Ok(text) = vault.open(&auth.secret) else { continue };
-        // The id of a value is random, and the same on all members.
+        // The version of a secret makes a good salt, because it is random and the same on all members.
         auth.salt = vault.version(&auth.secret).unwrap_or_default();
         let logins = BasicAuth::logins(&text).unwrap_or_default();
         auth.digests = logins.iter().map(|login| auth.digest(login.as_bytes())).collect();
     }
 }
 
-/// The ports on which containers reach a service by its name. A process shares the machine's ports, and has
-/// only those in the file.
-pub(super) fn name_ports(service: &ServiceSpec) -> BTreeSet<(u16, Protocol)> {
+/// Returns the ports on which containers can reach a service by its name.
+///
+/// A container is reachable on every port. A process shares the machine's ports, so only the ports in its Compose
+/// file are included.
+pub(super) fn discovery_ports(service: &ServiceSpec) -> BTreeSet<(u16, Protocol)> {
     if service.network_mode != NetworkMode::App {
         return BTreeSet::new();
     }
@@ -260,8 +284,8 @@ pub(super) fn name_ports(service: &ServiceSpec) -> BTreeSet<(u16, Protocol)> {
 }
 
 impl Publisher<'_> {
-    /// The way to the tasks of a service, wherever they are. With `or_running`, tasks that only run are
-    /// taken while none is ready.
+    /// Returns the route to a service's tasks on all members.
+    /// If `or_running` is set and no task is ready, the route leads to the tasks that are running.
     pub(crate) fn route(
         &self,
         service: &str,
@@ -269,32 +293,29 @@ impl Publisher<'_> {
         protocol: Protocol,
         or_running: bool,
     ) -> Route {
-        let (app, takes_running) =
-            (&self.app.name, or_running && self.record.observed.unready.contains_key(service));
-        let mut route = self.own_route(service, port, takes_running);
-        let name = if takes_running {
+        let app = &self.app.name;
+        let includes_running = or_running && self.record.observed.unready.contains_key(service);
+        let mut route = self.own_route(service, port, includes_running);
+        let name = if includes_running {
             ListenerKey::Running { app, service, port, protocol }.to_string()
         } else {
             ListenerKey::Internal { app, service, port, protocol }.to_string()
         };
-        let others = self
-            .record
-            .observed
-            .nodes
-            .get(service)
-            .into_iter()
-            .flatten()
-            .filter(|node| **node != self.me);
-        route.backends.extend(others.map(|node| member(*node, &name, self.socket)));
+
+        for &node in self.record.observed.nodes.get(service).into_iter().flatten() {
+            if node != self.me {
+                route.backends.push(member_backend(node, &name, self.socket));
+            }
+        }
         route
     }
 
-    /// The way to the tasks of this member.
-    fn own_route(&self, service: &str, port: u16, takes_running: bool) -> Route {
+    /// Returns the route to a service's tasks on this member only.
+    fn own_route(&self, service: &str, port: u16, includes_running: bool) -> Route {
         let tasks = self.tasks.iter().filter(|task| task.id.service() == service);
         let ports = self.app.services.get(service).map_or(&[][..], |service| &service.ports);
-        let backends =
-            tasks.filter_map(|task| backend(task, own_port(task, ports, port), takes_running));
+        let backends = tasks
+            .filter_map(|task| task_backend(task, task_port(task, ports, port), includes_running));
         self.route_to(service, backends.collect())
     }
 
@@ -311,23 +332,26 @@ impl Publisher<'_> {
         }
     }
 
-    /// The slots that this member has tasks in, each with the oldest that is ready. So an update hands the
-    /// keys over once, when the old task drains.
+    /// Returns the backend for each replica slot that has a task on this member, or `None` if no task is ready.
+    ///
+    /// The oldest ready task is chosen, so that an update moves the hash keys only once, when the old task drains.
     fn own_slots(&self, service: &str, port: u16) -> BTreeMap<u32, Option<Backend>> {
         let ports = self.app.services.get(service).map_or(&[][..], |service| &service.ports);
         let mut slots: BTreeMap<u32, Option<Backend>> = BTreeMap::new();
         for task in self.tasks.iter().filter(|task| task.id.service() == service) {
             let first = slots.entry(task.id.slot()).or_default();
             if first.is_none() {
-                *first = backend(task, own_port(task, ports, port), false)
+                *first = task_backend(task, task_port(task, ports, port), false)
                     .filter(|backend| backend.state == BackendState::Ready);
             }
         }
         slots
     }
 
-    /// Keys belong to a slot, which outlives its tasks and moves with them. Those of a global service belong
-    /// to a member: two that could not reach each other may keep the same slot.
+    /// Returns the replicas for a service with `balance: hash`, or `None` for any other service.
+    ///
+    /// Hash keys are assigned to a slot, which outlives its tasks and moves with them. For a global service they are
+    /// assigned to a member instead, because two members may use the same slot after a network partition.
     fn hashing(&self, service: &str, port: u16) -> Option<Hashing> {
         let spec = self.app.services.get(service)?;
         let key = spec.hash_key.clone()?;
@@ -336,26 +360,30 @@ impl Publisher<'_> {
             let name = if is_global { node.to_string() } else { slot.to_string() };
             Replica { name, node, backend }
         };
+
         let mut replicas = Vec::new();
         for (slot, backend) in self.own_slots(service, port) {
-            replicas.extend(backend.map(|backend| replica(slot, self.me, backend)));
+            if let Some(backend) = backend {
+                replicas.push(replica(slot, self.me, backend));
+            }
         }
         let slots = self.record.observed.slots.get(service).into_iter().flatten();
         for &(slot, node) in slots.filter(|(_, node)| *node != self.me) {
             let name = ListenerKey::Slot { app: &self.app.name, service, port, slot }.to_string();
-            replicas.push(replica(slot, node, member(node, &name, self.socket)));
+            replicas.push(replica(slot, node, member_backend(node, &name, self.socket)));
         }
         Some(Hashing { key, replicas })
     }
 
-    /// None if this member does not open the port.
+    /// Returns the listener for a published port, or `None` if this member does not open the port.
     fn published(&self, service: &str, port: &PublishedPort) -> Option<Listener> {
         let mut site = Site::of(self.record, service, self.me, self.network);
-        // The document hears of a task only after its start.
+        // The document records a task only after the task has started.
         site.runs_service |= self.tasks.iter().any(|task| task.id.service() == service);
         let scope = site.opening(port)?.scope;
         let protocol = task_protocol(port);
-        // Only a health check in the file keeps visitors away from the last task.
+
+        // If no task is ready, traffic goes to running tasks, unless the Compose file defines a health check.
         let is_checked = self.app.services.get(service).is_some_and(ServiceSpec::has_healthcheck);
         let mut route = self.route(service, port.target, protocol, !is_checked);
         if let Some(http) = &port.http {
@@ -368,15 +396,18 @@ impl Publisher<'_> {
         }
         if port.limits.is_host_mode {
             route.backends.retain(|backend| !matches!(backend.address, BackendAddress::Member(_)));
-            route.hashing.iter_mut().for_each(|it| it.replicas.retain(|it| it.node == self.me));
+            if let Some(hashing) = &mut route.hashing {
+                hashing.replicas.retain(|replica| replica.node == self.me);
+            }
         }
         let is_ipv6_only = port.host_ip == Some(Ipv6Addr::UNSPECIFIED.into());
         route.access = Access { scope, mesh: self.network.mesh.clone(), is_ipv6_only };
+
         Some(Listener {
             name: ListenerKey::Published { app: &self.app.name, service, port }.to_string(),
             address: listen_address(port, scope),
-            port: port.published.or(port.http.as_ref().and_then(usual_port)),
-            // Encryption ends here: the tasks get plain HTTP.
+            port: port.published.or(port.http.as_ref().and_then(default_port)),
+            // The gateway terminates TLS, so the tasks receive plain HTTP.
             protocol: match &port.http {
                 Some(http) if http.https => Protocol::Https,
                 _ => protocol,
@@ -388,11 +419,13 @@ impl Publisher<'_> {
     }
 }
 
-/// The scope is checked for each client, so that a change of it needs no other socket. Only a port for
-/// loopback is not even bound elsewhere, unless it is one of the two that all routes share.
+/// Returns the address to which the gateway binds a published port.
+///
+/// The gateway checks the scope for each client, so changing the scope needs no new socket. Only a loopback port is
+/// bound to the loopback address, unless it is port 80 or 443, which all HTTP routes share.
 fn listen_address(port: &PublishedPort, scope: Scope) -> IpAddr {
     let is_shared = port.http.as_ref().is_some_and(|http| !http.options.is_exact_port)
-        && port.published.is_none_or(|it| [HTTP_PORT, HTTPS_PORT].contains(&it));
+        && port.published.is_none_or(|number| [HTTP_PORT, HTTPS_PORT].contains(&number));
     match port.host_ip {
         Some(address) if !address.is_unspecified() || scope != Scope::Loopback => address,
         Some(IpAddr::V6(_)) => Ipv6Addr::LOCALHOST.into(),
@@ -401,7 +434,7 @@ fn listen_address(port: &PublishedPort, scope: Scope) -> IpAddr {
     }
 }
 
-fn internal(key: ListenerKey<'_>, protocol: Protocol, route: Route) -> Listener {
+fn internal_listener(key: ListenerKey<'_>, protocol: Protocol, route: Route) -> Listener {
     Listener {
         name: key.to_string(),
         address: Ipv4Addr::LOCALHOST.into(),
@@ -413,12 +446,18 @@ fn internal(key: ListenerKey<'_>, protocol: Protocol, route: Route) -> Listener 
     }
 }
 
-pub(super) fn usual_port(http: &HttpRoute) -> Option<u16> {
-    (!http.options.is_exact_port).then_some(if http.https { HTTPS_PORT } else { HTTP_PORT })
+/// Returns the default port for the route's scheme, or `None` if the route has a port of its own.
+pub(super) fn default_port(http: &HttpRoute) -> Option<u16> {
+    if http.options.is_exact_port {
+        return None;
+    }
+    Some(if http.https { HTTPS_PORT } else { HTTP_PORT })
 }
 
-fn member(node: NodeId, port: &str, socket: &Path) -> Backend {
-    let (port, agent) = (port.to_owned(), socket.to_owned());
+/// Returns a backend that reaches the listener named `listener` on another member, through the agent at `socket`.
+fn member_backend(node: NodeId, listener: &str, socket: &Path) -> Backend {
+    let port = listener.to_owned();
+    let agent = socket.to_owned();
     Backend {
         task: node.to_string(),
         address: BackendAddress::Member(MemberPort { node, port, agent }),
@@ -426,9 +465,9 @@ fn member(node: NodeId, port: &str, socket: &Path) -> Backend {
     }
 }
 
-/// A task's port for what `published` leads to `port`. While an update changes `80:8000` to `80:9000`, the
-/// old task answers on 8000.
-fn own_port(task: &RoutedTask, published: &[PublishedPort], port: u16) -> u16 {
+/// Returns the port on which `task` serves the target `port` of the service's `published` ports.
+/// For example, while an update changes `80:8000` to `80:9000`, the old task still listens on 8000.
+fn task_port(task: &RoutedTask, published: &[PublishedPort], port: u16) -> u16 {
     let own = &task.ports;
     if own.iter().any(|own| own.target == port) {
         return port;
@@ -439,10 +478,10 @@ fn own_port(task: &RoutedTask, published: &[PublishedPort], port: u16) -> u16 {
     changed.map_or(port, |own| own.target)
 }
 
-fn backend(task: &RoutedTask, port: u16, takes_running: bool) -> Option<Backend> {
+fn task_backend(task: &RoutedTask, port: u16, includes_running: bool) -> Option<Backend> {
     let state = match task.traffic {
         Traffic::Open if task.is_ready => BackendState::Ready,
-        Traffic::Open if takes_running && task.is_running => BackendState::Ready,
+        Traffic::Open if includes_running && task.is_running => BackendState::Ready,
         Traffic::Open => return None,
         Traffic::DrainPending | Traffic::Draining | Traffic::Drained => BackendState::Draining,
     };
@@ -455,35 +494,40 @@ fn backend(task: &RoutedTask, port: u16, takes_running: bool) -> Option<Backend>
     Some(Backend { task: task.id.to_string(), address, state })
 }
 
-/// What a person types to reach a port that a member has opened at `address`. `has_failed` says that another
-/// member could not open it.
+/// Returns the URL or `HOST:PORT/PROTOCOL` at which a user reaches a port that `member` has opened at `address`.
+/// `has_failed` is `true` if another member could not open the port.
 pub(crate) fn place(
     port: &PublishedPort,
     address: SocketAddr,
     member: &MemberNetwork,
     has_failed: bool,
 ) -> String {
-    // A router may forward the usual ports to others of this machine.
-    let usual = port.http.as_ref().and_then(usual_port);
+    // A router may forward ports 80 and 443 to different ports of this machine.
+    let usual = port.http.as_ref().and_then(default_port);
     let number = port.published.or(usual).unwrap_or_else(|| address.port());
     let is_ipv6_only = port.host_ip == Some(Ipv6Addr::UNSPECIFIED.into());
     let is_everywhere =
         port.limits.members.is_empty() && !port.limits.is_host_mode && !has_failed && !is_ipv6_only;
-    let prefers_public = port.limits.scope != Some(Scope::Private);
-    let own = member.addresses.iter().copied().filter(|ip| ip.is_ipv6() || !is_ipv6_only);
-    let own = own.filter(|_| address.ip().is_unspecified() && !is_everywhere);
-    let own = own.min_by_key(|ip| (ip.is_ipv6(), is_public(*ip) != prefers_public));
+
+    let mut own = None;
+    if address.ip().is_unspecified() && !is_everywhere {
+        let prefers_public = port.limits.scope != Some(Scope::Private);
+        let candidates =
+            member.addresses.iter().copied().filter(|ip| ip.is_ipv6() || !is_ipv6_only);
+        own = candidates.min_by_key(|ip| (ip.is_ipv6(), is_public(*ip) != prefers_public));
+    }
     let host = match (&port.http, own.unwrap_or(address.ip())) {
         (Some(http), _) if !http.host.is_empty() => http.host.clone(),
         _ if port.limits.scope == Some(Scope::Mesh) => format!("{}.{DOMAIN}", member.name),
         (_, ip) if ip.is_unspecified() && is_ipv6_only => format!("{}.{DOMAIN}", member.name),
-        // Whoever shows it knows an address of this machine.
+        // The client that displays this placeholder knows an address of this machine.
         (_, ip) if ip.is_unspecified() => ANY_ADDRESS.to_owned(),
         (_, IpAddr::V6(ip)) => format!("[{ip}]"),
         (_, ip) => ip.to_string(),
     };
+
     let is_http = port.http.is_some()
-        || (port.protocol == PortProtocol::Tcp && HTTP_TARGETS.contains(&port.target));
+        || (port.protocol == PortProtocol::Tcp && COMMON_HTTP_PORTS.contains(&port.target));
     let is_https = port.http.as_ref().is_some_and(|http| http.https);
     let path = port.http.as_ref().map_or("", |http| &http.path);
     match (is_http, number) {
@@ -510,19 +554,18 @@ mod tests {
         AppSpec { name: "shop".to_owned(), services, ..AppSpec::default() }
     }
 
-    /// The backends of each listener, after its name.
+    /// Returns the name and the backend addresses of each listener.
     fn published(port: PublishedPort, nodes: &[NodeId], me: NodeId) -> Vec<(String, Vec<String>)> {
         let id = "shop.web.1.1".parse().unwrap();
         let addresses = BTreeMap::from([(8000, ([127, 0, 0, 1], 9).into())]);
-        let (now, revision, fingerprint) = (Moment::START, "a".into(), "1".into());
-        let (phase, health) = (TaskPhase::Running, Health::Healthy);
+        let now = Moment::START;
         let status = TaskStatus {
             is_listening: false,
             id,
-            revision,
-            fingerprint,
-            phase,
-            health,
+            revision: "a".into(),
+            fingerprint: "1".into(),
+            phase: TaskPhase::Running,
+            health: Health::Healthy,
             addresses,
             restarts: 0,
             started_at: None,
@@ -535,7 +578,8 @@ mod tests {
             observed: AppObservations { nodes, ..AppObservations::default() },
             ..AppRecord::default()
         };
-        let (app, socket) = (&app(port), Path::new("/agent.sock"));
+        let app = &app(port);
+        let socket = Path::new("/agent.sock");
         let network = &MemberNetwork::default();
         let found = listeners(&Publisher { app, tasks: &tasks, record, me, network, socket });
         let backends = |listener: &Listener| {
@@ -563,7 +607,8 @@ mod tests {
 
     #[test]
     fn published_port_leads_to_other_members_and_the_internal_one_only_to_own_tasks() {
-        let (me, other) = (key(1).node_id(), key(2).node_id());
+        let me = key(1).node_id();
+        let other = key(2).node_id();
         let port = PublishedPort {
             host_ip: None,
             published: Some(80),
@@ -608,7 +653,9 @@ mod tests {
     }
 
     fn listeners_of(port: PublishedPort) -> Vec<Listener> {
-        let (app, record, socket) = (&app(port), &AppRecord::default(), Path::new("/agent.sock"));
+        let app = &app(port);
+        let record = &AppRecord::default();
+        let socket = Path::new("/agent.sock");
         listeners(&Publisher {
             app,
             tasks: &[],
@@ -629,7 +676,8 @@ mod tests {
         ] {
             let port = serde_json::json!({"target": 80, "published": published});
             let port: PublishedPort = serde_json::from_value(port).unwrap();
-            let (mut listeners, old) = (listeners_of(port.clone()), app(port));
+            let mut listeners = listeners_of(port.clone());
+            let old = app(port);
             let mut new = old.clone();
             new.services =
                 [(name.to_owned(), ServiceSpec { network_mode, ..ServiceSpec::default() })].into();

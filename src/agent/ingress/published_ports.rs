@@ -1,4 +1,5 @@
-//! The ports at members' mesh addresses that containers may reach: those that a gateway has. Pure.
+//! Computes the ports on members' mesh addresses that containers may connect to, which are those that a gateway has
+//! published. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,32 +9,33 @@ use raptor_model::gateway::{Listener, ListenerReport, Protocol};
 use raptor_model::service::PortProtocol;
 use raptor_model::{AppRecord, AppSpec, NodeId};
 
-use crate::ingress::publish::{ListenerKey, usual_port};
+use crate::ingress::publish::{ListenerKey, default_port};
 
-/// The number of an IP protocol, and a port.
+/// An IP protocol number (TCP or UDP) and a port number.
 type Port = (u8, u16);
 
+/// The published ports that containers may connect to on the members' mesh addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PublishedPorts {
-    /// On every member.
+    /// The ports that every member publishes.
     pub everywhere: BTreeSet<Port>,
-    /// On other members, their numbers may be anybody's.
+    /// The ports that only some members publish. On the other members, any process may use the same port number.
     limited: Vec<LimitedPort>,
 }
 
-/// A port with `x-machines` or `mode: host`.
+/// A port that only some members publish, because limited has `x-machines` or `mode: host`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LimitedPort {
     port: Port,
-    /// Empty: any.
+    /// The names of the members that may publish the port. An empty set allows every member.
     names: BTreeSet<String>,
-    /// The members with a task, if only they open it.
+    /// The members that have a task of the service, for a port with `mode: host`. `None` for other ports.
     nodes: Option<BTreeSet<NodeId>>,
 }
 
 impl PublishedPorts {
-    /// `outcomes` are those of the own gateway. A port that it chose is left out: on another member it may be
-    /// anybody's.
+    /// Collects the ports from the `outcomes` of this member's gateway and from the specifications of the `apps`.
+    /// Ports that the gateway chose itself are excluded, because any process may use them on another member.
     pub(crate) fn new<'a>(
         outcomes: impl Iterator<Item = (&'a Listener, &'a ListenerReport)>,
         apps: impl Iterator<Item = (&'a AppSpec, &'a AppRecord)>,
@@ -42,16 +44,23 @@ impl PublishedPorts {
         let mut is_limited = BTreeSet::new();
         for (app, record) in apps {
             for (service, spec) in &app.services {
-                let ports = spec.ports.iter();
-                for port in
-                    ports.filter(|it| it.limits.is_host_mode || !it.limits.members.is_empty())
-                {
+                for port in &spec.ports {
+                    if !port.limits.is_host_mode && port.limits.members.is_empty() {
+                        continue;
+                    }
                     let name = ListenerKey::Published { app: &app.name, service, port }.to_string();
                     is_limited.insert(name.clone());
+
                     let is_on_mesh = port.host_ip.is_none_or(|ip| ip.is_unspecified())
                         && port.limits.scope != Some(Scope::Loopback);
-                    let number = port.published.or(port.http.as_ref().and_then(usual_port));
-                    let Some(number) = number.filter(|_| is_on_mesh) else { continue };
+                    if !is_on_mesh {
+                        continue;
+                    }
+                    let Some(number) = port.published.or(port.http.as_ref().and_then(default_port))
+                    else {
+                        continue;
+                    };
+
                     let nodes = record.observed.nodes.get(service).into_iter().flatten().copied();
                     let entry = LimitedPort {
                         port: (if port.protocol == PortProtocol::Udp { UDP } else { TCP }, number),
@@ -62,8 +71,11 @@ impl PublishedPorts {
                 }
             }
         }
-        let open = outcomes.filter(|(it, _)| {
-            it.network.is_none() && it.port.is_some() && !is_limited.contains(&it.name)
+
+        let open = outcomes.filter(|(listener, _)| {
+            listener.network.is_none()
+                && listener.port.is_some()
+                && !is_limited.contains(&listener.name)
         });
         let everywhere = open.filter_map(|(listener, report)| {
             let address = report.address.filter(|address| address.ip().is_unspecified())?;
@@ -72,12 +84,12 @@ impl PublishedPorts {
         Self { everywhere: everywhere.collect(), limited: limited.into_values().collect() }
     }
 
-    /// The ports that a member has besides [`Self::everywhere`].
+    /// Returns the ports that the given member publishes in addition to [`Self::everywhere`].
     pub fn only_at(&self, node: NodeId, name: &str) -> impl Iterator<Item = Port> {
-        let opens = move |it: &&LimitedPort| {
-            (it.names.is_empty() || it.names.contains(name))
-                && it.nodes.as_ref().is_none_or(|nodes| nodes.contains(&node))
+        let opens = move |limited: &&LimitedPort| {
+            (limited.names.is_empty() || limited.names.contains(name))
+                && limited.nodes.as_ref().is_none_or(|nodes| nodes.contains(&node))
         };
-        self.limited.iter().filter(opens).map(|it| it.port)
+        self.limited.iter().filter(opens).map(|limited| limited.port)
     }
 }

@@ -1,6 +1,8 @@
-//! The names of services inside containers. Many programs look a name up only once, so each service has an
-//! address that stays when its tasks are replaced or run elsewhere: the gateway answers there. Docker's own
-//! names remain where the agent does not run as root.
+//! Service discovery inside containers.
+//!
+//! Many applications resolve a name only once. Each service therefore has a stable address, at which the gateway
+//! listens, and which stays the same when tasks are replaced or moved. If the agent does not run as root, containers
+//! use Docker's own DNS instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -17,46 +19,47 @@ use tokio::task::{self, JoinSet};
 
 use crate::ingress::gateway::Published;
 use crate::ingress::hosts_file::{self, Hosts};
-use crate::ingress::publish::{ListenerKey, Publisher, name_ports};
+use crate::ingress::publish::{ListenerKey, Publisher, discovery_ports};
 use crate::process::program::is_installed;
 
-/// The machine's network devices.
-const DEVICES: &str = "/sys/class/net";
+/// The sysfs directory that lists the machine's network devices.
+const DEVICES_DIRECTORY: &str = "/sys/class/net";
 
-/// The first number of a service. The gateway itself has number 1.
+/// The lowest address number that is assigned to a service in a network. The gateway itself has number 1.
 const FIRST_NUMBER: u32 = 2;
 
-/// Largest file with numbers that is read, in bytes.
+/// The maximum size of the file with the address numbers, in bytes.
 const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
 
-/// Numbers of services, by bridge and by `APP/SERVICE`.
+/// The number that determines each service's address, keyed by the network's bridge and then by `APP/SERVICE`.
 type Numbers = BTreeMap<String, BTreeMap<String, u32>>;
 
+/// Assigns stable addresses to services in container networks, and tells containers their names.
 pub(crate) struct ServiceNames {
-    /// Where the numbers are kept. All members of a computer share it, as they share the networks.
+    /// The file that stores the address numbers. All members on a host share it, because they share the networks.
     file: PathBuf,
     numbers: Numbers,
-    /// By app and [`network_id`].
+    /// The container networks that have been found, keyed by app name and [`network_id`].
     networks: BTreeMap<(String, String), ContainerNetwork>,
     docker: Arc<dyn TaskRuntime>,
     cluster: ClusterId,
-    /// The calls to the engine. Each gives the networks of its app that it has found.
+    /// The calls to the container engine that are in flight. Each returns the networks that it found for its app.
     calls: JoinSet<Vec<(String, ContainerNetwork)>>,
-    /// The apps with a call under way. One at a time, so that the removal of an app's networks cannot
-    /// overtake its next deploy.
+    /// The call in flight for each app. An app has at most one, so that the removal of its networks cannot race with
+    /// its next deploy.
     busy: BTreeMap<String, task::Id>,
-    /// The apps whose networks were checked since the last reason to do so.
+    /// The apps whose networks have been checked since the last change.
     checked: BTreeSet<String>,
     hosts_updates: JoinSet<()>,
-    /// They take turns in the order of their start, so that the latest names stay.
-    hosts_turn: Arc<tokio::sync::Mutex<()>>,
+    /// Serialises the updates of hosts files in the order of their start, so that the latest names win.
+    hosts_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl ServiceNames {
-    /// `folder` is that of the gateway.
-    pub(crate) fn new(folder: &Path, docker: Arc<dyn TaskRuntime>, cluster: ClusterId) -> Self {
+    /// Creates an empty registry that stores its address numbers in the gateway's `directory`.
+    pub(crate) fn new(directory: &Path, docker: Arc<dyn TaskRuntime>, cluster: ClusterId) -> Self {
         Self {
-            file: folder.join("addresses.json"),
+            file: directory.join("addresses.json"),
             numbers: Numbers::new(),
             networks: BTreeMap::new(),
             docker,
@@ -65,17 +68,17 @@ impl ServiceNames {
             busy: BTreeMap::new(),
             checked: BTreeSet::new(),
             hosts_updates: JoinSet::new(),
-            hosts_turn: Arc::default(),
+            hosts_lock: Arc::default(),
         }
     }
 
-    /// Makes [`Self::find_networks`] check again: an app or its tasks have changed.
+    /// Makes [`Self::find_networks`] check all apps again. Call this when an app or its tasks have changed.
     pub(crate) fn check_networks(&mut self) {
         self.checked.clear();
     }
 
-    /// The same because the engine may have restarted. Calls under way are not repeated for that, or tasks
-    /// that wait for a slow engine would never start.
+    /// Makes [`Self::find_networks`] check the apps without a call in flight again, in case the engine has restarted.
+    /// Repeating calls in flight would keep tasks that wait for a slow engine from ever starting.
     pub(crate) fn check_idle_networks(&mut self) {
         self.checked.retain(|app| self.busy.contains_key(app));
     }
@@ -88,7 +91,7 @@ impl ServiceNames {
         self.busy.contains_key(app)
     }
 
-    /// Begins to find or create the networks in which the services of `apps` look for each other.
+    /// Starts finding or creating, in the background, the networks in which the services of `apps` reach each other.
     pub(crate) fn find_networks<'a>(&mut self, apps: impl Iterator<Item = &'a Arc<AppSpec>>) {
         for app in apps {
             if self.is_busy_with(&app.name) || !self.checked.insert(app.name.clone()) {
@@ -98,14 +101,16 @@ impl ServiceNames {
             if missing.is_empty() {
                 continue;
             }
-            let (docker, cluster, spec) = (Arc::clone(&self.docker), self.cluster, Arc::clone(app));
+
+            let docker = Arc::clone(&self.docker);
+            let cluster = self.cluster;
+            let spec = Arc::clone(app);
             let call = self.calls.spawn(async move {
                 let mut found = Vec::new();
                 for key in missing {
                     match docker.shared_network(cluster, &spec, &key).await {
-                        Ok(network) => {
-                            found.extend(network.map(|it| (network_id(&spec, &key), it)));
-                        }
+                        Ok(Some(network)) => found.push((network_id(&spec, &key), network)),
+                        Ok(None) => {}
                         Err(error) => {
                             tracing::debug!(error = %chain(&error), "no names for services");
                         }
@@ -117,16 +122,19 @@ impl ServiceNames {
         }
     }
 
+    /// Forgets the app's networks whose bridge is gone, and returns the keys of those that must be looked up.
     fn missing_networks(&mut self, app: &AppSpec) -> Vec<String> {
         self.networks.retain(|(name, _), network| {
-            *name != app.name || Path::new(DEVICES).join(&network.bridge).exists()
+            *name != app.name || Path::new(DEVICES_DIRECTORY).join(&network.bridge).exists()
         });
+
         let mut members: BTreeMap<&str, Vec<RuntimeKind>> = BTreeMap::new();
         for service in app.services.values() {
             for key in service.network_keys() {
                 members.entry(key).or_default().push(RuntimeKind::of(service));
             }
         }
+
         let mut missing = Vec::new();
         for (key, services) in members {
             let id = network_id(app, key);
@@ -142,14 +150,17 @@ impl ServiceNames {
         missing
     }
 
-    /// Begins to remove the networks of an app that has no tasks left. False if that must wait for another
-    /// call.
+    /// Starts removing the networks of an app that has no tasks left.
+    /// Returns `false` without doing anything if another call for the app is still in flight.
     pub(crate) fn remove_networks(&mut self, app: &str) -> bool {
         if self.is_busy_with(app) {
             return false;
         }
         self.networks.retain(|(name, _), _| name != app);
-        let (docker, cluster, name) = (Arc::clone(&self.docker), self.cluster, app.to_owned());
+
+        let docker = Arc::clone(&self.docker);
+        let cluster = self.cluster;
+        let name = app.to_owned();
         let call = self.calls.spawn(async move {
             if let Err(error) = docker.remove_networks(cluster, &name).await {
                 tracing::warn!(error = %chain(&error), app = name, "the networks of an app stay");
@@ -160,7 +171,7 @@ impl ServiceNames {
         true
     }
 
-    /// Waits for the end of a call, and takes in its result. May be dropped.
+    /// Waits for a call to the container engine to finish, and stores the networks that it found. Cancel safe.
     pub(crate) async fn next_result(&mut self) {
         let Some(result) = self.calls.join_next_with_id().await else { return pending().await };
         let (call, found) = result.unwrap_or_else(|error| (error.id(), Vec::new()));
@@ -170,7 +181,7 @@ impl ServiceNames {
         }
     }
 
-    /// The network `key` of an app on this machine. One that apps share may have been found for another.
+    /// Returns the app's network `key` on this machine. A shared network may have been found for another app.
     fn network(&self, app: &AppSpec, key: &str) -> Option<&ContainerNetwork> {
         let id = network_id(app, key);
         let own = self.networks.get(&(app.name.clone(), id.clone()));
@@ -181,8 +192,10 @@ impl ServiceNames {
         })
     }
 
-    /// The listeners of each service, in the networks of the app. Containers look for names only where they
-    /// run, so an app without tasks here gets them only in networks that it shares with others.
+    /// Returns the listeners through which containers reach the app's services by name.
+    ///
+    /// Containers resolve names only on their own host. An app without local tasks therefore gets listeners only in
+    /// the networks that it shares with other apps.
     pub(crate) fn listeners(
         &mut self,
         publisher: &Publisher<'_>,
@@ -191,16 +204,17 @@ impl ServiceNames {
         let app = publisher.app;
         let mut listeners = Vec::new();
         for (name, service) in &app.services {
-            let ports = name_ports(service);
+            let ports = discovery_ports(service);
             for key in service.network_keys() {
-                let network =
-                    self.network(app, key).filter(|_| has_tasks || network_id(app, key) != key);
-                let Some(network) = network.cloned() else { continue };
+                if !has_tasks && network_id(app, key) == key {
+                    continue;
+                }
+                let Some(network) = self.network(app, key).cloned() else { continue };
                 let number = self.number(&network.bridge, &service_key(app, name));
                 let Some(address) = number.and_then(|number| network.address(number)) else {
                     continue;
                 };
-                // Its callers would wait for a task.
+                // A stopped service gets no listener, because its clients would wait for a task.
                 if publisher.record.is_stopped(name) {
                     continue;
                 }
@@ -227,8 +241,10 @@ impl ServiceNames {
         listeners
     }
 
-    /// The other services that a task of `service` finds at the gateway: those of its app, and of the
-    /// `others` in networks that they share. If two have one name, that of its own app counts.
+    /// Returns the hosts-file entries for a task of `service`.
+    ///
+    /// They name the other services of its app, and the services of the `others` apps in shared networks. If two
+    /// services have the same name, the service of the task's own app wins.
     pub(crate) fn hosts(
         &self,
         app: &AppSpec,
@@ -238,7 +254,8 @@ impl ServiceNames {
     ) -> Hosts {
         let mut hosts = Hosts::new();
         let Some(own) = app.services.get(service) else { return hosts };
-        // If the gateway cannot have addresses there, Docker's own names remain.
+
+        // If the gateway cannot listen in a network, containers keep using Docker's DNS there.
         let is_open = |network: &&ContainerNetwork| {
             !published.outcomes().any(|(listener, report)| {
                 listener.network.as_ref() == Some(*network) && report.address.is_none()
@@ -247,29 +264,38 @@ impl ServiceNames {
         let networks: Vec<_> =
             own.network_keys().filter_map(|key| self.network(app, key)).filter(is_open).collect();
         let others = others.iter().copied().filter(|other| other.name != app.name);
-        // Docker answers for these, so another app must not get them.
+        // Docker resolves the task's own names, so the services of another app must not shadow them.
         let own_names: BTreeSet<String> =
             own.network_keys().flat_map(|key| names_in(app, service, own, key)).collect();
+
         for owner in std::iter::once(app).chain(others) {
             let is_own_app = owner.name == app.name;
             let mut found = Vec::new();
-            for (name, other) in owner.services.iter().filter(|it| !is_own_app || it.0 != service) {
+            for (name, other) in &owner.services {
+                if is_own_app && name == service {
+                    continue;
+                }
                 for key in other.network_keys() {
-                    let common = self.network(owner, key).filter(|it| networks.contains(it));
-                    if let Some(address) = common.and_then(|it| self.address(owner, name, it)) {
-                        let names = names_in(owner, name, other, key).into_iter();
-                        found.extend(names.map(|it| (it != *name, it, address)));
+                    if let Some(network) = self.network(owner, key)
+                        && networks.contains(&network)
+                        && let Some(address) = self.address(owner, name, network)
+                    {
+                        for host in names_in(owner, name, other, key) {
+                            found.push(HostEntry { is_alias: host != *name, name: host, address });
+                        }
                     }
                 }
             }
-            // No alias hides the name of a service of the same app.
-            found.sort_by_key(|(is_alias, ..)| *is_alias);
-            for (_, name, address) in found {
+
+            // An alias must not shadow the name of a service of the same app.
+            found.sort_by_key(|entry| entry.is_alias);
+            for HostEntry { name, address, .. } in found {
                 if is_own_app || !own_names.contains(&name) {
                     hosts.entry(name).or_insert(address);
                 }
             }
         }
+
         // A task that listens on its own name needs an address of its own.
         hosts.retain(|name, _| {
             let given = format!("--add-host={name}:");
@@ -280,23 +306,25 @@ impl ServiceNames {
         hosts
     }
 
-    /// Begins to add the names that a running container lacks.
+    /// Starts adding missing names to the hosts file of a running container, in the background.
     pub(crate) fn update_hosts(&mut self, task: TaskId, hosts: Hosts) {
         while self.hosts_updates.try_join_next().is_some() {}
-        let (docker, turn) = (Arc::clone(&self.docker), Arc::clone(&self.hosts_turn));
+        let docker = Arc::clone(&self.docker);
+        let turn = Arc::clone(&self.hosts_lock);
         self.hosts_updates.spawn(async move {
             let _turn = turn.lock().await;
             hosts_file::update(docker, task, hosts).await;
         });
     }
 
-    /// The address of a service in one of its networks.
+    /// Returns the stable address of a service in one of its networks, or `None` if none has been assigned yet.
     fn address(&self, app: &AppSpec, service: &str, network: &ContainerNetwork) -> Option<IpAddr> {
         let number = self.numbers.get(&network.bridge)?.get(&service_key(app, service))?;
         network.address(*number).map(IpAddr::from)
     }
 
-    /// The number of a service in a network. None: it cannot be written down.
+    /// Returns a service's address number in a network, and assigns one if necessary.
+    /// Returns `None` if a new number cannot be saved.
     fn number(&mut self, bridge: &str, service: &str) -> Option<u32> {
         let known = self.numbers.get(bridge).and_then(|numbers| numbers.get(service)).copied();
         known.or_else(|| match self.assign(bridge, service) {
@@ -309,8 +337,8 @@ impl ServiceNames {
     }
 
     fn assign(&mut self, bridge: &str, service: &str) -> Result<u32, FileError> {
-        if let Some(folder) = self.file.parent() {
-            files::create_folder(folder)?;
+        if let Some(directory) = self.file.parent() {
+            files::create_folder(directory)?;
         }
         let _lock = raptor_sys::file_lock::wait(&self.file.with_extension("lock"))?;
         if self.file.exists() {
@@ -318,6 +346,7 @@ impl ServiceNames {
             self.numbers = serde_json::from_slice(&text)
                 .map_err(|error| FileError::new("read", &self.file)(error.into()))?;
         }
+
         let numbers = self.numbers.entry(bridge.to_owned()).or_default();
         if let Some(number) = numbers.get(service) {
             return Ok(*number);
@@ -331,13 +360,21 @@ impl ServiceNames {
     }
 }
 
-/// Its key; for a network that other apps may use, too, its name after a `/`.
+/// A candidate for an entry in a container's hosts file.
+struct HostEntry {
+    name: String,
+    address: IpAddr,
+    /// Whether `name` differs from the name of the service.
+    is_alias: bool,
+}
+
+/// Returns the ID of the app's network `key`: the key itself, or `/NAME` for a named network that apps can share.
 fn network_id(app: &AppSpec, key: &str) -> String {
     let name = app.networks.get(key).and_then(|network| network.name.as_ref());
     name.map_or_else(|| key.to_owned(), |name| format!("/{name}"))
 }
 
-/// The names of a service in the network `key`. Docker's name server takes each also with `.NETWORK`.
+/// Returns the names of a service in the network `key`. As in Docker's DNS, each name also exists with `.NETWORK`.
 fn names_in(app: &AppSpec, name: &str, service: &ServiceSpec, key: &str) -> Vec<String> {
     let given = app.networks.get(key).and_then(|network| network.name.clone());
     let network = given.unwrap_or_else(|| format!("{}_{key}", app.name));
@@ -345,9 +382,10 @@ fn names_in(app: &AppSpec, name: &str, service: &ServiceSpec, key: &str) -> Vec<
     names.flat_map(|name| [name.to_owned(), format!("{name}.{network}")]).collect()
 }
 
-/// Docker's name server knows a container by its `hostname`, too.
+/// Returns the service's `hostname`, which Docker's DNS also resolves. Returns `None` if it is missing or unusable.
 fn hostname(service: &ServiceSpec) -> Option<&str> {
-    let name = service.engine_options.iter().find_map(|it| it.strip_prefix("--hostname="))?;
+    let name =
+        service.engine_options.iter().find_map(|option| option.strip_prefix("--hostname="))?;
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     (!["", "localhost"].contains(&name) && name.bytes().all(is_allowed)).then_some(name)
 }
@@ -370,14 +408,14 @@ mod tests {
     use super::*;
     use crate::scheduler::testing::{FakeRuntime, cluster};
 
-    fn in_folder(folder: &Path) -> ServiceNames {
-        ServiceNames::new(folder, Arc::new(FakeRuntime::default()), cluster())
+    fn in_directory(directory: &Path) -> ServiceNames {
+        ServiceNames::new(directory, Arc::new(FakeRuntime::default()), cluster())
     }
 
     #[test]
     fn services_keep_their_numbers_and_members_of_a_computer_agree() {
-        let folder = tempfile::tempdir().unwrap();
-        let [mut one, mut other] = [0, 1].map(|_| in_folder(folder.path()));
+        let directory = tempfile::tempdir().unwrap();
+        let [mut one, mut other] = [0, 1].map(|_| in_directory(directory.path()));
         assert_eq!(one.number("br-0", "shop/db"), Some(2));
         assert_eq!(other.number("br-0", "shop/api"), Some(3));
         assert_eq!(one.number("br-0", "shop/api"), Some(3));
@@ -398,10 +436,13 @@ mod tests {
         };
         let shop = app("shop", [service("web", &[]), service("postgres", &["db"])].into());
         let blog = app("blog", [service("db", &[]), service("cache", &[])].into());
-        let folder = tempfile::tempdir().unwrap();
-        let mut names = in_folder(folder.path());
-        let (bridge, subnet) = ("br-0".to_owned(), [172, 18, 0, 0].into());
-        let network = ContainerNetwork { bridge, subnet, prefix_length: 16 };
+        let directory = tempfile::tempdir().unwrap();
+        let mut names = in_directory(directory.path());
+        let network = ContainerNetwork {
+            bridge: "br-0".to_owned(),
+            subnet: [172, 18, 0, 0].into(),
+            prefix_length: 16,
+        };
         for owner in [&shop, &blog] {
             names.networks.insert((owner.name.clone(), "/shared".to_owned()), network.clone());
             for service in owner.services.keys() {
@@ -431,14 +472,15 @@ mod tests {
         ];
         let services = services.map(|(name, service)| (name.to_owned(), service)).into();
         let app = AppSpec { name: "shop".to_owned(), services, ..AppSpec::default() };
-        let mut names = in_folder(tempfile::tempdir().unwrap().path());
+        let mut names = in_directory(tempfile::tempdir().unwrap().path());
         for (key, subnet) in [("front", [172, 18, 0, 0]), ("back", [172, 19, 0, 0])] {
             let bridge = format!("br-{key}");
             let network = ContainerNetwork { bridge, subnet: subnet.into(), prefix_length: 16 };
             names.networks.insert(("shop".to_owned(), key.to_owned()), network);
         }
         let record = &AppRecord::default();
-        let (me, socket) = (key(1).node_id(), Path::new("/agent.sock"));
+        let me = key(1).node_id();
+        let socket = Path::new("/agent.sock");
         let publisher = Publisher {
             app: &app,
             tasks: &[],

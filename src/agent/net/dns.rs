@@ -1,5 +1,5 @@
-//! The DNS server for the members' names, `NODE.raptor` and `NODE.CLUSTER.raptor`. This file runs it from the
-//! agent's start to its end, and keeps the system's resolver configured.
+//! The DNS server for the members' names, `NODE.raptor` and `NODE.CLUSTER.raptor`. This file starts and stops the
+//! server, and keeps the system's resolver configured to use it.
 
 pub mod answer;
 mod server;
@@ -27,20 +27,24 @@ use crate::net::dns_redirect;
 /// How often to check that the system's resolver still uses the agent.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often another program may replace `resolv.conf` within [`REWRITES_WINDOW`] before raptor gives up. A
-/// DHCP client writes now and then; a program that manages the file writes at once.
+/// How often another process may replace `resolv.conf` within [`REWRITES_WINDOW`] before raptor gives up.
+/// A DHCP client rewrites the file only occasionally, whereas a daemon that manages the file reverts every change.
 const REWRITES_MAX: usize = 5;
 
 const REWRITES_WINDOW: Duration = Duration::from_secs(600);
 
-/// Where queries are redirected to. IANA has assigned none of them. They are below 1024, or any user could
-/// take the port while the agent restarts, and answer all of the machine's queries.
+/// The candidate ports to which DNS queries are redirected. IANA has assigned none of them.
+/// They are below 1024, so that no unprivileged user can bind the port while the agent restarts and hijack queries.
 const REDIRECT_PORTS: RangeInclusive<u16> = 954..=988;
 
+/// The settings of the agent's DNS server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DnsSettings {
+    /// Whether the server runs (`dns.enabled`).
     pub mode: DnsMode,
+    /// The address at which the server receives queries.
     pub listen: SocketAddr,
+    /// How the agent may configure the system's resolver to use the server (`dns.resolver`).
     pub resolver: DnsResolver,
 }
 
@@ -51,23 +55,25 @@ impl Default for DnsSettings {
     }
 }
 
+/// A handle for updating the DNS zone and reading the server's status. Clones share their state.
 #[derive(Debug, Clone)]
-pub struct DnsHandle {
-    pub zone: Arc<SharedZone>,
+pub(crate) struct DnsHandle {
+    pub(crate) zone: Arc<SharedZone>,
     report: Arc<Mutex<DnsReport>>,
-    /// Why the rules that lead queries to the agent are missing.
+    /// The error from reinstalling the nftables rules that redirect queries to the agent, if any.
     redirect_problem: Arc<Mutex<Option<Fault>>>,
 }
 
+/// The status of the DNS service.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DnsReport {
-    /// How names are answered, or why not, in one line.
-    pub summary: String,
-    pub problem: Option<Fault>,
+pub(crate) struct DnsReport {
+    /// A one-line description of how members' names are resolved, or why they are not.
+    pub(crate) summary: String,
+    pub(crate) problem: Option<Fault>,
 }
 
 impl DnsHandle {
-    pub fn report(&self) -> DnsReport {
+    pub(crate) fn report(&self) -> DnsReport {
         let report = lock(&self.report).clone();
         DnsReport { problem: lock(&self.redirect_problem).clone().or(report.problem), ..report }
     }
@@ -84,43 +90,48 @@ impl DnsHandle {
 
 /// The running DNS service. Call [`Self::close`] to stop it.
 #[derive(Debug, Default)]
-pub struct DnsService {
+pub(crate) struct DnsService {
     server: Option<DnsServer>,
     resolver: Option<Arc<Mutex<ResolverConfig>>>,
+    /// The background tasks that keep the resolver configuration and the redirect rules in place.
     keepers: Vec<AbortHandle>,
 }
 
 impl DnsService {
-    /// Starts the server if the settings and rights allow it. `interface` is the mesh interface, if there is
-    /// one. `is_reachable` is true if programs can reach the members' addresses.
-    pub async fn start(
+    /// Starts the server if the settings and the agent's privileges allow it.
+    ///
+    /// `interface` is the mesh interface, if there is one. `is_reachable` is `true` if processes on this machine can
+    /// reach the members' addresses.
+    pub(crate) async fn start(
         settings: &DnsSettings,
         cluster: Name,
         is_local: bool,
         interface: Option<&str>,
         is_reachable: bool,
-        agent_folder: &Path,
+        agent_directory: &Path,
     ) -> (Self, DnsHandle) {
         let zone = Arc::new(SharedZone::new(DnsZone::new(cluster)));
         let handle = DnsHandle { zone, report: Arc::default(), redirect_problem: Arc::default() };
-        let recovered = system_resolver::restore(&system_resolver::backup_file(agent_folder));
+        let recovered = system_resolver::restore(&system_resolver::backup_file(agent_directory));
         let problem =
             recovered.err().map(|error| Fault::ResolvConfNotRestored { cause: error.to_string() });
-        let why_not = match settings.mode {
+
+        let disabled_reason = match settings.mode {
             DnsMode::Off => Some("the setting dns.enabled says so"),
             DnsMode::Auto if is_local => {
                 Some("local members need no DNS names (setting dns.enabled)")
             }
             DnsMode::Auto | DnsMode::On => None,
         };
-        if let Some(why) = why_not {
+        if let Some(why) = disabled_reason {
             handle.set_report(format!("off: {why}"), problem);
             return (Self::default(), handle);
         }
+
         let may_write = settings.resolver == DnsResolver::Auto && is_reachable;
-        // In `resolv.conf` the agent gets all questions and must forward the others.
-        let is_asked_for_all = may_write && !system_resolver::is_resolved_running();
-        let upstreams = if is_asked_for_all {
+        // As the first server in `resolv.conf`, the agent receives all queries and must forward other domains.
+        let receives_all_queries = may_write && !system_resolver::is_resolved_running();
+        let upstreams = if receives_all_queries {
             system_resolver::upstreams(settings.listen.ip())
         } else {
             Vec::new()
@@ -136,10 +147,11 @@ impl DnsService {
                 return (Self::default(), handle);
             }
         };
+
         let keeper = ResolverKeeper {
             local: server.local,
             interface: interface.map(str::to_owned),
-            agent_folder: agent_folder.to_owned(),
+            agent_directory: agent_directory.to_owned(),
             may_write,
             upstreams,
             handle: handle.clone(),
@@ -147,27 +159,32 @@ impl DnsService {
         };
         let resolver = match (settings.resolver, is_reachable) {
             (DnsResolver::Off, _) => {
-                ResolverConfig::Nothing { why: "the setting dns.resolver is off".to_owned() }
+                ResolverConfig::Unconfigured { why: "the setting dns.resolver is off".to_owned() }
             }
-            (_, false) => {
-                ResolverConfig::Nothing { why: "raptor has no network interface here".to_owned() }
-            }
+            (_, false) => ResolverConfig::Unconfigured {
+                why: "raptor has no network interface here".to_owned(),
+            },
             (_, true) => keeper.configure(),
         };
         handle.set_report(keeper.summary(&resolver), problem);
-        let is_kept = settings.resolver != DnsResolver::Off && is_reachable;
+
         let resolver = Arc::new(Mutex::new(resolver));
-        let keeping = is_kept.then(|| spawn(keeper.keep(Arc::clone(&resolver))).abort_handle());
-        let keepers = keeping.into_iter().chain(redirect).collect();
+        let mut keepers = Vec::new();
+        if settings.resolver != DnsResolver::Off && is_reachable {
+            keepers.push(spawn(keeper.run(Arc::clone(&resolver))).abort_handle());
+        }
+        if let Some(redirect) = redirect {
+            keepers.push(redirect);
+        }
         (Self { server: Some(server), resolver: Some(resolver), keepers }, handle)
     }
 
     /// Stops the server and restores the system's configuration.
-    pub fn close(self) {
+    pub(crate) fn close(self) {
         self.keepers.iter().for_each(AbortHandle::abort);
         let Some(resolver) = self.resolver else { return };
         let mut resolver = lock(&resolver);
-        let closed = ResolverConfig::Nothing { why: String::new() };
+        let closed = ResolverConfig::Unconfigured { why: String::new() };
         if let Err(error) =
             system_resolver::restore_resolver(std::mem::replace(&mut resolver, closed))
         {
@@ -179,17 +196,18 @@ impl DnsService {
     }
 }
 
-/// Keeps the system's resolver configured. Other programs replace `resolv.conf`, and systemd-resolved forgets
+/// Keeps the system's resolver configured. Other processes replace `resolv.conf`, and systemd-resolved forgets
 /// the agent when it restarts.
 #[derive(Debug)]
 struct ResolverKeeper {
     local: SocketAddr,
     interface: Option<String>,
-    agent_folder: PathBuf,
+    agent_directory: PathBuf,
+    /// Whether the agent may modify `resolv.conf`.
     may_write: bool,
     upstreams: Upstreams,
     handle: DnsHandle,
-    /// When another program replaced `resolv.conf`.
+    /// The recent times at which another process replaced `resolv.conf`.
     rewrites: Vec<Instant>,
 }
 
@@ -198,7 +216,7 @@ impl ResolverKeeper {
         system_resolver::configure_resolver(
             self.local,
             self.interface.as_deref(),
-            &self.agent_folder,
+            &self.agent_directory,
             self.may_write,
         )
     }
@@ -207,20 +225,20 @@ impl ResolverKeeper {
         format!("{}; {}", self.local, describe(resolver))
     }
 
-    async fn keep(mut self, resolver: Arc<Mutex<ResolverConfig>>) {
-        let mut run = system_resolver::systemd_resolved_id();
+    async fn run(mut self, resolver: Arc<Mutex<ResolverConfig>>) {
+        let mut resolved_id = system_resolver::systemd_resolved_id();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let mut resolver = lock(&resolver);
-            let now = system_resolver::systemd_resolved_id();
-            if now != run {
-                run = now;
+            let current_id = system_resolver::systemd_resolved_id();
+            if current_id != resolved_id {
+                resolved_id = current_id;
                 self.reconfigure(&mut resolver);
-            } else if let ResolverConfig::ResolvConf(taken) = &*resolver
-                && let Some(text) = taken.rewritten()
-                && let Some(why) = self.take_again(taken, &text)
+            } else if let ResolverConfig::ResolvConf(resolv_conf) = &*resolver
+                && let Some(text) = resolv_conf.replaced_content()
+                && let Some(why) = self.reapply(resolv_conf, &text)
             {
-                *resolver = ResolverConfig::Nothing { why: why.to_string() };
+                *resolver = ResolverConfig::Unconfigured { why: why.to_string() };
                 self.handle.set_report(self.summary(&resolver), Some(why));
             }
         }
@@ -228,27 +246,27 @@ impl ResolverKeeper {
 
     /// Configures the resolver again after systemd-resolved started, stopped or restarted.
     fn reconfigure(&self, resolver: &mut ResolverConfig) {
-        let before = ResolverConfig::Nothing { why: String::new() };
+        let before = ResolverConfig::Unconfigured { why: String::new() };
         if let Err(error) = system_resolver::restore_resolver(std::mem::replace(resolver, before)) {
             tracing::warn!(%error, "the original resolv.conf could not be restored");
         }
         let upstreams = system_resolver::upstreams(self.local.ip());
         *resolver = self.configure();
-        let is_asked_for_all = matches!(resolver, ResolverConfig::ResolvConf(_));
-        self.upstreams.replace(if is_asked_for_all { upstreams } else { Vec::new() });
+        let receives_all_queries = matches!(resolver, ResolverConfig::ResolvConf(_));
+        self.upstreams.replace(if receives_all_queries { upstreams } else { Vec::new() });
         self.handle.set_report(self.summary(resolver), None);
     }
 
-    /// Makes the agent the server in `resolv.conf` again. Returns a problem if another program keeps
-    /// replacing the file.
-    fn take_again(&mut self, taken: &ResolvConf, text: &str) -> Option<Fault> {
+    /// Makes the agent the first server in `resolv.conf` again, after another process has written `text` to the file.
+    /// Returns a fault if that fails, or if the file has been replaced too often.
+    fn reapply(&mut self, resolv_conf: &ResolvConf, text: &str) -> Option<Fault> {
         let now = Instant::now();
         self.rewrites.retain(|at| now.duration_since(*at) < REWRITES_WINDOW);
         self.rewrites.push(now);
         if self.rewrites.len() > REWRITES_MAX {
             return Some(Fault::ResolvConfKeepsChanging { server: self.local.ip() });
         }
-        match taken.take_again(text) {
+        match resolv_conf.reapply(text) {
             Ok(upstreams) => {
                 self.upstreams.replace(upstreams);
                 None
@@ -258,9 +276,11 @@ impl ResolverKeeper {
     }
 }
 
-/// Starts the server at `listen`. For port 53 of a loopback address, the kernel redirects questions to
-/// another port: a socket at port 53 would stop the machine's own name server from starting. Then
-/// it also returns the task that keeps that rule.
+/// Starts the DNS server at `listen`.
+///
+/// For port 53 of a loopback address, the server binds another port and the kernel redirects queries there, because
+/// a socket on port 53 would keep the machine's own name server from starting. In that case, the function also
+/// returns the task that keeps the redirect rules in place.
 async fn serve(
     listen: SocketAddr,
     handle: &DnsHandle,
@@ -272,7 +292,7 @@ async fn serve(
         && listen.port() == DNS_PORT
         && let Some(mut server) = serve_at_redirect_port(zone, upstreams).await
     {
-        match dns_redirect::lead(address, server.local.port()) {
+        match dns_redirect::install(address, server.local.port()) {
             Ok(()) => {
                 let keeper = spawn(keep_redirect(address, server.local.port(), handle.clone()));
                 server.local = listen;
@@ -297,15 +317,17 @@ async fn serve_at_redirect_port(
     None
 }
 
-/// A firewall that reloads its rules flushes raptor's, too. Without them the machine resolves no name.
+/// Reinstalls the redirect rules whenever they disappear. Never returns.
+///
+/// A firewall that reloads its rules also flushes raptor's rules, and the machine then cannot resolve any name.
 async fn keep_redirect(address: Ipv4Addr, port: u16, handle: DnsHandle) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        // A saved ruleset has the port of an earlier agent. A port that is in use is of another cluster's.
+        // A restored ruleset may have the port of an earlier agent. A port in use belongs to another cluster's agent.
         let is_served =
             |found| found == port || UdpSocket::bind((Ipv4Addr::LOCALHOST, found)).is_err();
         let is_gone = !dns_redirect::current_port().is_some_and(is_served);
-        let error = is_gone.then(|| dns_redirect::lead(address, port)).and_then(Result::err);
+        let error = if is_gone { dns_redirect::install(address, port).err() } else { None };
         *lock(&handle.redirect_problem) =
             error.map(|error| Fault::DnsRedirectFailed { cause: error.to_string() });
     }
@@ -319,6 +341,8 @@ fn describe(resolver: &ResolverConfig) -> String {
         ResolverConfig::ResolvConf(_) => {
             "programs here can use NODE.raptor, through resolv.conf".to_owned()
         }
-        ResolverConfig::Nothing { why } => format!("programs here cannot use NODE.raptor: {why}"),
+        ResolverConfig::Unconfigured { why } => {
+            format!("programs here cannot use NODE.raptor: {why}")
+        }
     }
 }

@@ -18,7 +18,7 @@ const PROTOCOLS: [u8; 2] = [UDP, TCP];
 const DNS_PORT: u16 = 53;
 
 /// Redirects this machine's queries from port 53 of `address` to `port` of 127.0.0.1.
-pub(crate) fn lead(address: Ipv4Addr, port: u16) -> io::Result<()> {
+pub(crate) fn install(address: Ipv4Addr, port: u16) -> io::Result<()> {
     Nftables::open()?.replace(&table(address, port))
 }
 

@@ -24,28 +24,32 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::faults::Fault;
 use crate::host::Socket;
 
-/// When the interface is created.
+/// Whether the agent creates the mesh's network interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum InterfaceChoice {
-    /// Always. An error is reported as a problem.
+    /// Always create the interface, and report a problem if that fails.
     On,
-    /// If the user has the rights and the machine does not share its computer.
+    /// Create the interface if the agent has the privileges and does not share its host with other members.
     Auto,
+    /// Never create the interface.
     #[default]
     Off,
-    /// Never, because the cluster uses an existing network.
+    /// Never create the interface, because the cluster uses an existing network.
     External,
 }
 
+/// The settings of the mesh's network interface.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct InterfaceSettings {
+    /// The name of the network device, such as `raptor0`.
     pub name: String,
+    /// Whether the interface is created.
     pub choice: InterfaceChoice,
-    /// True to report a firewall that blocks incoming traffic.
+    /// Whether to detect and report a firewall that blocks incoming traffic on the interface.
     pub checks_firewall: bool,
 }
 
-/// Why a member has no interface.
+/// The reason why a member has no mesh interface.
 #[derive(Debug, thiserror::Error)]
 enum NoInterface {
     #[error("the setting mesh.interface.enabled says so")]
@@ -53,7 +57,7 @@ enum NoInterface {
     #[error("the cluster uses an existing network (mesh.engine)")]
     ExternalNetwork,
     #[error("members on one computer need none (setting mesh.interface.enabled)")]
-    SharedComputer,
+    SharedHost,
     #[error(transparent)]
     Device(#[from] DeviceError),
     #[error(transparent)]
@@ -62,40 +66,43 @@ enum NoInterface {
     Threads(#[source] std::io::Error),
 }
 
-pub struct Interface {
-    parts: Result<RunningDevice, NoInterface>,
+/// The mesh's network interface, or the reason why this member has none.
+pub(crate) struct Interface {
+    running: Result<RunningDevice, NoInterface>,
+    /// Whether a missing interface is reported as a problem.
     is_wanted: bool,
-    /// Why the last [`Interface::set_members`] has failed.
+    /// The error from the last call to [`Interface::set_members`], if it failed.
     problem: Option<Fault>,
     overlap: Option<Fault>,
     /// The problems that the last [`Interface::check`] found.
     faults: Vec<Fault>,
 }
 
-/// The order of the fields matters: the threads must stop before the device is removed.
+/// The TUN device with its threads and firewall rules.
+/// The order of the fields matters, because the threads must stop before the device is removed.
 struct RunningDevice {
     plane: Arc<DataPlane>,
-    pump: TunWorker,
+    worker: TunWorker,
     device: Device,
     protection: AddressProtection,
-    /// Tests the machine's firewall for IPv6 and for IPv4, if enabled.
+    /// The probes of the machine's firewall for IPv6 and IPv4, in that order. `None` if probing is disabled.
     inbound: Option<[FirewallCheck; 2]>,
-    /// The members' addresses, with the longest packet to each.
+    /// The maximum packet size in bytes for each member's address.
     members: BTreeMap<IpAddr, usize>,
-    /// How often routes were checked. Each time it is another member's turn.
+    /// The number of route checks so far, which selects the member whose route is checked next.
     checks: usize,
-    /// What the last [`Interface::scan`] found.
+    /// The machine's other IPv4 networks, as found by the last [`Interface::scan`].
     networks: Vec<Ipv4Range>,
     bridges: BTreeSet<String>,
 }
 
-/// Number of packets of `mtu` bytes that fit into one send after encryption.
+/// Returns how many packets of `mtu` bytes fit into one send call after encryption.
 fn segments(mtu: usize) -> usize {
     (SEND_BYTES_MAX / (PacketEncryptor::HEADROOM + mtu + PacketEncryptor::TAILROOM)).clamp(1, 64)
 }
 
 impl Interface {
-    /// Creates the interface if the settings and rights allow it. Its threads then read from `socket`.
+    /// Creates the interface if the settings and privileges allow it. The interface's threads then read from `socket`.
     pub fn open(
         settings: &InterfaceSettings,
         is_local: bool,
@@ -104,41 +111,42 @@ impl Interface {
         clock: Clock,
     ) -> Self {
         let mut is_wanted = settings.choice == InterfaceChoice::On;
-        let parts = match settings.choice {
+        let running = match settings.choice {
             InterfaceChoice::Off => Err(NoInterface::Disabled),
             InterfaceChoice::External => Err(NoInterface::ExternalNetwork),
             InterfaceChoice::Auto if is_local || is_on_loopback(socket) => {
-                Err(NoInterface::SharedComputer)
+                Err(NoInterface::SharedHost)
             }
             InterfaceChoice::Auto | InterfaceChoice::On => {
-                // Without the right, such as in a plain container, nobody expects an interface.
+                // Without this capability, for example in a plain container, a missing interface is not a problem.
                 is_wanted |= has_cap_net_admin();
-                make(settings, plane, socket, clock)
+                create_device(settings, plane, socket, clock)
             }
         };
-        match &parts {
+        match &running {
             Ok(_) => tracing::info!(interface = settings.name, "the network interface is up"),
             Err(why) => tracing::info!(why = chain(why), "no network interface"),
         }
         let mut interface =
-            Self { parts, is_wanted, problem: None, overlap: None, faults: Vec::new() };
+            Self { running, is_wanted, problem: None, overlap: None, faults: Vec::new() };
         interface.scan();
         interface
     }
 
     /// Reads the machine's other networks, for the next [`Self::set_members`].
     pub fn scan(&mut self) {
-        let Ok(parts) = &mut self.parts else { return };
-        match parts.device.other_networks() {
-            Ok(networks) => parts.networks = networks,
+        let Ok(running) = &mut self.running else { return };
+        match running.device.other_networks() {
+            Ok(networks) => running.networks = networks,
             Err(error) => tracing::warn!(%error, "cannot read the machine's routes"),
         }
-        parts.bridges = interfaces::docker_bridges();
+        running.bridges = interfaces::docker_bridges();
     }
 
-    /// Routes exactly the addresses of `members` into the interface and sets its MTU to the largest of their
-    /// paths. Also prevents unencrypted traffic to `former` members, and lets containers reach `ports`.
-    /// Returns what must be protected at the next boot.
+    /// Routes exactly the addresses of `members` into the interface, and sets its MTU to their largest path MTU.
+    ///
+    /// Also blocks unencrypted traffic to `former` members, and lets containers reach the `published` ports. Returns
+    /// the IPv4 addresses that must be protected at the next boot.
     pub fn set_members(
         &mut self,
         members: impl Iterator<Item = Ipv6Addr>,
@@ -146,86 +154,92 @@ impl Interface {
         ipv4: &Ipv4Addresses,
         published: ContainerPorts,
     ) -> ProtectedIpv4 {
-        let Ok(parts) = &mut self.parts else { return ProtectedIpv4::default() };
-        let (range, me) = (ipv4.range, parts.plane.own());
+        let Ok(running) = &mut self.running else { return ProtectedIpv4::default() };
+        let range = ipv4.range;
+        let me = running.plane.own();
         let mut table: BTreeMap<Ipv4Addr, Ipv6Addr> =
             ipv4.members.iter().map(|(node, address)| (*address, node.address())).collect();
-        // A single address that no member has does no harm. It may be another cluster's.
-        let overlap = parts.networks.iter().find(|other| {
+
+        // A host route to an address that no member has does no harm. It may belong to another cluster.
+        let overlap = running.networks.iter().find(|other| {
             other.overlaps(range) && (other.prefix < 32 || table.contains_key(&other.network))
         });
         self.overlap = overlap.map(|network| Fault::Ipv4RangeOverlaps { network: *network, range });
-        let is_foreign = |address: &Ipv4Addr| parts.networks.iter().any(|it| it.contains(*address));
+        let is_foreign =
+            |address: &Ipv4Addr| running.networks.iter().any(|network| network.contains(*address));
         let (foreign, addresses): (BTreeSet<_>, _) =
             ipv4.owners.keys().copied().partition(is_foreign);
         if overlap.is_some() {
             table.clear();
         }
+
         let own = table.iter().find(|(_, member)| **member == me).map(|(address, _)| *address);
         let others = table.iter().filter(|(_, member)| **member != me);
         let members = members.map(|member| (IpAddr::V6(member), member));
         let members = members.chain(others.map(|(address, member)| ((*address).into(), *member)));
-        parts.members = members.map(|(at, member)| (at, parts.plane.payload_max(member))).collect();
-        parts.pump.set_ipv4(Ipv4Members(table));
+        running.members =
+            members.map(|(at, member)| (at, running.plane.payload_max(member))).collect();
+        running.worker.set_ipv4(Ipv4Members(table));
+
         let is_closed = published == ContainerPorts::default();
-        let bridges = if is_closed { BTreeSet::new() } else { parts.bridges.clone() };
+        let bridges = if is_closed { BTreeSet::new() } else { running.bridges.clone() };
         let foreign = foreign.into_iter().map(IpAddr::V4).collect();
         let settings = ProtectionSettings { range, own, foreign, bridges, ports: published };
         let protected = former.map(IpAddr::V6).chain(addresses.iter().copied().map(IpAddr::V4));
-        let set = parts.apply(protected.collect(), settings);
+        let set = running.apply(protected.collect(), settings);
         self.problem =
             set.err().map(|error| Fault::InterfaceNotConfigured { cause: error.to_string() });
         ProtectedIpv4 { range, own, addresses }
     }
 
-    /// This machine's mesh addresses that are up on the interface, IPv6 first. None without an interface.
+    /// Returns this machine's mesh addresses on the interface, IPv6 first. The list is empty without an interface.
     pub fn addresses(&self) -> Vec<IpAddr> {
-        self.parts.as_ref().map(|parts| parts.device.addresses()).unwrap_or_default()
+        self.running.as_ref().map(|running| running.device.addresses()).unwrap_or_default()
     }
 
-    /// Why it has no IPv4 address and no routes, if that is because of another network.
+    /// Returns a fault if the mesh's IPv4 range overlaps another network, in which case the interface has no IPv4.
     pub fn overlap(&self) -> Option<&Fault> {
         self.overlap.as_ref()
     }
 
-    /// Checks and repairs the routes and rules that other programs may have changed, and tests the firewall.
+    /// Checks and repairs the routes and rules that other processes may have changed, and tests the firewall.
     /// Call it every few seconds.
     pub fn check(&mut self) {
-        if let Ok(parts) = &mut self.parts {
-            self.faults = parts.check();
+        if let Ok(running) = &mut self.running {
+            self.faults = running.check();
         }
     }
 
     pub fn is_up(&self) -> bool {
-        self.parts.is_ok()
+        self.running.is_ok()
     }
 
-    /// Waits for the next event of the threads; `None` if only the data plane has events. Without an
-    /// interface it never returns. Cancelling loses nothing.
+    /// Waits for the next event from the interface's threads. Returns `None` if only the data plane has events.
+    /// Never returns if there is no interface. Cancel safe.
     pub async fn next(&mut self) -> Option<ControlEvent> {
-        match &mut self.parts {
-            Ok(parts) => parts.pump.next().await,
+        match &mut self.running {
+            Ok(running) => running.worker.next().await,
             Err(_) => std::future::pending().await,
         }
     }
 
     pub fn try_next(&mut self) -> Option<ControlEvent> {
-        self.parts.as_mut().ok()?.pump.try_next()
+        self.running.as_mut().ok()?.worker.try_next()
     }
 
-    /// Tells the program that sent `packet` that its destination is unreachable.
+    /// Sends an ICMP "destination unreachable" error to the local process that sent `packet`.
     pub fn refuse(&self, packet: &[u8]) {
-        if let Ok(parts) = &self.parts
+        if let Ok(running) = &self.running
             && let Some(error) = unreachable(packet)
         {
             // If this fails, the next packet causes another error packet.
-            let _ = parts.device.file().write_packet(&error);
+            let _ = running.device.file().write_packet(&error);
         }
     }
 
-    /// One line for `raptor status`: the interface, or why there is none.
+    /// Returns a line for `raptor status` that describes the interface, or explains why there is none.
     pub fn summary(&self) -> String {
-        match &self.parts {
+        match &self.running {
             Ok(RunningDevice { device, .. }) => {
                 let has_ipv6 = device.addresses().iter().any(IpAddr::is_ipv6);
                 let note = if has_ipv6 { "" } else { ", without IPv6 (switched off)" };
@@ -237,10 +251,8 @@ impl Interface {
 
     /// Returns why the interface could not be created. `None` if it is up, or if the settings ask for none.
     pub fn error(&self) -> Option<String> {
-        match self.parts.as_ref().err()? {
-            NoInterface::Disabled | NoInterface::ExternalNetwork | NoInterface::SharedComputer => {
-                None
-            }
+        match self.running.as_ref().err()? {
+            NoInterface::Disabled | NoInterface::ExternalNetwork | NoInterface::SharedHost => None,
             error @ (NoInterface::Device(_)
             | NoInterface::Protection(_)
             | NoInterface::Threads(_)) => Some(chain(error)),
@@ -248,11 +260,11 @@ impl Interface {
     }
 
     pub fn name(&self) -> Option<&str> {
-        self.parts.as_ref().ok().map(|parts| parts.device.name())
+        self.running.as_ref().ok().map(|running| running.device.name())
     }
 
     pub fn faults(&self) -> Vec<Fault> {
-        let missing = match &self.parts {
+        let missing = match &self.running {
             Err(NoInterface::Device(DeviceError::Absent)) if self.is_wanted => {
                 Some(Fault::TunMissing)
             }
@@ -271,7 +283,7 @@ impl RunningDevice {
     ) -> std::io::Result<()> {
         let own = settings.own;
         if own.is_none() {
-            // Open connections can send nothing without their address, so it goes before their protection.
+            // Remove the address before its protection, so that open connections cannot send unencrypted packets.
             self.device.set_ipv4(None)?;
         }
         protected.extend(self.members.keys());
@@ -296,11 +308,13 @@ impl RunningDevice {
 
         self.checks = self.checks.wrapping_add(1);
         for own in self.device.addresses() {
-            let alike: Vec<_> =
-                self.members.keys().filter(|it| it.is_ipv4() == own.is_ipv4()).collect();
-            let Some(&&member) = alike.get(self.checks % alike.len().max(1)) else { continue };
+            let candidates: Vec<_> =
+                self.members.keys().filter(|member| member.is_ipv4() == own.is_ipv4()).collect();
+            let Some(&&member) = candidates.get(self.checks % candidates.len().max(1)) else {
+                continue;
+            };
             // The repair may find that IPv6 was switched off.
-            if !self.leads_to(member) && self.device.addresses().contains(&own) {
+            if !self.ensure_route_to(member) && self.device.addresses().contains(&own) {
                 let interface = self.device.name().to_owned();
                 faults.push(Fault::RoutingRuleConflict { interface, is_ipv4: own.is_ipv4() });
             }
@@ -313,28 +327,32 @@ impl RunningDevice {
         faults
     }
 
-    /// True if packets to `member` go into the interface. Repairs the routes if not.
-    fn leads_to(&mut self, member: IpAddr) -> bool {
+    /// Returns whether packets to `member` are routed into the interface, after trying to repair the routes if not.
+    fn ensure_route_to(&mut self, member: IpAddr) -> bool {
         let index = self.device.index();
-        self.protection.leads(member, index)
-            || self.device.renew_routes(&self.members).is_ok()
-                && self.protection.leads(member, index)
-            || self.protection.lead(member, index).unwrap_or(false)
+        if self.protection.leads(member, index) {
+            return true;
+        }
+        if self.device.renew_routes(&self.members).is_ok() && self.protection.leads(member, index) {
+            return true;
+        }
+        self.protection.lead(member, index).unwrap_or(false)
     }
 }
 
-/// True if only processes on this computer can be neighbours.
+/// Returns whether the mesh socket is bound to loopback, so that only processes on this host can be neighbours.
 fn is_on_loopback(socket: &dyn Socket) -> bool {
     socket.local_address().is_ok_and(|address| address.ip().is_loopback())
 }
 
-fn make(
+fn create_device(
     settings: &InterfaceSettings,
     plane: Arc<DataPlane>,
     socket: &mut dyn Socket,
     clock: Clock,
 ) -> Result<RunningDevice, NoInterface> {
-    let (name, own) = (settings.name.as_str(), plane.own());
+    let name = settings.name.as_str();
+    let own = plane.own();
     let mtu = SEND_LENGTH_MAX.max(MTU_MIN);
     let device = Device::create(name, own, mtu, segments(mtu))?;
     let protection = AddressProtection::new(own, name).map_err(NoInterface::Protection)?;
@@ -342,26 +360,27 @@ fn make(
 
     let data = socket.leave_receiving().map_err(NoInterface::Threads)?;
     let clock = Arc::new(move || clock.now());
-    let pump = TunWorker::start(Arc::clone(&plane), device.file(), data, own, clock)
+    let worker = TunWorker::start(Arc::clone(&plane), device.file(), data, own, clock)
         .map_err(NoInterface::Threads)?;
-    let (members, networks, bridges) = (BTreeMap::new(), Vec::new(), BTreeSet::new());
     Ok(RunningDevice {
         plane,
-        pump,
+        worker,
         device,
         protection,
         inbound,
-        members,
+        members: BTreeMap::new(),
         checks: 0,
-        networks,
-        bridges,
+        networks: Vec::new(),
+        bridges: BTreeSet::new(),
     })
 }
 
-/// The IPv4 addresses to protect at the next boot. Unlike those of IPv6 they do not follow from the keys.
+/// The IPv4 addresses to which unencrypted traffic is blocked at the next boot.
+/// They must be stored because, unlike IPv6 addresses, they cannot be derived from the members' keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProtectedIpv4 {
-    pub range: Ipv4Range,
-    pub own: Option<Ipv4Addr>,
-    pub addresses: BTreeSet<Ipv4Addr>,
+pub(crate) struct ProtectedIpv4 {
+    pub(crate) range: Ipv4Range,
+    /// This member's own address, if it has one.
+    pub(crate) own: Option<Ipv4Addr>,
+    pub(crate) addresses: BTreeSet<Ipv4Addr>,
 }

@@ -5,29 +5,37 @@ use std::collections::BTreeMap;
 use raptor_model::{LinkMode, Name, NodeId, Problem, Reason, Subject};
 use raptor_store::document::MemberRecord;
 
+/// The settings that restrict which members this machine has direct mesh links with.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LinkPolicy {
+    /// Which links this machine opens and accepts (`mesh.link_mode`).
     pub link_mode: LinkMode,
     /// The only member that a `leaf` machine links to.
     pub parent: Option<Name>,
 }
 
 impl LinkPolicy {
-    /// The parent's node id, if there is a parent and it is a member.
+    /// Returns the ID of this leaf's parent, or `None` if this machine is not a leaf or the parent is not a member.
     pub(crate) fn parent_among(&self, members: &BTreeMap<NodeId, MemberRecord>) -> Option<NodeId> {
-        let parent = self.parent.as_ref().filter(|_| self.link_mode == LinkMode::Leaf)?;
+        let parent = self.leaf_parent()?;
         members.iter().find(|(_, admission)| admission.name == *parent).map(|(node, _)| *node)
     }
 
-    /// Why a `leaf` machine cannot link to its parent. `link_mode_of` returns a member's link mode.
-    pub fn problem(
+    /// Returns the configured parent, which applies only in the link mode `leaf`.
+    fn leaf_parent(&self) -> Option<&Name> {
+        if self.link_mode == LinkMode::Leaf { self.parent.as_ref() } else { None }
+    }
+
+    /// Returns a problem if this machine is a leaf and cannot link to its parent.
+    /// `link_mode_of` returns a member's link mode.
+    pub(crate) fn problem(
         &self,
         members: &BTreeMap<NodeId, MemberRecord>,
         own: NodeId,
         own_name: &Name,
         link_mode_of: impl Fn(NodeId) -> LinkMode,
     ) -> Option<Problem> {
-        let name = self.parent.as_ref().filter(|_| self.link_mode == LinkMode::Leaf)?;
+        let name = self.leaf_parent()?;
         let problem = |message: String, remedy: &str| {
             Some(Problem::new(Reason::ParentUnusable, [Subject::member(own_name)], message, remedy))
         };
@@ -67,19 +75,20 @@ mod tests {
                 (key(index).node_id(), serde_json::from_value(admission).unwrap())
             })
             .collect();
-        let pin =
+        let policy =
             |parent: &str| LinkPolicy { link_mode: LinkMode::Leaf, parent: parent.parse().ok() };
-        let (one, two) = (key(0).node_id(), key(1).node_id());
+        let one = key(0).node_id();
+        let two = key(1).node_id();
         let name = &members[&one].name;
-        assert_eq!(pin("two").parent_among(&members), Some(two));
-        assert_eq!(pin("two").problem(&members, one, name, |_| LinkMode::Full), None);
-        let problem = |pin: LinkPolicy| {
-            pin.problem(&members, one, name, |_| LinkMode::Outbound).unwrap().message
+        assert_eq!(policy("two").parent_among(&members), Some(two));
+        assert_eq!(policy("two").problem(&members, one, name, |_| LinkMode::Full), None);
+        let problem = |policy: LinkPolicy| {
+            policy.problem(&members, one, name, |_| LinkMode::Outbound).unwrap().message
         };
-        assert!(problem(pin("two")).contains("is outbound itself"));
-        assert!(problem(pin("one")).contains("of one is one itself"));
-        assert!(problem(pin("three")).contains("there is no member three"));
-        let outbound = LinkPolicy { link_mode: LinkMode::Outbound, ..pin("two") };
+        assert!(problem(policy("two")).contains("is outbound itself"));
+        assert!(problem(policy("one")).contains("of one is one itself"));
+        assert!(problem(policy("three")).contains("there is no member three"));
+        let outbound = LinkPolicy { link_mode: LinkMode::Outbound, ..policy("two") };
         assert_eq!(outbound.parent_among(&members), None);
         assert_eq!(outbound.problem(&members, one, name, |_| LinkMode::Leaf), None);
     }

@@ -2,8 +2,8 @@
 //! (`mesh.port_mapping`). It tries PCP (RFC 6887), NAT-PMP (RFC 6886) and `UPnP`, in this order. The mapping
 //! is renewed in time and deleted when the agent stops.
 //!
-//! Every request of `UPnP` blocks, so it runs in a thread of its own. In a thread of the runtime, a router
-//! that does not answer would delay the end of the agent.
+//! `UPnP` requests block, so each runs in its own thread. On a thread of the runtime, a router that does not respond
+//! would delay the agent's shutdown.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::num::NonZeroU16;
@@ -24,22 +24,22 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// Pause after a refusal, because the router's settings may change.
-const RETRY: Duration = Duration::from_secs(300);
+/// The delay before retrying after the router has rejected a mapping. The router's settings may change meanwhile.
+const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
-/// A mapping is renewed after half of its lifetime, but at the latest after this time, because a restarted
-/// router has forgotten it.
+/// The maximum interval between renewals of a mapping, because a router forgets its mappings when it restarts.
+/// A mapping with a short lifetime is renewed earlier, after half of that lifetime.
 const RENEW_MAX: Duration = Duration::from_secs(300);
 
 const RENEW_MIN: Duration = Duration::from_secs(1);
 
-const END_TIMEOUT: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Requested lifetime. Short, so that the mapping of a killed agent expires soon.
+/// The lifetime that is requested for a mapping. It is short, so that the mapping of a killed agent expires soon.
 const LIFETIME_SECONDS: u32 = 1_200;
 
-/// Time limits for an answer: one attempt, then two that are twice as long each.
-const ANSWER_TIMES: TimeoutConfig = TimeoutConfig {
+/// The timeouts for PCP and NAT-PMP requests: one attempt and two retries, each with twice the previous timeout.
+const RESPONSE_TIMEOUTS: TimeoutConfig = TimeoutConfig {
     initial_timeout: Duration::from_millis(250),
     max_retries: 2,
     max_retry_timeout: None,
@@ -48,22 +48,23 @@ const ANSWER_TIMES: TimeoutConfig = TimeoutConfig {
 /// The kernel's IPv4 routes (`proc_net(5)`).
 const ROUTE_TABLE: &str = "/proc/net/route";
 
-/// Flags of an active route, and of one through a router (`linux/route.h`).
+/// The flag of an active route (`linux/route.h`).
 const IN_USE: u32 = 0x1;
+/// The flag of a route that goes through a router (`linux/route.h`).
 const THROUGH_ROUTER: u32 = 0x2;
 
-/// The address that the router forwards, or why there is none.
+/// The external address that the router forwards to this machine, or the reason why there is no mapping.
 pub type MappingReport = Result<SocketAddr, Arc<MappingError>>;
 
-/// Keeps a port mapping until it is stopped, and reports it to the event loop.
+/// A background task that maintains a port mapping on the router, and reports its state to the event loop.
 pub struct PortMapping {
     end: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
 impl PortMapping {
-    /// Requests a mapping to UDP `port` of this machine. `moved` signals that the machine may be behind
-    /// another router.
+    /// Starts maintaining a mapping to the UDP `port` of this machine.
+    /// Notify `moved` when the machine may have moved behind another router.
     pub fn start(
         port: NonZeroU16,
         moved: Arc<Notify>,
@@ -79,22 +80,23 @@ impl PortMapping {
         report: mpsc::Sender<MappingReport>,
     ) -> Self {
         let (end, ended) = oneshot::channel();
-        let keeper = PortMapper { port, held: None, report, reported: None };
+        let keeper = PortMapper { port, granted: None, report, reported: None };
         Self { end, task: spawn(keeper.run(find, moved, ended)) }
     }
 
+    /// Stops the task, and waits briefly for it to delete the mapping.
     pub async fn end(self) {
         let _ = self.end.send(());
         // Errors do not matter, because the mapping expires.
-        let _ = timeout(END_TIMEOUT, self.task).await;
+        let _ = timeout(SHUTDOWN_TIMEOUT, self.task).await;
     }
 }
 
 struct PortMapper {
     port: NonZeroU16,
-    held: Option<PortLease>,
+    granted: Option<GrantedMapping>,
     report: mpsc::Sender<MappingReport>,
-    /// The endpoint or the text of the error that was reported last.
+    /// The endpoint or the error message that was last reported.
     reported: Option<String>,
 }
 
@@ -108,9 +110,9 @@ impl PortMapper {
         loop {
             let route = find();
             let pause = tokio::select! {
-                _ = &mut ended => break,
-                pause = self.ask(route) => pause,
-            };
+                            _ = &mut ended => break,
+            pause = self.request_or_renew(route) => pause,
+                        };
             let rest = sleep(pause);
             tokio::pin!(rest);
             loop {
@@ -126,28 +128,30 @@ impl PortMapper {
     }
 
     /// Requests or renews the mapping. Returns the time until the next renewal.
-    async fn ask(&mut self, route: Option<DefaultGateway>) -> Duration {
+    async fn request_or_renew(&mut self, route: Option<DefaultGateway>) -> Duration {
         // A mapping of a previous router cannot be deleted from here; it expires.
-        self.held = self.held.take().filter(|held| Some(held.route) == route);
-        let outcome = match (&mut self.held, route) {
+        self.granted = self.granted.take().filter(|granted| Some(granted.route) == route);
+        let outcome = match (&mut self.granted, route) {
             (_, None) => Err(MappingError::NoRouter),
-            (Some(held), Some(_)) => held.renew().await,
-            (None, Some(route)) => {
-                PortLease::ask(route, self.port).await.map(|held| self.held = Some(held))
-            }
+            (Some(granted), Some(_)) => granted.renew().await,
+            (None, Some(route)) => GrantedMapping::request(route, self.port)
+                .await
+                .map(|granted| self.granted = Some(granted)),
         };
-        let report = match (outcome, &self.held) {
-            (Ok(()), Some(held)) => Ok(held.endpoint),
+
+        let report = match (outcome, &self.granted) {
+            (Ok(()), Some(granted)) => Ok(granted.endpoint),
             (Ok(()), None) => Err(Arc::new(MappingError::NoRouter)),
             (Err(error), _) => {
-                self.held = None;
+                self.granted = None;
                 Err(Arc::new(error))
             }
         };
         let pause = self
-            .held
+            .granted
             .as_ref()
-            .map_or(RETRY, |held| (held.lifetime() / 2).clamp(RENEW_MIN, RENEW_MAX));
+            .map_or(RETRY_INTERVAL, |granted| (granted.lifetime() / 2).clamp(RENEW_MIN, RENEW_MAX));
+
         let summary = report.as_ref().map_or_else(ToString::to_string, ToString::to_string);
         if self.reported.as_ref() != Some(&summary) {
             self.reported = Some(summary);
@@ -158,22 +162,23 @@ impl PortMapper {
     }
 
     async fn release(self) {
-        if let Some(held) = self.held {
-            held.release().await;
+        if let Some(granted) = self.granted {
+            granted.release().await;
         }
     }
 }
 
+/// The reason why this machine has no port mapping.
 #[derive(Debug, thiserror::Error)]
 pub enum MappingError {
     #[error("this machine has no IPv4 router")]
     NoRouter,
-    #[error("router {router} refuses a port mapping: PCP and NAT-PMP: {asked}; UPnP: {upnp}")]
+    #[error("router {router} refuses a port mapping: PCP and NAT-PMP: {pcp}; UPnP: {upnp}")]
     Refused {
         router: Ipv4Addr,
-        /// Its answer to PCP and NAT-PMP.
-        asked: MappingFailure,
-        /// Its answer to `UPnP`.
+        /// The error from the PCP and NAT-PMP requests.
+        pcp: MappingFailure,
+        /// The error from the `UPnP` request.
         upnp: UpnpError,
     },
     #[error("router {router} does not renew the port mapping: {why}")]
@@ -191,9 +196,9 @@ pub enum MappingError {
 pub enum UpnpError {
     #[error(transparent)]
     Search(#[from] SearchError),
-    /// Only another device has responded to the search.
+    /// A device other than the router responded to the `UPnP` search, but the router did not.
     #[error("it does not answer")]
-    RouterSilent,
+    RouterUnreachable,
     #[error(transparent)]
     AddPort(#[from] AddPortError),
     #[error(transparent)]
@@ -202,53 +207,66 @@ pub enum UpnpError {
     ExternalAddress(#[from] GetExternalIpError),
     #[error(transparent)]
     Thread(std::io::Error),
-    /// The thread has ended without a result.
+    /// The thread that made the request exited without a result.
     #[error("its answer is not valid")]
     InvalidResponse,
 }
 
 enum MappingProtocol {
     Pcp(crab_nat::PortMapping),
-    Upnp { gateway: UpnpGateway, inner: SocketAddr },
+    Upnp { gateway: UpnpGateway, internal: SocketAddr },
 }
 
-struct PortLease {
+/// A port mapping that the router has granted.
+struct GrantedMapping {
     route: DefaultGateway,
+    /// The external address and port.
     endpoint: SocketAddr,
-    by: MappingProtocol,
+    protocol: MappingProtocol,
 }
 
-impl PortLease {
+impl GrantedMapping {
     /// Requests a mapping to `port`, with the same external port if it is free.
-    async fn ask(route: DefaultGateway, port: NonZeroU16) -> Result<Self, MappingError> {
-        let asked = match by_pcp(route, port).await {
+    async fn request(route: DefaultGateway, port: NonZeroU16) -> Result<Self, MappingError> {
+        let pcp = match map_with_pcp(route, port).await {
             Ok((mapping, endpoint)) => {
-                return checked(route, endpoint, MappingProtocol::Pcp(mapping));
+                return Self::new(route, endpoint, MappingProtocol::Pcp(mapping));
             }
             Err(error) => error,
         };
-        let inner = SocketAddr::new(route.client.into(), port.get());
-        match by_upnp(route, inner).await {
+
+        let internal = SocketAddr::new(route.client.into(), port.get());
+        match map_with_upnp(route, internal).await {
             Ok((gateway, endpoint)) => {
-                checked(route, endpoint, MappingProtocol::Upnp { gateway, inner })
+                Self::new(route, endpoint, MappingProtocol::Upnp { gateway, internal })
             }
-            Err(upnp) => Err(MappingError::Refused { router: route.router, asked, upnp }),
+            Err(upnp) => Err(MappingError::Refused { router: route.router, pcp, upnp }),
         }
+    }
+
+    /// Wraps a granted mapping. Fails if other machines cannot connect to its `endpoint`.
+    fn new(
+        route: DefaultGateway,
+        endpoint: SocketAddr,
+        protocol: MappingProtocol,
+    ) -> Result<Self, MappingError> {
+        Ok(Self { route, endpoint: dialable(route, endpoint)?, protocol })
     }
 
     /// Renews the mapping. The external port may change. After a failure the mapping is lost.
     async fn renew(&mut self) -> Result<(), MappingError> {
         let route = self.route;
         let router = route.router;
-        let endpoint = match &mut self.by {
+        let endpoint = match &mut self.protocol {
             MappingProtocol::Pcp(mapping) => {
                 let lost = |why| MappingError::PcpLost { router, why };
                 mapping.renew().await.map_err(lost)?;
-                outer(mapping).await.map_err(lost)?
+                external_endpoint(mapping).await.map_err(lost)?
             }
-            MappingProtocol::Upnp { gateway, inner } => {
-                let held = gateway.hold(*inner, self.endpoint.port(), LIFETIME_SECONDS).await;
-                held.map_err(|why| MappingError::UpnpLost { router, why })?
+            MappingProtocol::Upnp { gateway, internal } => {
+                let granted =
+                    gateway.map_port(*internal, self.endpoint.port(), LIFETIME_SECONDS).await;
+                granted.map_err(|why| MappingError::UpnpLost { router, why })?
             }
         };
         self.endpoint = dialable(route, endpoint)?;
@@ -256,7 +274,7 @@ impl PortLease {
     }
 
     fn lifetime(&self) -> Duration {
-        match &self.by {
+        match &self.protocol {
             MappingProtocol::Pcp(mapping) => Duration::from_secs(mapping.lifetime().into()),
             MappingProtocol::Upnp { .. } => Duration::from_secs(LIFETIME_SECONDS.into()),
         }
@@ -264,7 +282,7 @@ impl PortLease {
 
     async fn release(self) {
         // Errors do not matter, because the mapping expires.
-        match self.by {
+        match self.protocol {
             MappingProtocol::Pcp(mapping) => drop(mapping.try_drop().await),
             MappingProtocol::Upnp { gateway, .. } => {
                 drop(gateway.release(self.endpoint.port()).await);
@@ -273,58 +291,54 @@ impl PortLease {
     }
 }
 
-fn checked(
-    route: DefaultGateway,
-    endpoint: SocketAddr,
-    by: MappingProtocol,
-) -> Result<PortLease, MappingError> {
-    Ok(PortLease { route, endpoint: dialable(route, endpoint)?, by })
-}
-
 fn dialable(route: DefaultGateway, endpoint: SocketAddr) -> Result<SocketAddr, MappingError> {
-    let not_public = MappingError::NotPublic { router: route.router, endpoint };
-    is_dialable(&endpoint).then_some(endpoint).ok_or(not_public)
+    if !is_dialable(&endpoint) {
+        return Err(MappingError::NotPublic { router: route.router, endpoint });
+    }
+    Ok(endpoint)
 }
 
-async fn by_pcp(
+async fn map_with_pcp(
     route: DefaultGateway,
     port: NonZeroU16,
 ) -> Result<(crab_nat::PortMapping, SocketAddr), MappingFailure> {
-    let (router, client) = (route.router.into(), route.client.into());
+    let router = route.router.into();
+    let client = route.client.into();
     let options = PortMappingOptions {
         external_port: Some(port),
         lifetime_seconds: Some(LIFETIME_SECONDS),
-        timeout_config: Some(ANSWER_TIMES),
+        timeout_config: Some(RESPONSE_TIMEOUTS),
     };
     let udp = InternetProtocol::Udp;
     let mapping = match crab_nat::PortMapping::new(router, client, udp, port, options).await {
-        // Some routers that only know NAT-PMP do not answer PCP at all.
+        // Some routers that support only NAT-PMP do not respond to PCP at all.
         Err(MappingFailure::Pcp(_)) => natpmp::port_mapping(router, udp, port, options).await?,
         outcome => outcome?,
     };
-    let endpoint = outer(&mapping).await?;
+    let endpoint = external_endpoint(&mapping).await?;
     Ok((mapping, endpoint))
 }
 
-async fn outer(mapping: &crab_nat::PortMapping) -> Result<SocketAddr, MappingFailure> {
+async fn external_endpoint(mapping: &crab_nat::PortMapping) -> Result<SocketAddr, MappingFailure> {
     let address = match mapping.mapping_type() {
         PortMappingType::Pcp { external_ip, .. } => external_ip.to_canonical(),
         PortMappingType::NatPmp => {
-            natpmp::external_address(mapping.gateway(), Some(ANSWER_TIMES)).await?.into()
+            natpmp::external_address(mapping.gateway(), Some(RESPONSE_TIMEOUTS)).await?.into()
         }
     };
     Ok(SocketAddr::new(address, mapping.external_port().get()))
 }
 
-async fn by_upnp(
+async fn map_with_upnp(
     route: DefaultGateway,
-    inner: SocketAddr,
+    internal: SocketAddr,
 ) -> Result<(UpnpGateway, SocketAddr), UpnpError> {
     let gateway = UpnpGateway::find(route).await?;
-    let endpoint = gateway.hold(inner, inner.port(), LIFETIME_SECONDS).await?;
+    let endpoint = gateway.map_port(internal, internal.port(), LIFETIME_SECONDS).await?;
     Ok((gateway, endpoint))
 }
 
+/// The router of the default IPv4 route, and this machine's address towards that router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct DefaultGateway {
     router: Ipv4Addr,
@@ -332,7 +346,7 @@ struct DefaultGateway {
 }
 
 impl DefaultGateway {
-    /// Finds the router; `None` without an IPv4 default route.
+    /// Finds the current default router. Returns `None` if the machine has no IPv4 default route.
     fn find() -> Option<Self> {
         let router = router_in(&fs::read_to_string(ROUTE_TABLE).ok()?)?;
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
@@ -345,36 +359,46 @@ impl DefaultGateway {
     }
 }
 
-/// The router of the preferred default route.
+/// Returns the router of the default route with the lowest metric in `table`, the content of [`ROUTE_TABLE`].
 fn router_in(table: &str) -> Option<Ipv4Addr> {
     let routes = table.lines().skip(1).filter_map(default_route);
     routes.min_by_key(|(metric, _)| *metric).map(|(_, router)| router)
 }
 
-/// Metric and router of a default route. The columns are: interface, destination, router, flags, two counts,
-/// metric, mask. Addresses are hexadecimal in the machine's byte order.
+/// Parses a line of [`ROUTE_TABLE`], and returns its metric and router if it is an active default route.
+///
+/// The columns are: interface, destination, router, flags, two counts, metric and mask. Addresses are hexadecimal,
+/// in the machine's byte order.
 fn default_route(line: &str) -> Option<(u32, Ipv4Addr)> {
     let columns: Vec<&str> = line.split_whitespace().collect();
     let number = |column: usize| u32::from_str_radix(columns.get(column)?, 16).ok();
-    let (destination, router, flags, mask) = (number(1)?, number(2)?, number(3)?, number(7)?);
+    let destination = number(1)?;
+    let router = number(2)?;
+    let flags = number(3)?;
     let metric = columns.get(6)?.parse().ok()?;
-    let leads = flags & (IN_USE | THROUGH_ROUTER) == IN_USE | THROUGH_ROUTER;
-    (destination == 0 && mask == 0 && leads).then(|| (metric, router.to_ne_bytes().into()))
+    let mask = number(7)?;
+
+    let is_usable = flags & (IN_USE | THROUGH_ROUTER) == IN_USE | THROUGH_ROUTER;
+    if destination != 0 || mask != 0 || !is_usable {
+        return None;
+    }
+    Some((metric, router.to_ne_bytes().into()))
 }
 
 const SEARCH_TIME: Duration = Duration::from_secs(3);
 
-/// Address for searches (`UPnP` Device Architecture 1.0, 1.2.2), and the port at which a router also answers
-/// a search that is sent to it alone.
+/// The multicast address for `UPnP` searches (`UPnP` Device Architecture 1.0, section 1.2.2).
 const SEARCH_GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
+/// The port for `UPnP` searches, on which a router also responds to unicast searches.
 const SEARCH_PORT: u16 = 1_900;
 
 /// The name of the mapping in the router's settings.
 const DESCRIPTION: &str = "raptor";
 
-/// Number of other ports to try if the port is taken, and the distance between them.
-const OTHERS: u16 = 3;
-const STRIDE: u16 = 1_009;
+/// How many other external ports are tried if the preferred port is taken.
+const FALLBACK_PORTS: u16 = 3;
+/// The distance between the external ports that are tried.
+const FALLBACK_PORT_STRIDE: u16 = 1_009;
 
 #[derive(Debug, Clone)]
 struct UpnpGateway(Gateway);
@@ -389,24 +413,24 @@ impl UpnpGateway {
             // Another device was faster.
             let gateway = search(route, route.router)?;
             let is_router = gateway.addr.ip() == route.router;
-            if is_router { Ok(Self(gateway)) } else { Err(UpnpError::RouterSilent) }
+            if is_router { Ok(Self(gateway)) } else { Err(UpnpError::RouterUnreachable) }
         })
         .await
     }
 
-    /// Maps the external port `outer` to `inner` for a number of seconds. It tries other ports if that one is
-    /// taken. Returns the external address and port.
-    async fn hold(
+    /// Maps `external_port` to the local address `internal` for `seconds`, and returns the external endpoint.
+    /// Tries other external ports if `external_port` is taken.
+    async fn map_port(
         &self,
-        inner: SocketAddr,
-        outer: u16,
+        internal: SocketAddr,
+        external_port: u16,
         seconds: u32,
     ) -> Result<SocketAddr, UpnpError> {
         let Self(gateway) = self.clone();
         in_thread(move || {
-            for step in 0..=OTHERS {
-                let port = outer.wrapping_add(step * STRIDE).max(1_024);
-                match add(&gateway, port, inner, seconds) {
+            for step in 0..=FALLBACK_PORTS {
+                let port = external_port.wrapping_add(step * FALLBACK_PORT_STRIDE).max(1_024);
+                match add(&gateway, port, internal, seconds) {
                     Ok(()) => return Ok(SocketAddr::new(gateway.get_external_ip()?, port)),
                     Err(AddPortError::PortInUse) => {}
                     Err(error) => return Err(error.into()),
@@ -417,8 +441,8 @@ impl UpnpGateway {
         .await
     }
 
-    async fn release(self, outer: u16) -> Result<(), UpnpError> {
-        in_thread(move || Ok(self.0.remove_port(PortMappingProtocol::UDP, outer)?)).await
+    async fn release(self, external_port: u16) -> Result<(), UpnpError> {
+        in_thread(move || Ok(self.0.remove_port(PortMappingProtocol::UDP, external_port)?)).await
     }
 }
 
@@ -430,10 +454,16 @@ fn search(route: DefaultGateway, target: Ipv4Addr) -> Result<Gateway, SearchErro
     search_gateway(options)
 }
 
-/// Some routers only accept mappings without an end. It is deleted when the agent stops.
-fn add(gateway: &Gateway, port: u16, inner: SocketAddr, seconds: u32) -> Result<(), AddPortError> {
+/// Adds a `UPnP` port mapping. Falls back to a permanent mapping if the router supports no other kind.
+/// A permanent mapping is also deleted when the agent stops.
+fn add(
+    gateway: &Gateway,
+    port: u16,
+    internal: SocketAddr,
+    seconds: u32,
+) -> Result<(), AddPortError> {
     let add =
-        |seconds| gateway.add_port(PortMappingProtocol::UDP, port, inner, seconds, DESCRIPTION);
+        |seconds| gateway.add_port(PortMappingProtocol::UDP, port, internal, seconds, DESCRIPTION);
     match add(seconds) {
         Err(AddPortError::OnlyPermanentLeasesSupported) => add(0),
         outcome => outcome,

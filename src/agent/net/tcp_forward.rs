@@ -6,12 +6,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional_with_sizes};
 use tokio::net::TcpStream;
 
-/// Buffer size for each direction, in bytes. When a slow reader fills it, the writer has to wait. A busy
-/// service has thousands of connections, most of them idle.
-const CARRY_SIZE: usize = 16 * 1024;
+/// The buffer size for each direction of a forwarded connection, in bytes. When a slow reader lets the buffer fill
+/// up, the writer has to wait. The buffer is small, because a busy service has thousands of mostly idle connections.
+const BUFFER_SIZE: usize = 16 * 1024;
 
+/// An error from connecting to a port of this machine.
 #[derive(Debug, thiserror::Error)]
-pub enum DialError {
+pub(crate) enum DialError {
     /// Nothing listens on any of the machine's own addresses.
     #[error("nothing listens on port {port}")]
     Refused { port: u16 },
@@ -25,7 +26,7 @@ pub enum DialError {
 
 /// Connects to `port` of this machine. It tries the loopback addresses first, then the mesh address `own`,
 /// because some services only listen there. [`DialError::Refused`] means that nothing listens on any of them.
-pub async fn dial(own: Ipv6Addr, port: u16) -> Result<TcpStream, DialError> {
+pub(crate) async fn dial(own: Ipv6Addr, port: u16) -> Result<TcpStream, DialError> {
     let addresses: [IpAddr; 3] =
         [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into(), own.into()];
     let mut failure = None;
@@ -33,20 +34,20 @@ pub async fn dial(own: Ipv6Addr, port: u16) -> Result<TcpStream, DialError> {
         let address = SocketAddr::new(address, port);
         match TcpStream::connect(address).await {
             Ok(socket) => {
-                // Send small packets at once: somebody may be typing.
+                // Disable Nagle's algorithm, because the connection may be interactive.
                 let _ = socket.set_nodelay(true);
                 return Ok(socket);
             }
-            Err(error) if is_absence(&error) => {}
+            Err(error) if means_no_listener(&error) => {}
             Err(source) => failure = failure.or(Some(DialError::Failed { address, source })),
         }
     }
     Err(failure.unwrap_or(DialError::Refused { port }))
 }
 
-/// True if nothing listens on the address, or the machine does not have it: IPv6 may be off, or there is no
-/// network interface for the mesh.
-fn is_absence(error: &io::Error) -> bool {
+/// Returns whether a connection error means that nothing listens on the address, or that the machine does not have
+/// the address. IPv6 may be disabled, or the mesh may have no network interface.
+fn means_no_listener(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::ConnectionRefused
@@ -56,13 +57,17 @@ fn is_absence(error: &io::Error) -> bool {
     ) || error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())
 }
 
-/// Copies bytes in both directions until both sides have ended their stream. The end of one side is passed
-/// on, and the other side can still send.
+/// Copies bytes in both directions until both sides have closed their stream.
+/// If one side closes, the other side sees the end of the stream and can still send.
+///
+/// # Errors
+///
+/// Fails as soon as reading from or writing to either side fails.
 pub async fn carry(
     mut left: impl AsyncRead + AsyncWrite + Unpin,
     mut right: impl AsyncRead + AsyncWrite + Unpin,
 ) -> io::Result<()> {
-    copy_bidirectional_with_sizes(&mut left, &mut right, CARRY_SIZE, CARRY_SIZE).await.map(drop)
+    copy_bidirectional_with_sizes(&mut left, &mut right, BUFFER_SIZE, BUFFER_SIZE).await.map(drop)
 }
 
 #[cfg(test)]

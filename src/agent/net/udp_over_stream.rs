@@ -1,6 +1,7 @@
-//! Carries the mesh's datagrams over a stream, for two members between which UDP is blocked. On each member a
-//! UDP socket on loopback stands for the other one. The agents authenticate and encrypt as on any other link,
-//! so the stream needs no trust.
+//! Tunnels the mesh's datagrams through a stream, for two members between which UDP is blocked.
+//!
+//! On each member, a UDP socket on loopback stands in for the other member. The agents authenticate and encrypt as on
+//! any other link, so the stream does not need to be trusted.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,55 +17,58 @@ use tokio::sync::mpsc;
 
 use crate::cluster::handle::{AgentHandle, Command};
 
-/// The longest datagram of UDP.
+/// The maximum size of a UDP datagram, in bytes.
 const DATAGRAM_SIZE_MAX: usize = 65_535;
 
-/// Datagrams that wait for a slow stream. More are dropped, as on a slow network.
-const QUEUE: usize = 256;
+/// The maximum number of datagrams that are queued for a slow stream. Further datagrams are dropped.
+const QUEUE_LENGTH: usize = 256;
 
-/// Bytes that the stream can hold in each direction.
+/// The number of bytes that the stream buffers in each direction.
 const PIPE_SIZE: usize = 64 * 1024;
 
-/// Interval between introductions. The agent forgets them after a minute.
+/// How often the agent is reminded of the tunnel's endpoint, which it would otherwise forget after a minute.
 const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Opens a stream of datagrams between this agent and the member `far`. The link ends with the stream. Fails
-/// if `far` is this member.
-pub async fn open(handle: AgentHandle, far: NodeId) -> Result<DuplexStream, AgentError> {
+/// Opens a stream that carries datagrams between this agent and the member `remote`. Closing the stream ends the link.
+/// Fails if `remote` is this member.
+pub async fn open(handle: AgentHandle, remote: NodeId) -> Result<DuplexStream, AgentError> {
     let status = handle.ask(Command::Status).await?;
-    if far == status.node {
+    if remote == status.node {
         return Err(AgentError::Conflict(format!("{} needs no relay to itself", status.name)));
     }
     let port = status.endpoints.first().map(SocketAddr::port);
     let port = port.ok_or_else(|| AgentError::Unavailable("the agent has no UDP port".into()))?;
     let failed =
         |error: io::Error| AgentError::Unavailable(format!("cannot open a socket: {error}"));
+
     // A connected socket receives only the agent's datagrams.
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(failed)?;
     socket.connect((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
-    let peer = BootstrapPeer { id: far, endpoints: vec![socket.local_addr().map_err(failed)?] };
+
+    let peer = BootstrapPeer { id: remote, endpoints: vec![socket.local_addr().map_err(failed)?] };
     let introduction =
         BootstrapInfo { genesis: status.genesis, name: status.name, peers: vec![peer] };
     handle.ask(|reply| Command::Introduce(introduction.clone(), reply)).await?;
+
     let (near, stream) = tokio::io::duplex(PIPE_SIZE);
     spawn(async move {
         let (reader, writer) = tokio::io::split(stream);
         tokio::select! {
-            ended = outward(&socket, BufWriter::new(writer)) => log(ended),
-            ended = inward(BufReader::new(reader), &socket) => log(ended),
-            () = introduce(&handle, &introduction) => {}
-        }
+        result = socket_to_stream(&socket, BufWriter::new(writer)) => log_error(result),
+        result = stream_to_socket(BufReader::new(reader), &socket) => log_error(result),
+                    () = introduce(&handle, &introduction) => {}
+                }
     });
     Ok(near)
 }
 
-fn log(ended: io::Result<()>) {
-    if let Err(error) = ended {
+fn log_error(result: io::Result<()>) {
+    if let Err(error) = result {
         tracing::debug!(%error, "a relay has ended");
     }
 }
 
-/// Repeats the introduction until the agent stops.
+/// Periodically tells the agent the endpoint of the tunnel, until the agent stops.
 async fn introduce(handle: &AgentHandle, introduction: &BootstrapInfo) {
     loop {
         tokio::time::sleep(INTRODUCTION_INTERVAL).await;
@@ -75,8 +79,11 @@ async fn introduce(handle: &AgentHandle, introduction: &BootstrapInfo) {
     }
 }
 
-async fn outward(socket: &UdpSocket, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
-    let (sender, mut queue) = mpsc::channel::<Vec<u8>>(QUEUE);
+async fn socket_to_stream(
+    socket: &UdpSocket,
+    mut writer: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
+    let (sender, mut queue) = mpsc::channel::<Vec<u8>>(QUEUE_LENGTH);
     let receiving = async {
         let mut buffer = vec![0; DATAGRAM_SIZE_MAX];
         loop {
@@ -85,7 +92,7 @@ async fn outward(socket: &UdpSocket, mut writer: impl AsyncWrite + Unpin) -> io:
                 tokio::task::yield_now().await;
                 continue;
             };
-            // A full queue drops it.
+            // If the queue is full, the datagram is dropped, as on a congested network.
             let _ = sender.try_send(buffer[..length].to_vec());
         }
     };
@@ -99,12 +106,15 @@ async fn outward(socket: &UdpSocket, mut writer: impl AsyncWrite + Unpin) -> io:
         Ok(())
     };
     tokio::select! {
-        ended = writing => ended,
-        () = receiving => Ok(()),
-    }
+    result = writing => result,
+            () = receiving => Ok(()),
+        }
 }
 
-async fn inward(mut reader: impl AsyncRead + Unpin, socket: &UdpSocket) -> io::Result<()> {
+async fn stream_to_socket(
+    mut reader: impl AsyncRead + Unpin,
+    socket: &UdpSocket,
+) -> io::Result<()> {
     loop {
         let datagram =
             read_frame(&mut reader, DATAGRAM_SIZE_MAX).await.map_err(io::Error::other)?;

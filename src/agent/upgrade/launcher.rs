@@ -1,7 +1,7 @@
-//! Chooses the program that runs the agent, and tries a new one as the child of the old one.
+//! Selects the binary that runs the agent, and runs a new binary on trial as a child of the old one.
 //!
-//! The link `current` changes only after the trial. So a crash, a hang or a reboot leads back to the old
-//! program, without help from the new one, from the init system or from another member.
+//! The symlink `current` changes only after the trial has passed. A crash, a hang or a reboot therefore rolls back to
+//! the old binary, without help from the new binary, the init system or another member.
 
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -22,31 +22,33 @@ use crate::process::file_job::{FileJob, FileJobError};
 use crate::process::supervisor::{
     self, EXIT_RESTART, Ending, SUPERVISOR, TRIAL, is_child_of, is_trial,
 };
-use crate::upgrade::library::{Library, SelectRelease, own_program};
+use crate::upgrade::library::{Library, SelectRelease, own_binary};
 use crate::upgrade::state::{Trial, UpgradeState};
 
-/// How an agent on trial says that it was told to stop. A broken program could end with status 0. One that
-/// has passed ends with [`EXIT_RESTART`].
+/// The exit status of an agent on trial that was told to stop. It is not 0, because a broken binary might exit with
+/// 0. An agent that has passed its trial exits with [`EXIT_RESTART`].
 const EXIT_STOPPED: i32 = 76;
 
-/// A power cut may interrupt a trial. If that keeps happening, the new program may be the cause.
+/// How often a trial may be started. A power cut can interrupt a trial, but repeated interruptions suggest that the
+/// new binary causes them.
 const STARTS_MAX: u32 = 3;
 
-/// How long to wait for the last output of a program that has ended, and how many bytes of it to keep.
+/// How long to wait for the remaining output of a child that has exited.
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(200);
+/// How many bytes at the end of the child's output are kept for the error message.
 const OUTPUT_KEPT: usize = 4096;
 
-/// Why the new binary is not kept. The message completes "it went back to its old program, because".
+/// The reason why a new binary failed its trial. The message is appended to the explanation of the rollback.
 #[derive(Debug, thiserror::Error)]
 enum TrialError {
     #[error("the machine or the agent went down during {STARTS_MAX} trials of the new one")]
     TooManyStarts,
     #[error("the new one does not start: {0}")]
     NotStarted(io::Error),
-    /// `log` is the end of its standard error.
-    #[error("the new one ended ({status}){}", last_words(log))]
+    /// The new agent exited unexpectedly. `log` is the end of its standard error.
+    #[error("the new one ended ({status}){}", exit_explanation(log))]
     Exited { status: ExitStatus, log: Vec<u8> },
-    /// `fault` is the last fault that the new agent has stored.
+    /// The new agent did not become healthy within `limit`. `fault` is the last fault that it saved.
     #[error(
         "the new one was not healthy within {} s: {}",
         limit.as_secs(),
@@ -57,37 +59,51 @@ enum TrialError {
     NotSelected(FileJobError),
 }
 
-/// Replaces this process with the program of the home's last upgrade, if that is another one.
+/// Replaces this process with the binary that the last upgrade installed into `home`.
+///
+/// Returns if that binary is already running or cannot be executed, during a trial, and for a system-wide
+/// installation, where the init system already starts the current binary.
 pub fn use_upgraded_program(home: &Home) {
     let library = Library::of(home);
-    let current = library.current().filter(|current| *current != own_program());
-    if let Some(program) = current.filter(|_| !library.is_installed && !is_trial()) {
-        let error = execute(&program);
-        tracing::warn!(%error, program = %program.display(), "the upgraded program does not start");
+    let current = library.current().filter(|current| *current != own_binary());
+    if let Some(binary) = current
+        && !library.is_installed
+        && !is_trial()
+    {
+        let error = execute(&binary);
+        tracing::warn!(%error, program = %binary.display(), "the upgraded program does not start");
     }
 }
 
-/// Replaces this process with the current program. Returns only if that fails.
+/// Replaces this process with the currently selected binary, or with its own binary as a fallback.
+/// Returns only if both fail.
 pub fn restart(home: &Home) -> io::Error {
-    if let Some(program) = Library::of(home).current() {
-        let error = execute(&program);
-        tracing::warn!(%error, program = %program.display(), "the current program does not start");
+    if let Some(binary) = Library::of(home).current() {
+        let error = execute(&binary);
+        tracing::warn!(%error, program = %binary.display(), "the current program does not start");
     }
     execute(Path::new(OWN_PROGRAM))
 }
 
-fn same_call(program: &Path) -> std::process::Command {
-    let (mut command, mut words) = (std::process::Command::new(program), std::env::args_os());
-    command.arg0(words.next().unwrap_or_default()).args(words);
+/// Returns a command that runs `binary` with the arguments of this process.
+fn command_with_same_arguments(binary: &Path) -> std::process::Command {
+    let mut command = std::process::Command::new(binary);
+    let mut arguments = std::env::args_os();
+    command.arg0(arguments.next().unwrap_or_default()).args(arguments);
     command
 }
 
-fn execute(program: &Path) -> io::Error {
-    same_call(program).exec()
+fn execute(binary: &Path) -> io::Error {
+    command_with_same_arguments(binary).exec()
 }
 
-/// The exit status of `agent run`. It restarts this process itself unless its parent does that: systemd would
-/// wait up to a minute.
+/// Returns the exit status for `raptor agent run`, or restarts the agent by replacing this process.
+///
+/// A restart is left to the parent only if that is raptor itself, because systemd would wait for up to a minute.
+///
+/// # Errors
+///
+/// Fails if this process must restart itself and no binary can be executed.
 pub fn end(home: &Home, ending: Ending) -> io::Result<i32> {
     match ending {
         Ending::Stop => Ok(if is_trial() { EXIT_STOPPED } else { 0 }),
@@ -96,28 +112,34 @@ pub fn end(home: &Home, ending: Ending) -> io::Result<i32> {
     }
 }
 
-/// Performs the trial that is due, if there is one. None: this process shall run the agent.
+/// Runs the pending trial of a new binary, and selects that binary if it passes.
+///
+/// Returns whether this process must then stop or restart. Returns `None` if this process should run the agent itself.
 pub async fn try_new_program(home: &Home) -> Option<Ending> {
     if is_trial() {
-        // Nobody else would restart this agent when it has passed.
+        // Exit together with the parent, because only the parent restarts this agent after its trial.
         let _ = raptor_sys::os::end_with_parent();
         return None;
     }
-    let (mut state, library) = (UpgradeState::load(home), Library::of(home));
+
+    let mut state = UpgradeState::load(home);
+    let library = Library::of(home);
     let trial = state.trial.as_mut()?;
-    let program = library.program(&trial.release);
-    if std::fs::canonicalize(&program).is_ok_and(|program| program == own_program()) {
+    let binary = library.binary_path(&trial.release);
+    if std::fs::canonicalize(&binary).is_ok_and(|binary| binary == own_binary()) {
         return None;
     }
+
     trial.starts += 1;
     let trial = trial.clone();
-    // Without the count, a full disk could make this repeat for ever.
-    state
-        .save(home)
-        .inspect_err(|error| tracing::warn!(error = chain(error), "the new program is not tried"))
-        .ok()?;
+    // If the count cannot be saved, for example on a full disk, the trial could repeat for ever.
+    if let Err(error) = state.save(home) {
+        tracing::warn!(error = chain(&error), "the new program is not tried");
+        return None;
+    }
+
     tracing::info!(release = trial.release, "trying the new program");
-    let failure = match run_trial(home, &program, &trial).await {
+    let failure = match run_trial(home, &binary, &trial).await {
         Ok(Ending::Stop) => return Some(Ending::Stop),
         Ok(Ending::Restart) => SelectRelease { library, release: trial.release }
             .run()
@@ -134,19 +156,20 @@ pub async fn try_new_program(home: &Home) -> Option<Ending> {
     Some(Ending::Restart)
 }
 
-async fn run_trial(home: &Home, program: &Path, trial: &Trial) -> Result<Ending, TrialError> {
+async fn run_trial(home: &Home, binary: &Path, trial: &Trial) -> Result<Ending, TrialError> {
     if trial.starts > STARTS_MAX {
         return Err(TrialError::TooManyStarts);
     }
 
     let mut terminate = signal(SignalKind::terminate()).map_err(TrialError::NotStarted)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(TrialError::NotStarted)?;
-    let mut command = Command::from(same_call(program));
+    let mut command = Command::from(command_with_same_arguments(binary));
     command.env(TRIAL, std::process::id().to_string()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().map_err(TrialError::NotStarted)?;
-    let output = spawn(pass_on(child.stderr.take()));
+    let output = spawn(forward_stderr(child.stderr.take()));
+
     let limit = Duration::from_millis(trial.timeout_ms);
-    let is_late = tokio::select! {
+    let has_timed_out = tokio::select! {
         status = child.wait() => {
             let status = status.map_err(TrialError::NotStarted)?;
             return match status.code() {
@@ -162,30 +185,35 @@ async fn run_trial(home: &Home, program: &Path, trial: &Trial) -> Result<Ending,
         _ = terminate.recv() => false,
         _ = interrupt.recv() => false,
     };
+
     supervisor::end(child).await.map_err(TrialError::NotStarted)?;
-    if !is_late {
+    if !has_timed_out {
         return Ok(Ending::Stop);
     }
     let fault = UpgradeState::load(home).trial.and_then(|trial| trial.fault);
     Err(TrialError::Unhealthy { limit, fault })
 }
 
-/// Copies the child's log into this process's, and returns its end.
-async fn pass_on(log: Option<ChildStderr>) -> Vec<u8> {
-    let (mut end, mut piece) = (Vec::new(), vec![0; OUTPUT_KEPT]);
-    let Some(mut log) = log else { return end };
-    while let Ok(length @ 1..) = log.read(&mut piece).await {
+/// Copies the child's standard error to that of this process, and returns the last [`OUTPUT_KEPT`] bytes.
+async fn forward_stderr(log: Option<ChildStderr>) -> Vec<u8> {
+    let mut tail = Vec::new();
+    let Some(mut log) = log else { return tail };
+
+    let mut buffer = vec![0; OUTPUT_KEPT];
+    while let Ok(length @ 1..) = log.read(&mut buffer).await {
         // A full disk must not fail the trial.
-        let _ = io::stderr().write_all(&piece[..length]);
-        end.extend(&piece[..length]);
-        end.drain(..end.len().saturating_sub(OUTPUT_KEPT));
+        let _ = io::stderr().write_all(&buffer[..length]);
+        tail.extend(&buffer[..length]);
+        tail.drain(..tail.len().saturating_sub(OUTPUT_KEPT));
     }
-    end
+    tail
 }
 
-/// Picks the line of a log that most likely says why its program has exited. The result is only shown: a binary that
-/// fails at its start, perhaps in the dynamic loader, cannot be expected to speak a protocol.
-fn last_words(log: &[u8]) -> String {
+/// Returns the log line that most likely explains why a process exited, after `: `, or an empty string.
+///
+/// The line is only displayed. A binary that fails at its start, perhaps in the dynamic loader, cannot be expected to
+/// report a structured error.
+fn exit_explanation(log: &[u8]) -> String {
     let log = String::from_utf8_lossy(log);
     let mut lines =
         log.lines().rev().filter(|line| !line.is_empty() && !line.starts_with("note: "));

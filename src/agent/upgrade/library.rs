@@ -1,4 +1,4 @@
-//! The folder with a member's programs: `releases/NAME/raptor`, and the link `current` to the one in use.
+//! The directory with a member's binaries: `releases/NAME/raptor`, and the symlink `current` to the release in use.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
@@ -15,77 +15,91 @@ use serde::{Deserialize, Serialize};
 
 use crate::process::file_job::{FileJob, LONG_TIMEOUT};
 
+/// The directory that holds a member's releases of raptor, and selects the current release.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Library {
     folder: PathBuf,
-    /// True for the one that `raptor slave` has installed, from which the init system starts the agent.
+    /// Whether this is the system-wide directory that `raptor slave` created, from which the init system starts
+    /// the agent.
     pub(crate) is_installed: bool,
 }
 
 impl Library {
-    /// A member that runs from its user's program gets one in its home: that program is the user's.
+    /// Returns the library of the member in `home`.
+    ///
+    /// A member that runs from a user's own binary gets a library in its home directory, because raptor must not
+    /// replace that binary.
     pub(crate) fn of(home: &Home) -> Self {
-        let (path, own) = (home.root().display().to_string(), own_program());
+        let path = home.root().display().to_string();
+        let own = own_binary();
         let root = path.strip_suffix(&InstallPaths::default().home());
         let installed = root.map(|root| PathBuf::from(InstallPaths::below(root).library()));
         match installed
-            .filter(|folder| fs::canonicalize(folder).is_ok_and(|it| own.starts_with(it)))
+            .filter(|folder| fs::canonicalize(folder).is_ok_and(|real| own.starts_with(real)))
         {
             Some(folder) => Self { folder, is_installed: true },
             None => Self { folder: home.agent_folder().join("program"), is_installed: false },
         }
     }
 
+    /// Returns the real path of the selected binary, or `None` if no release is selected.
     pub(crate) fn current(&self) -> Option<PathBuf> {
         fs::canonicalize(self.folder.join("current/raptor")).ok()
     }
 
-    pub(crate) fn program(&self, release: &str) -> PathBuf {
+    pub(crate) fn binary_path(&self, release: &str) -> PathBuf {
         self.folder.join("releases").join(release).join("raptor")
     }
 
-    /// Copies `file` here, and checks its SHA-256 on the way: a disk may have damaged it since its download.
-    /// All other releases but the current one go first, so a small disk needs room for two.
+    /// Copies `file` into the library as `release`, and verifies its SHA-256 in case the disk has damaged it.
+    ///
+    /// All releases except the current and the running one are deleted first, to save space on a small disk.
     pub(crate) fn add(&self, release: &str, file: &Path, sha256: &str) -> Result<(), FileError> {
-        let (releases, current) = (self.folder.join("releases"), self.current());
+        let releases = self.folder.join("releases");
+        let current = self.current();
         for old in fs::read_dir(&releases).into_iter().flatten().flatten().map(|entry| entry.path())
         {
-            let program = fs::canonicalize(old.join("raptor")).ok();
-            if program.is_none_or(|it| it != own_program() && Some(&it) != current.as_ref()) {
+            let binary = fs::canonicalize(old.join("raptor")).ok();
+            if binary
+                .is_none_or(|binary| binary != own_binary() && Some(&binary) != current.as_ref())
+            {
                 fs::remove_dir_all(&old).map_err(FileError::new("remove", &old))?;
             }
         }
-        let (folder, program) = (releases.join(release), self.program(release));
-        let staging = program.with_extension("new");
+
+        let directory = releases.join(release);
+        let binary = self.binary_path(release);
+        let staging = binary.with_extension("new");
         let copy = || {
-            fs::create_dir_all(&folder)?;
-            // The agent's umask would keep other users from the `raptor` command.
-            for folder in [&self.folder, &releases, &folder] {
-                fs::set_permissions(folder, Permissions::from_mode(0o755))?;
-                give_to_owner(folder);
+            fs::create_dir_all(&directory)?;
+            // The agent's umask would keep other users from running the `raptor` command.
+            for path in [&self.folder, &releases, &directory] {
+                fs::set_permissions(path, Permissions::from_mode(0o755))?;
+                give_to_owner(path);
             }
             let mut copy = File::create(&staging)?;
             if sha256_of_copy(File::open(file)?, |bytes| copy.write_all(bytes))? != sha256 {
-                // It is downloaded again.
+                // Deleting the damaged file makes the agent download it again.
                 fs::remove_file(file)?;
                 return Err(io::Error::other("the downloaded file has another SHA-256"));
             }
             copy.set_permissions(Permissions::from_mode(0o755))?;
             copy.sync_all()?;
-            fs::rename(&staging, &program)
+            fs::rename(&staging, &binary)
         };
         if let Err(error) = copy() {
             let _ = fs::remove_file(&staging);
-            return Err(FileError::new("write", &program)(error));
+            return Err(FileError::new("write", &binary)(error));
         }
-        sync_folder(&folder).and_then(|()| sync_folder(&releases))
+        sync_folder(&directory).and_then(|()| sync_folder(&releases))
     }
 
-    /// Makes `release` the current one in one step.
+    /// Atomically points the symlink `current` to `release`.
     pub(crate) fn select(&self, release: &str) -> Result<(), FileError> {
-        let (link, staging) = (self.folder.join("current"), self.folder.join("current.new"));
+        let link = self.folder.join("current");
+        let staging = self.folder.join("current.new");
         let _ = fs::remove_file(&staging);
-        let replaced = fs::metadata(self.program(release))
+        let replaced = fs::metadata(self.binary_path(release))
             .and_then(|_| symlink(Path::new("releases").join(release), &staging))
             .and_then(|()| fs::rename(&staging, &link));
         replaced.map_err(FileError::new("replace", &link))?;
@@ -93,12 +107,12 @@ impl Library {
     }
 }
 
-/// The real path of this program; empty if it is unknown.
-pub(super) fn own_program() -> PathBuf {
+/// Returns the real path of the running binary, or an empty path if it is unknown.
+pub(super) fn own_binary() -> PathBuf {
     installed_program(Path::new(OWN_PROGRAM)).unwrap_or_default()
 }
 
-/// Copies a binary into the library.
+/// A file job that copies a binary into the library.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AddRelease {
     pub(crate) library: Library,
@@ -117,7 +131,7 @@ impl FileJob for AddRelease {
     }
 }
 
-/// Makes a release the current one.
+/// A file job that selects a release of the library as the current one.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SelectRelease {
     pub(crate) library: Library,
@@ -141,8 +155,9 @@ mod tests {
 
     #[test]
     fn only_a_sound_program_is_added_and_the_current_one_always_stays() {
-        let folder = tempfile::tempdir().unwrap();
-        let (library, file) = (Library::of(&Home::new(folder.path())), folder.path().join("file"));
+        let directory = tempfile::tempdir().unwrap();
+        let library = Library::of(&Home::new(directory.path()));
+        let file = directory.path().join("file");
         let add = |release: &str, content: &[u8]| {
             fs::write(&file, content).unwrap();
             library.add(release, &file, &digest_of(release.as_bytes()))
@@ -152,7 +167,7 @@ mod tests {
         library.select("one").unwrap();
         add("two", b"two").unwrap();
         assert!(add("three", b"damaged").is_err() && !file.exists());
-        assert!(library.select("three").is_err() && !library.program("two").exists());
+        assert!(library.select("three").is_err() && !library.binary_path("two").exists());
         assert_eq!(fs::read(library.current().unwrap()).unwrap(), b"one");
     }
 }

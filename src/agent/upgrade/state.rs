@@ -1,4 +1,4 @@
-//! `agent/upgrade.json`: how far this member is with an upgrade. The old and the new program both use it.
+//! The file `agent/upgrade.json`, which stores this member's upgrade progress. The old and the new binary both use it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 
 const SIZE_MAX: u64 = 1 << 20;
 
+/// This member's progress with the latest upgrade, which survives restarts of the agent.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct UpgradeState {
@@ -19,36 +20,39 @@ pub(crate) struct UpgradeState {
     pub(crate) trial: Option<Trial>,
 }
 
-/// A run of the new program as the child of the old one.
+/// A trial run of a new binary as a child of the old binary.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Trial {
-    /// Its name in the library.
+    /// The name of the new release in the library.
     pub(crate) release: String,
     pub(crate) sha256: String,
     pub(crate) timeout_ms: u64,
-    /// How often it has begun.
+    /// The number of times that this trial has been started.
     pub(crate) starts: u32,
-    /// The tasks that were ready before, and the faults that the old agent had too.
+    /// The IDs of the tasks that were ready under the old agent.
     pub(crate) ready_tasks: BTreeSet<String>,
+    /// The keys of the faults that the old agent already had, which do not fail the trial.
     pub(crate) known_faults: BTreeSet<String>,
-    /// Why the new agent does not find itself healthy yet.
+    /// The latest reason why the new agent did not consider itself healthy.
     pub(crate) fault: Option<String>,
-    /// Fields of the other version.
+    /// Unknown fields, which are preserved for the other version of raptor.
     #[serde(flatten)]
     pub(crate) rest: Map<String, Value>,
 }
 
 impl UpgradeState {
-    /// Without a readable file the member keeps the current program, and follows the document anew.
+    /// Loads the state, or returns the default if the file is missing or invalid.
+    /// The member then keeps its current binary, and starts the document's upgrade from the beginning.
     pub(crate) fn load(home: &Home) -> Self {
-        let path = file_of(home);
+        let path = file_path(home);
         if !path.exists() {
             return Self::default();
         }
+
         let text = read_bounded(&path, SIZE_MAX).map_err(|error| chain(&error));
         let state =
-            text.and_then(|text| serde_json::from_slice(&text).map_err(|it| it.to_string()));
+            text.and_then(|text| serde_json::from_slice(&text).map_err(|error| error.to_string()));
         state.unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), error, "file ignored, because it is not valid");
             Self::default()
@@ -56,20 +60,24 @@ impl UpgradeState {
     }
 
     pub(crate) fn save(&self, home: &Home) -> Result<(), FileError> {
-        let path = file_of(home);
+        let path = file_path(home);
         let text = serde_json::to_vec_pretty(self)
             .map_err(|error| FileError::new("write", &path)(error.into()))?;
         write_atomic(&path, &text)
     }
 
-    /// The state after the upgrade has ended here, with `failure` if it has one.
+    /// Returns the state of a finished upgrade. `failure` is the error message if the upgrade has failed.
     pub(crate) fn ended(upgrade: &str, failure: Option<String>) -> Self {
         let phase = if failure.is_some() { UpgradePhase::Failed } else { UpgradePhase::Done };
-        let (upgrade, reason) = (upgrade.to_owned(), failure.unwrap_or_default());
-        Self { progress: UpgradeProgress { upgrade, phase, reason }, trial: None }
+        let progress = UpgradeProgress {
+            upgrade: upgrade.to_owned(),
+            phase,
+            reason: failure.unwrap_or_default(),
+        };
+        Self { progress, trial: None }
     }
 
-    /// The state after an upgrade to the program that runs here anyway.
+    /// Returns the state of a finished upgrade to the binary that this member was already running.
     pub(crate) fn unchanged(upgrade: &str) -> Self {
         let mut state = Self::ended(upgrade, None);
         "it had this program already".clone_into(&mut state.progress.reason);
@@ -77,6 +85,6 @@ impl UpgradeState {
     }
 }
 
-fn file_of(home: &Home) -> PathBuf {
+fn file_path(home: &Home) -> PathBuf {
     home.agent_folder().join("upgrade.json")
 }

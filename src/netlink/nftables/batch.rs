@@ -9,7 +9,7 @@ use crate::nftables::{
 };
 use crate::socket::Request;
 
-/// The most elements in one message. An attribute holds at most 64 KiB.
+/// The maximum number of set elements in one message, because an attribute holds at most 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 1_000;
 
 /// Changes that the kernel applies together or not at all. The whole batch must fit into the socket's send
@@ -20,6 +20,7 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// Returns a batch without any changes.
     pub fn new() -> Self {
         Self::default()
     }
@@ -76,7 +77,7 @@ impl Batch {
         self.requests.push(table_request(uapi::NFT_MSG_NEWTABLE, NLM_F_CREATE, table));
     }
 
-    /// The kernel requires a `set_id` that is unique within the batch.
+    /// Creates a set with its elements. The kernel requires a `set_id` that is unique within the batch.
     fn create_set(&mut self, table: &TableId, set: &Set, set_id: u32) {
         let mut attributes = Attributes::new()
             .string(uapi::NFTA_SET_TABLE, &table.name)
@@ -149,7 +150,8 @@ fn encode_element(element: &Element) -> Attributes {
     attributes.bytes(uapi::NFTA_SET_ELEM_TIMEOUT, &milliseconds.to_be_bytes())
 }
 
-/// Returns user data in libnftnl's format: type, length and value. Without it, `nft` lists names backwards.
+/// Returns the user data that marks a set's keys as being in host byte order, in libnftnl's type-length-value format.
+/// Without it, `nft` prints interface names backwards.
 fn host_byte_order_note() -> Vec<u8> {
     const NFTNL_UDATA_SET_KEYBYTEORDER: u8 = 0;
     const VALUE_LENGTH: u8 = 4;

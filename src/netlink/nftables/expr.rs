@@ -7,8 +7,11 @@ use crate::nftables::{data_value, uapi};
 /// The header from which the offset of a [`Payload`] counts.
 #[derive(Debug, Clone, Copy)]
 pub enum Header {
+    /// The link-layer header, such as Ethernet.
     Link,
+    /// The IPv4 or IPv6 header.
     Network,
+    /// The transport header, such as TCP or UDP.
     Transport,
 }
 
@@ -25,19 +28,30 @@ impl Header {
 /// A range of at most 16 bytes in a packet.
 #[derive(Debug, Clone, Copy)]
 pub struct Payload {
+    /// The header from whose start `offset` is measured.
     pub base: Header,
+    /// The start of the range, in bytes.
     pub offset: u32,
+    /// The length of the range, in bytes.
     pub length: u32,
 }
 
 impl Payload {
+    /// The source MAC address (`ether saddr`).
     pub const ETHERNET_SOURCE: Self = Self { base: Header::Link, offset: 6, length: 6 };
+    /// The source address of an IPv4 packet (`ip saddr`).
     pub const IPV4_SOURCE: Self = Self { base: Header::Network, offset: 12, length: 4 };
+    /// The destination address of an IPv4 packet (`ip daddr`).
     pub const IPV4_DESTINATION: Self = Self { base: Header::Network, offset: 16, length: 4 };
+    /// The source address of an IPv6 packet (`ip6 saddr`).
     pub const IPV6_SOURCE: Self = Self { base: Header::Network, offset: 8, length: 16 };
+    /// The destination address of an IPv6 packet (`ip6 daddr`).
     pub const IPV6_DESTINATION: Self = Self { base: Header::Network, offset: 24, length: 16 };
+    /// The TCP or UDP source port (`th sport`).
     pub const SOURCE_PORT: Self = Self { base: Header::Transport, offset: 0, length: 2 };
+    /// The TCP or UDP destination port (`th dport`).
     pub const DESTINATION_PORT: Self = Self { base: Header::Transport, offset: 2, length: 2 };
+    /// The byte with the TCP flags (`tcp flags`).
     pub const TCP_FLAGS: Self = Self { base: Header::Transport, offset: 13, length: 1 };
 
     /// Returns the attributes of an expression that copies this range from or to a register.
@@ -53,24 +67,26 @@ impl Payload {
 /// A property of a packet that a rule can load. The comments give the names in `nft`.
 #[derive(Debug, Clone, Copy)]
 pub enum Field {
+    /// A range of bytes in one of the packet's headers.
     Payload(Payload),
-    /// `meta nfproto`: IPv4 or IPv6.
+    /// The packet's IP version (`meta nfproto`).
     Family,
-    /// `meta l4proto`: for example TCP or UDP.
+    /// The transport protocol, such as TCP or UDP (`meta l4proto`).
     Protocol,
-    /// `meta iif`, in host byte order.
+    /// The index of the incoming interface, in host byte order (`meta iif`).
     InputInterfaceIndex,
-    /// `meta iifname`.
+    /// The name of the incoming interface (`meta iifname`).
     InputInterfaceName,
-    /// `meta iifkind`: for example `bridge`. Needs Linux 5.1.
+    /// The type of the incoming interface, such as `bridge` (`meta iifkind`). Requires Linux 5.1.
     InputInterfaceKind,
-    /// `meta oifname`.
+    /// The name of the outgoing interface (`meta oifname`).
     OutputInterfaceName,
-    /// `ct state`: bits in host byte order.
+    /// The connection tracking state, as a bit mask in host byte order (`ct state`).
     ConnectionState,
-    /// `ct direction`.
+    /// Whether the packet travels in the original or the reply direction of its connection (`ct direction`).
     ConnectionDirection,
-    /// `socket transparent`: 0 or 1. The rule does not match a packet for which there is no socket.
+    /// Whether the packet's socket is transparent, as 0 or 1 (`socket transparent`).
+    /// The rule does not match a packet for which there is no socket.
     SocketTransparent,
 }
 
@@ -136,8 +152,13 @@ impl Field {
 pub enum Expr {
     /// Loads a field into the register.
     Load(Field),
-    /// Loads a later part of a concatenated key. `offset` counts words of 32 bits from the register's start.
-    LoadAt { field: Field, offset: u32 },
+    /// Loads a field behind the earlier parts of a concatenated key.
+    LoadAt {
+        /// The field to load.
+        field: Field,
+        /// The position from the start of the register, in 32-bit words.
+        offset: u32,
+    },
     /// Loads a constant into the register.
     Immediate(Vec<u8>),
     /// Keeps only these bits of the register.
@@ -152,13 +173,21 @@ pub enum Expr {
     SetMark,
     /// Writes the register into the packet, and updates the internet checksum at `checksum_offset` of the
     /// same header.
-    WritePayload { payload: Payload, checksum_offset: u32 },
+    WritePayload {
+        /// The range of the packet to overwrite.
+        payload: Payload,
+        /// The position of the checksum from the start of the same header, in bytes.
+        checksum_offset: u32,
+    },
     /// Redirects the connection to the local port in the register. Needs a chain of the type `nat`.
     Redirect,
     /// Exempts the packet from connection tracking.
     NoTrack,
     /// Sends a copy of the packet to the listener of a group. See [`crate::nflog`].
-    Log { group: u16 },
+    Log {
+        /// The number of the log group, from [`crate::nflog::Listener::group`].
+        group: u16,
+    },
     /// Drops the packet and responds with a TCP reset.
     RejectWithTcpReset,
     /// Ends the chain and lets the packet continue.

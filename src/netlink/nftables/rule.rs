@@ -11,9 +11,11 @@ pub const TCP: u8 = 6;
 /// The protocol number of UDP.
 pub const UDP: u8 = 17;
 
-// Bits of `Payload::TCP_FLAGS` (RFC 9293).
+/// The bit of [`Payload::TCP_FLAGS`] that opens a connection (RFC 9293).
 pub const TCP_SYN: u8 = 0x02;
+/// The bit of [`Payload::TCP_FLAGS`] that resets a connection (RFC 9293).
 pub const TCP_RST: u8 = 0x04;
+/// The bit of [`Payload::TCP_FLAGS`] that acknowledges received data (RFC 9293).
 pub const TCP_ACK: u8 = 0x10;
 
 /// A list of expressions. The kernel evaluates them in order, and stops at the first condition that is false.
@@ -82,14 +84,17 @@ impl Rule {
         self.equals(Field::Protocol, &[protocol])
     }
 
+    /// Matches TCP or UDP packets to `port`. Combine this with [`Self::protocol`].
     pub fn destination_port(self, port: u16) -> Self {
         self.equals(Payload::DESTINATION_PORT, &port.to_be_bytes())
     }
 
+    /// Matches packets that arrived on the interface called `name`.
     pub fn input_interface(self, name: &str) -> Self {
         self.equals(Field::InputInterfaceName, &padded_name(name))
     }
 
+    /// Matches packets that leave through the interface called `name`.
     pub fn output_interface(self, name: &str) -> Self {
         self.equals(Field::OutputInterfaceName, &padded_name(name))
     }

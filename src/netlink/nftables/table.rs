@@ -15,16 +15,19 @@ pub const NF_IP_PRI_NAT_DST: i32 = -100;
 /// The length of an interface's name in the kernel, including its padding.
 pub(super) const IFNAMSIZ: u32 = 16;
 
-/// The packets that a table sees.
+/// The address family of a table, which determines the packets that the table sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Family {
+    /// IPv4 only (`ip` in `nft`).
     Ipv4,
+    /// IPv6 only (`ip6` in `nft`).
     Ipv6,
     /// Both IPv4 and IPv6.
     Inet,
 }
 
 impl Family {
+    /// Returns [`Self::Ipv4`] or [`Self::Ipv6`], depending on the version of `address`.
     pub fn of(address: IpAddr) -> Self {
         if address.is_ipv4() { Self::Ipv4 } else { Self::Ipv6 }
     }
@@ -41,42 +44,56 @@ impl Family {
 /// Identifies a table. Tables of different families can have the same name.
 #[derive(Debug, Clone)]
 pub struct TableId {
+    /// The address family whose packets the table sees.
     pub family: Family,
+    /// The table's name, which is unique within its family.
     pub name: String,
 }
 
 impl TableId {
+    /// Returns the ID of the table called `name` in `family`.
     pub fn new(family: Family, name: impl Into<String>) -> Self {
         Self { family, name: name.into() }
     }
 }
 
+/// The complete definition of an nftables table.
 #[derive(Debug, Clone)]
 pub struct Table {
+    /// The table's family and name.
     pub id: TableId,
+    /// The sets that the table's rules refer to by name.
     pub sets: Vec<Set>,
+    /// The base chains that contain the table's rules.
     pub chains: Vec<Chain>,
 }
 
 /// A base chain. It accepts the packets for which no rule has a verdict.
 #[derive(Debug, Clone)]
 pub struct Chain {
+    /// The chain's name, which is unique within its table.
     pub name: String,
+    /// Whether the chain filters packets or translates addresses.
     pub kind: ChainType,
+    /// The point in the kernel's packet processing at which the chain runs.
     pub hook: Hook,
     /// Among the chains of a hook, the lowest number runs first.
     pub priority: i32,
+    /// The chain's rules, in the order of evaluation.
     pub rules: Vec<Rule>,
 }
 
 impl Chain {
+    /// Returns a chain of the type [`ChainType::Filter`].
     pub fn filter(name: &str, hook: Hook, priority: i32, rules: Vec<Rule>) -> Self {
         Self { name: name.to_owned(), kind: ChainType::Filter, hook, priority, rules }
     }
 }
 
+/// The type of a base chain, which determines the packets that it sees and the expressions that it may use.
 #[derive(Debug, Clone, Copy)]
 pub enum ChainType {
+    /// Filters packets, and sees every packet at its hook.
     Filter,
     /// Translates addresses, and sees only the first packet of each connection.
     Nat,
@@ -94,10 +111,15 @@ impl ChainType {
 /// The point on a packet's way through the kernel at which a chain runs.
 #[derive(Debug, Clone, Copy)]
 pub enum Hook {
+    /// Runs for every incoming packet, before the routing decision.
     Prerouting,
+    /// Runs for incoming packets that are addressed to this machine.
     Input,
+    /// Runs for packets that this machine forwards to another destination.
     Forward,
+    /// Runs for packets that local processes send.
     Output,
+    /// Runs for every outgoing packet, after the routing decision.
     Postrouting,
 }
 
@@ -116,11 +138,13 @@ impl Hook {
 /// A named set, in which rules look up fields of a packet.
 #[derive(Debug, Clone)]
 pub struct Set {
+    /// The name by which rules refer to the set.
     pub name: &'static str,
     /// The type of the key. Several types make a concatenation.
     pub key: Vec<KeyType>,
     /// Whether elements may have a timeout.
     pub has_timeouts: bool,
+    /// The elements that the set contains when it is created.
     pub elements: Vec<Element>,
 }
 
@@ -144,12 +168,18 @@ impl Set {
     }
 }
 
+/// The data type of a set's key, or of one part of a concatenated key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyType {
+    /// An IPv4 address (`ipv4_addr` in `nft`).
     Ipv4Address,
+    /// An IPv6 address (`ipv6_addr` in `nft`).
     Ipv6Address,
+    /// An IP protocol number (`inet_proto` in `nft`).
     Protocol,
+    /// A TCP or UDP port (`inet_service` in `nft`).
     Port,
+    /// The name of a network interface (`ifname` in `nft`).
     InterfaceName,
 }
 
@@ -188,18 +218,22 @@ impl Element {
         Self { key, timeout: None }
     }
 
+    /// Returns an element for a set of [`KeyType::Ipv4Address`] or [`KeyType::Ipv6Address`].
     pub fn address(address: IpAddr) -> Self {
         Self::new(octets(address))
     }
 
+    /// Returns an element for a set of [`KeyType::Protocol`].
     pub fn protocol(protocol: u8) -> Self {
         Self::new(vec![protocol])
     }
 
+    /// Returns an element for a set of [`KeyType::Port`].
     pub fn port(port: u16) -> Self {
         Self::new(port.to_be_bytes().to_vec())
     }
 
+    /// Returns an element for a set of [`KeyType::InterfaceName`].
     pub fn interface_name(name: &str) -> Self {
         Self::new(padded_name(name))
     }
@@ -220,7 +254,7 @@ impl Element {
         Self { timeout: Some(timeout), ..self }
     }
 
-    /// Returns the key of an element in a set of addresses.
+    /// Parses the element's key as an IP address. Returns `None` if the key does not have the length of an address.
     pub fn to_address(&self) -> Option<IpAddr> {
         netlink_packet_core::parse_ip(&self.key).ok()
     }

@@ -28,7 +28,7 @@ pub(crate) fn interface_index(name: &str) -> Result<u32> {
     rustix::net::netdevice::name_to_index(&socket, name)
 }
 
-/// Only root can exceed the kernel's limit. For other users the buffer keeps its size.
+/// Sets a socket's receive buffer size, even beyond the system's limit. Does nothing without `CAP_NET_ADMIN`.
 pub(crate) fn force_receive_buffer_size(socket: &OwnedFd, bytes: usize) {
     let _ = sockopt::set_socket_recv_buffer_size_force(socket, bytes);
 }

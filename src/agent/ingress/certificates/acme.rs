@@ -1,5 +1,7 @@
-//! Orders certificates from an ACME server (RFC 8555) with the challenge HTTP-01. The answer to a challenge
-//! is its token with the thumbprint of the account's key, so that every gateway knows it beforehand.
+//! Orders certificates from an ACME server (RFC 8555) with the HTTP-01 challenge.
+//!
+//! The response to a challenge is its token plus the thumbprint of the account key, so every gateway can respond
+//! without knowing about the order.
 
 use std::fmt;
 use std::pin::Pin;
@@ -24,7 +26,7 @@ pub(crate) use raptor_model::secret::ACCOUNT_SECRET;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often the server is asked whether it is ready, and for how long.
+/// How often and for how long the ACME server is polled for the state of an order.
 const POLLING: RetryPolicy = RetryPolicy::new()
     .initial_delay(Duration::from_millis(200))
     .backoff(1.5)
@@ -34,7 +36,7 @@ const POLLING: RetryPolicy = RetryPolicy::new()
 pub(super) enum AcmeError {
     #[error("{}", explain(.0))]
     Request(#[from] Error),
-    /// `detail` is the server's explanation.
+    /// The server could not validate a challenge. `detail` is the server's explanation.
     #[error("{detail}")]
     ChallengeFailed { detail: String },
     #[error(transparent)]
@@ -45,12 +47,12 @@ pub(super) enum AcmeError {
     Client(#[from] reqwest::Error),
 }
 
-/// What all members may know about the account. It is stored as `THUMBPRINT DIRECTORY`.
+/// The public identity of the ACME account, which every member may read. It is stored as `THUMBPRINT DIRECTORY`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct AccountId {
-    /// Of the account's key (RFC 7638).
+    /// The thumbprint of the account key (RFC 7638).
     pub(crate) thumbprint: String,
-    /// The URL of the server at which it is registered.
+    /// The directory URL of the ACME server with which the account is registered.
     pub(crate) directory: String,
 }
 
@@ -71,22 +73,27 @@ impl fmt::Display for AccountId {
 
 pub(crate) struct RegisteredAccount {
     pub(crate) id: AccountId,
-    /// As JSON, with the account's secret key.
+    /// The account's credentials as JSON, including its private key.
     pub(crate) credentials: Zeroizing<String>,
 }
 
+/// Returns the thumbprint with which gateways respond to challenges, or `None` if the account is missing or stolen.
 pub(super) fn thumbprint(secrets: &SecretRecords) -> Option<String> {
-    // Gateways answer every token, so they would pass the thief's challenges.
-    AccountId::stored_in(secrets)
-        .filter(|it| !is_stolen(secrets, &it.directory))
-        .map(|it| it.thumbprint)
+    let account = AccountId::stored_in(secrets)?;
+
+    // Gateways respond to every token, so they would also pass the challenges of the thief's orders.
+    if is_stolen(secrets, &account.directory) {
+        return None;
+    }
+    Some(account.thumbprint)
 }
 
 pub(super) fn is_stolen(secrets: &SecretRecords, directory: &str) -> bool {
     raptor_model::secret::is_stolen(secrets, ACCOUNT_SECRET) && has_account(secrets, directory)
 }
 
-/// RFC 8555, 7.3.6. Until then the server remembers for weeks which hosts the account has proved.
+/// Deactivates a stolen ACME account (RFC 8555, section 7.3.6).
+/// Otherwise the server would remember for weeks which hosts the account has validated.
 pub(super) async fn deactivate(
     settings: &CertificatesConfig,
     credentials: &str,
@@ -100,7 +107,7 @@ pub(super) async fn deactivate(
             tracing::info!("the stolen ACME account is closed");
             Ok(())
         }
-        // It is closed already, or the thief has changed its key: asking again would not help.
+        // The account is already deactivated, or the thief has changed its key. Retrying would not help.
         Err(Error::Api(problem)) if matches!(problem.status, Some(400 | 401 | 403)) => {
             tracing::warn!(%problem, "the ACME server refuses to close the stolen account");
             Ok(())
@@ -143,7 +150,7 @@ pub(super) async fn order(
     let mut order = account.new_order(&NewOrder::new(&identifiers)).await?;
     match complete(&mut order).await {
         Ok(issued) => Ok(issued),
-        Err(error) => match refusal(&mut order).await {
+        Err(error) => match challenge_error(&mut order).await {
             Some(detail) => Err(AcmeError::ChallengeFailed { detail }),
             None => Err(error.into()),
         },
@@ -168,8 +175,8 @@ async fn complete(order: &mut Order) -> Result<IssuedCertificate, Error> {
     Ok(IssuedCertificate { chain, key })
 }
 
-/// What the server says about a challenge that failed.
-async fn refusal(order: &mut Order) -> Option<String> {
+/// Returns the server's explanation for the first failed challenge of `order`, if there is one.
+async fn challenge_error(order: &mut Order) -> Option<String> {
     let mut authorizations = order.authorizations();
     while let Some(Ok(mut authorization)) = authorizations.next().await {
         let state = authorization.refresh().await.ok()?;
@@ -181,7 +188,7 @@ async fn refusal(order: &mut Order) -> Option<String> {
     None
 }
 
-/// Prefers the server's own message.
+/// Formats an ACME error for users, preferring the server's own message.
 fn explain(error: &Error) -> String {
     match error {
         Error::Api(problem) => problem.detail.clone().unwrap_or_else(|| problem.to_string()),
@@ -195,7 +202,7 @@ fn client(settings: &CertificatesConfig) -> Result<Box<dyn HttpClient>, AcmeErro
     Ok(Box::new(AcmeHttp(builder.timeout(REQUEST_TIMEOUT).build()?)))
 }
 
-/// The client of all other requests, for `instant-acme`.
+/// An adapter that lets `instant-acme` use the same HTTP client as the rest of raptor.
 struct AcmeHttp(reqwest::Client);
 
 impl HttpClient for AcmeHttp {
@@ -208,13 +215,13 @@ impl HttpClient for AcmeHttp {
             let (parts, body) = request.into_parts();
             let Ok(body) = body.collect().await;
             let request = Request::from_parts(parts, body.to_bytes());
-            let request = reqwest::Request::try_from(request).map_err(other)?;
-            let answer = http.execute(request).await.map_err(other)?;
-            Ok(BytesResponse::from(hyper::http::Response::<reqwest::Body>::from(answer)))
+            let request = reqwest::Request::try_from(request).map_err(to_acme_error)?;
+            let response = http.execute(request).await.map_err(to_acme_error)?;
+            Ok(BytesResponse::from(hyper::http::Response::<reqwest::Body>::from(response)))
         })
     }
 }
 
-fn other(error: reqwest::Error) -> Error {
+fn to_acme_error(error: reqwest::Error) -> Error {
     Error::Other(Box::new(error))
 }

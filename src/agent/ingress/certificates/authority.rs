@@ -1,4 +1,4 @@
-//! The cluster's own certificate authority. Its key is a cluster secret, so any full member can issue.
+//! The cluster's own certificate authority. Its key is a cluster secret, so any full member can issue certificates.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,14 +17,14 @@ use crate::ingress::certificates::IssuedCertificate;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-const ROOT_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
-const LIFE: Duration = Duration::from_secs(90 * 24 * 3600);
+const ROOT_LIFETIME: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 
-/// Begins each line of the authority's secret that follows its key.
-const PERMITTED: &str = "permitted: ";
+/// The prefix of the lines after the key in the authority's secret. Each line names one permitted domain or address.
+const PERMITTED_PREFIX: &str = "permitted: ";
 
-/// The names that a root needs for `hosts`. It has all private domains, so that most new hosts need no new
-/// one.
+/// Returns the name constraints that a root certificate needs to cover `hosts`.
+/// All private domains are always included, so that most new hosts do not need a new root.
 fn subtrees<'h>(hosts: impl IntoIterator<Item = &'h str>) -> BTreeSet<&'h str> {
     let hosts = hosts.into_iter().map(|host| host.trim_start_matches("*."));
     let is_private = |host: &&str| PRIVATE_DOMAINS.iter().any(|domain| is_within(host, domain));
@@ -36,17 +36,20 @@ fn is_within(host: &str, domain: &str) -> bool {
 }
 
 fn permitted(authority: &str) -> impl Iterator<Item = &str> {
-    authority.lines().filter_map(|line| line.strip_prefix(PERMITTED))
+    authority.lines().filter_map(|line| line.strip_prefix(PERMITTED_PREFIX))
 }
 
-/// True also for the authority of an earlier version, which has no limits.
+/// Returns whether the authority with the secret `authority` may issue a certificate for `host`.
+/// An authority from an earlier version of raptor has no name constraints, and covers every host.
 pub(super) fn covers(authority: &str, host: &str) -> bool {
     permitted(authority).next().is_none() || permitted(authority).any(|name| is_within(host, name))
 }
 
-/// A root that is limited to `hosts` and private names (RFC 5280, 4.2.1.10): whoever has its key cannot pose
-/// as another site. It keeps the key and the names of `earlier`, so visitors who trust that one need the new
-/// one only for the new hosts.
+/// Creates a root certificate that is constrained to `hosts` and private domains (RFC 5280, section 4.2.1.10), so
+/// that its key cannot be used to impersonate other sites.
+///
+/// `earlier` is the secret of the previous root. Its key and names are kept, so clients that trust the previous root
+/// need the new root only for the new hosts.
 pub(super) fn create<'h>(
     cluster: &Name,
     earlier: Option<&'h str>,
@@ -62,18 +65,21 @@ pub(super) fn create<'h>(
         )),
         Err(_) => GeneralSubtree::DnsName(name.to_owned()),
     };
-    // A kind of name that no subtree has would be unlimited.
+
+    // Always permit one IP address, because a type of name without any subtree would be unconstrained.
     let permitted_subtrees = names.iter().copied().chain(["127.0.0.1"]).map(subtree).collect();
     let mut root = root(cluster);
     root.name_constraints =
         Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
-    set_validity(&mut root, now, ROOT_LIFE);
+    set_validity(&mut root, now, ROOT_LIFETIME);
+
     let chain = root.self_signed(&key)?.pem();
     let mut secret = Zeroizing::new(key.serialize_pem());
-    secret.extend(names.into_iter().flat_map(|name| [PERMITTED, name, "\n"]));
+    secret.extend(names.into_iter().flat_map(|name| [PERMITTED_PREFIX, name, "\n"]));
     Ok(IssuedCertificate { chain, key: secret })
 }
 
+/// Issues a server certificate for `host`, signed with the key in the secret `authority`.
 pub(super) fn issue(
     authority: &str,
     cluster: &Name,
@@ -86,20 +92,21 @@ pub(super) fn issue(
     certificate.distinguished_name = DistinguishedName::new();
     certificate.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     certificate.use_authority_key_identifier_extension = true;
-    set_validity(&mut certificate, now, LIFE);
+    set_validity(&mut certificate, now, CERTIFICATE_LIFETIME);
     let chain = certificate.signed_by(&key, &issuer)?.pem();
     Ok(IssuedCertificate { chain, key: Zeroizing::new(key.serialize_pem()) })
 }
 
-fn set_validity(certificate: &mut CertificateParams, now: Timestamp, life: Duration) {
+fn set_validity(certificate: &mut CertificateParams, now: Timestamp, lifetime: Duration) {
     let epoch = date_time_ymd(1970, 1, 1);
     let now = Duration::from_millis(now.as_millis());
-    // The clocks of visitors differ.
+    // Backdate the certificate, because the clocks of clients may be behind.
     certificate.not_before = epoch + now.saturating_sub(DAY);
-    certificate.not_after = epoch + now + life;
+    certificate.not_after = epoch + now + lifetime;
 }
 
-/// What each certificate says about its issuer must be the same as in the root.
+/// Returns the parameters of the root certificate. Issuing uses them too, because the issuer of each certificate must
+/// match the root.
 fn root(cluster: &Name) -> CertificateParams {
     let mut root = CertificateParams::default();
     root.distinguished_name = DistinguishedName::new();
@@ -132,7 +139,8 @@ mod tests {
 
     #[test]
     fn visitors_who_trust_the_root_accept_its_certificates_only_for_the_clusters_names() {
-        let (cluster, now) = ("home".parse().unwrap(), wall_clock());
+        let cluster = "home".parse().unwrap();
+        let now = wall_clock();
         let root = create(&cluster, None, ["*.apps.example.org", "nas"], now).unwrap();
         let issued =
             |root: &IssuedCertificate, host| issue(&root.key, &cluster, host, now).unwrap();

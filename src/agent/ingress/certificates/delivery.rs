@@ -1,5 +1,5 @@
-//! Hands certificates to this computer's gateway, and starts it if there is none: any gateway may be asked
-//! for the answer to a challenge.
+//! Passes certificates to this host's gateway. Starts the gateway if it is not running, because an ACME server may
+//! send its challenge to any gateway.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,29 +21,32 @@ use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Re
 use crate::cluster::faults::Fault;
 use crate::cluster::view::{ClusterView, send_if_changed};
 use crate::ingress::certificates::acme::thumbprint;
-use crate::ingress::certificates::{BATCH_DELAY, CertificateInput, Sources, held, open_own};
+use crate::ingress::certificates::{
+    BATCH_DELAY, CertificateInput, Sources, open_own_certificate, stored_certificate,
+};
 use crate::ingress::gateway::start_gateway;
 use crate::secrets::Vault;
 
-/// How often to check whether the gateway still has the certificates: it forgets them when it crashes.
+/// How often to check that the gateway still has the certificates, which it loses when it crashes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The same while there is nothing to hand over.
+/// How often to check the gateway while no host is published as `https`.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a new gateway may take until it answers.
+/// How long to wait for a newly started gateway to respond.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const START_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The controller that keeps the certificates of this host's gateway up to date.
 pub(crate) struct Delivery {
     home: Home,
     client: GatewayClient,
     owner: String,
     sources: Sources,
     problems: watch::Sender<Vec<Fault>>,
-    /// What the gateway with this process id has.
+    /// The process ID of the gateway that was last updated, and the TLS configuration that it received.
     delivered: Option<(u32, GatewayTls)>,
 }
 
@@ -90,6 +93,7 @@ impl Delivery {
         }
     }
 
+    /// Returns the TLS configuration that the gateway should have.
     async fn wanted(&mut self) -> GatewayTls {
         let settings = self.sources.settings().await;
         let hosts = self.sources.hosts();
@@ -97,10 +101,14 @@ impl Delivery {
         let own = self.sources.own_certificates();
         let certificate = |host: &String| {
             if let Some(own) = own.get(host) {
-                return Some((host.clone(), open_own(&self.sources.vault, host, own).ok()?));
+                return Some((
+                    host.clone(),
+                    open_own_certificate(&self.sources.vault, host, own).ok()?,
+                ));
             }
-            let chain = held(&secrets, host)?.1.public.clone()?;
-            // Members that may not read secrets answer with a self-signed certificate.
+            let (_, value) = stored_certificate(&secrets, host)?;
+            let chain = value.public.clone()?;
+            // A member that may not read secrets serves a self-signed certificate instead.
             let key = self.sources.vault.open_in(&secrets, &secret_name(host)).ok()?;
             Some((host.clone(), TlsCertificate { chain, key: PrivateKeyPem::new(key.to_string()) }))
         };
@@ -126,6 +134,7 @@ impl Delivery {
         {
             return Ok(());
         }
+
         if running.is_err() {
             self.start().await;
         }
@@ -143,13 +152,13 @@ impl Delivery {
             tracing::warn!(%error, "the gateway cannot be started");
             return;
         }
-        let answers = (|| self.client.status()).retry(Backoff::constant(START_INTERVAL).delays());
-        // The next step says what is wrong.
-        let _ = timeout(START_TIMEOUT, answers).await;
+        let responds = (|| self.client.status()).retry(Backoff::constant(START_INTERVAL).delays());
+        // If the gateway does not come up, the caller's next request reports the error.
+        let _ = timeout(START_TIMEOUT, responds).await;
     }
 }
 
-/// Takes the certificates away from the gateway: this machine has left the cluster.
+/// Removes this member's certificates from the gateway, after the member has left the cluster.
 pub(crate) async fn retire(home: &Home, me: NodeId) {
     let client = GatewayClient::new(&home.gateway_folder());
     if let Err(error) = client.put_tls(&me.to_string(), &GatewayTls::default()).await {

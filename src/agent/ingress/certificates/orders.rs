@@ -1,4 +1,4 @@
-//! Orders the certificates that are due. All members choose the same one for this, so that no certificate is
+//! Orders the certificates that are due. All members choose the same member for this, so that no certificate is
 //! ordered twice.
 
 use std::sync::Arc;
@@ -29,11 +29,12 @@ use crate::cluster::view::ClusterView;
 use crate::ingress::certificates::acme::{self, ACCOUNT_SECRET, AcmeError, RegisteredAccount};
 use crate::ingress::certificates::probe::{LookupError, probe};
 use crate::ingress::certificates::{
-    BATCH_DELAY, CertificateInput, IssuedCertificate, ROOT_SECRET, Sources, authority, held,
+    BATCH_DELAY, CertificateInput, IssuedCertificate, ROOT_SECRET, Sources, authority,
+    stored_certificate,
 };
 use crate::secrets::{self, Vault, VaultError};
 
-/// Why a certificate was not obtained or not recorded.
+/// The reason why a certificate could not be obtained or stored.
 #[derive(Debug, thiserror::Error)]
 enum OrderError {
     #[error(transparent)]
@@ -58,28 +59,30 @@ enum OrderError {
     SealSecret(#[from] ClusterKeyError),
 }
 
-/// What the members choose one of them for.
-const SUBJECT: &str = "certificates";
+/// The key that is hashed to choose the member that orders certificates.
+const ASSIGNMENT_KEY: &str = "certificates";
 
-/// How often to check whether this member is the chosen one, and whether a DNS record was corrected.
+/// How often to check whether this member has been chosen to order, and whether a DNS record has been corrected.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The same while the agent does not know the cluster yet.
+/// How often to check whether this member orders certificates, until it has synchronised with the cluster.
 const START_INTERVAL: Duration = Duration::from_secs(1);
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How long the gateways of all members may take to hear of a new account.
-const SPREAD_TIMEOUT: Duration = Duration::from_secs(6);
-const SPREAD_INTERVAL: Duration = Duration::from_millis(200);
+/// How long to wait for the gateways of all members to learn about a new ACME account.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(6);
+const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a person may take to answer `evict --stolen`. Certificates must not end if it is never finished.
+/// How long orders are paused while an operator completes `evict --stolen`.
+/// The limit keeps certificates from expiring if the command is never finished.
 const LOCKOUT_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// The controller that orders and renews certificates, and replaces stolen keys. It acts only on the chosen member.
 pub(crate) struct Orders {
     cluster: Cluster,
     sources: Sources,
-    /// Since when a thief is known to have the recovery key's proof.
+    /// When this member first saw that the recovery key's proof secret is stolen. `None` if it is not stolen.
     theft_since: Option<Instant>,
 }
 
@@ -103,16 +106,19 @@ impl Controller for Orders {
         let stolen = secrets.iter().filter(|(name, record)| {
             record.is_managed(name.as_str()) && record.stolen_by.is_some()
         });
-        // The certificate of a published host serves until there is a new one.
+
+        // The stolen certificate of a published host stays in use until it has been replaced.
         let is_served = |name: &str| hosts.keys().any(|host| secret_name(host) == name);
-        let is_mine = |name: &&str| *name == ACCOUNT_SECRET || name.starts_with(TLS_PREFIX);
+        let is_certificate_secret =
+            |name: &&str| *name == ACCOUNT_SECRET || name.starts_with(TLS_PREFIX);
         let stolen: Vec<&str> = stolen
             .map(|(name, _)| name.as_str())
-            .filter(|name| is_mine(name) && !is_served(name))
+            .filter(|name| is_certificate_secret(name) && !is_served(name))
             .collect();
         if hosts.is_empty() && stolen.is_empty() {
             return Ok(Requeue::After(IDLE_INTERVAL));
         }
+
         match self.is_chosen().await {
             None => return Ok(Requeue::After(START_INTERVAL)),
             Some(false) => return Ok(Requeue::After(POLL_INTERVAL)),
@@ -123,17 +129,19 @@ impl Controller for Orders {
         let mut result = Ok(());
         let mut wait = IDLE_INTERVAL;
         for name in stolen {
-            if let Err(error) = self.give_up(name, &settings).await {
+            if let Err(error) = self.delete_stolen_key(name, &settings).await {
                 result = Err(anyhow!("cannot give up the stolen key {name}: {error}"));
             }
         }
+
         for host in hosts.keys() {
             let issuer = self.issuer(host, &settings);
             let secrets = self.sources.secrets();
-            let held = held(&secrets, host)
-                .map(|(held, _)| held)
-                .filter(|_| !is_stolen(&secrets, &secret_name(host)));
-            let due = due_at(host, held.as_ref(), &self.sources.record(host), &issuer);
+            let usable = match stored_certificate(&secrets, host) {
+                Some((stored, _)) if !is_stolen(&secrets, &secret_name(host)) => Some(stored),
+                _ => None,
+            };
+            let due = due_at(host, usable.as_ref(), &self.sources.record(host), &issuer);
             let now = wall_clock();
             if due > now {
                 wait = wait.min(due.since(now));
@@ -163,16 +171,22 @@ impl Orders {
         Self { sources: Sources::new(home, &cluster, vault), cluster, theft_since: None }
     }
 
-    /// True while `evict --stolen` is at work. Until it has replaced the recovery key, a new key would be
-    /// encrypted for the old one, and be replaced a second time.
+    /// Returns `true` while orders must wait for `evict --stolen` to replace the recovery key.
+    /// Until then, a new key would be encrypted for the old recovery key, and would have to be replaced again.
     fn awaits_recovery_key(&mut self, secrets: &SecretRecords) -> bool {
-        self.theft_since =
-            is_stolen(secrets, PROOF_SECRET).then(|| self.theft_since.unwrap_or_else(Instant::now));
-        self.theft_since.is_some_and(|since| since.elapsed() < LOCKOUT_TIMEOUT)
+        if !is_stolen(secrets, PROOF_SECRET) {
+            self.theft_since = None;
+            return false;
+        }
+        self.theft_since.get_or_insert_with(Instant::now).elapsed() < LOCKOUT_TIMEOUT
     }
 
-    /// Deletes a key that a thief knows. The next order makes a new account or authority.
-    async fn give_up(&self, name: &str, settings: &CertificatesConfig) -> Result<(), OrderError> {
+    /// Deletes the secret with a stolen key. The next order creates a new ACME account or certificate authority.
+    async fn delete_stolen_key(
+        &self,
+        name: &str,
+        settings: &CertificatesConfig,
+    ) -> Result<(), OrderError> {
         if name == ACCOUNT_SECRET
             && let Ok(credentials) = self.open(name)
         {
@@ -181,20 +195,21 @@ impl Orders {
         self.write(name, vec![fields::secret(name).unset()]).await
     }
 
-    /// Whether this member orders; none while it does not know the cluster.
+    /// Returns whether this member orders the certificates, or `None` until it has synchronised with the cluster.
     async fn is_chosen(&self) -> Option<bool> {
         let fleet = self.cluster.observe().await.ok()?;
         if fleet.not_synced.is_some() {
             return None;
         }
-        let living = fleet
+        let alive = fleet
             .members
             .iter()
             .filter(|(_, member)| member.role == Role::Full && member.status == Status::Alive);
-        Some(choose(SUBJECT, living.map(|(node, _)| *node)) == Some(self.cluster.me()))
+        Some(choose(ASSIGNMENT_KEY, alive.map(|(node, _)| *node)) == Some(self.cluster.me()))
     }
 
-    /// Who issues the certificate of a host. A new authority of the cluster is another issuer.
+    /// Returns the issuer for `host`: the ACME directory URL, or the cluster's own authority.
+    /// The name of the cluster's authority includes its version, so a new authority counts as a different issuer.
     fn issuer(&self, host: &str, settings: &CertificatesConfig) -> String {
         if settings.issuer == CertificateIssuer::Acme && !is_private_host(host) {
             return settings.directory.clone();
@@ -203,7 +218,7 @@ impl Orders {
         version.map_or_else(|| INTERNAL.to_owned(), |version| format!("{INTERNAL} {version}"))
     }
 
-    /// Gets a certificate and stores it, or stores why there is none.
+    /// Obtains a certificate for `host` and stores it. If that fails, stores the error in the host's record.
     async fn obtain(
         &self,
         host: &str,
@@ -226,13 +241,14 @@ impl Orders {
             Err(record) if *record == before => return Ok(()),
             Err(record) => {
                 tracing::warn!(%host, why = record.error, "there is no new certificate");
-                return self.write(host, vec![change(host, &record)]).await;
+                return self.write(host, vec![record_change(host, &record)]).await;
             }
         };
+
         // Somebody may have stored a secret during the order.
         self.check_secret_name(host)?;
 
-        // The first certificate of a new authority has another issuer than it seemed.
+        // If this order has created a new authority, the issuer differs from the one that the caller passed.
         let issuer = self.issuer(host, settings);
         tracing::info!(%host, %issuer, "a new certificate");
         let now = wall_clock();
@@ -247,7 +263,7 @@ impl Orders {
         let mut changes = self
             .key_changes(&secret_name(host), &note, &certificate.key, certificate.chain, now)
             .await?;
-        changes.push(change(host, &record));
+        changes.push(record_change(host, &record));
         self.write(host, changes).await
     }
 
@@ -260,17 +276,17 @@ impl Orders {
         Ok(())
     }
 
-    /// Asks the ACME server, if it would find the cluster at the host's addresses. The error is the record to
-    /// write.
+    /// Orders a certificate from the ACME server, after checking that the server could reach the cluster at `host`.
+    /// On failure, returns the record to store for the host.
     async fn order(
         &self,
         host: &str,
         settings: &CertificatesConfig,
         before: &CertificateRecord,
     ) -> Result<IssuedCertificate, Box<CertificateRecord>> {
-        // The server was not asked, so this is tried again soon.
+        // A failure before the server is contacted does not count as an attempt, so it is retried soon.
         let not_asked =
-            |why: String| Box::new(CertificateRecord { error: Some(why), ..before.clone() });
+            |error: String| Box::new(CertificateRecord { error: Some(error), ..before.clone() });
         let earlier = if before.asked == settings.directory { before.failures } else { 0 };
         let begun = CertificateRecord {
             asked: settings.directory.clone(),
@@ -281,12 +297,13 @@ impl Orders {
             ..before.clone()
         };
         let failed = |error: OrderError| not_asked(error.to_string());
-        let refused = |error: AcmeError| {
-            let why = format!("{} gives no certificate: {error}", settings.directory);
-            Box::new(CertificateRecord { error: Some(why), ..begun.clone() })
+        let rejected = |error: AcmeError| {
+            let message = format!("{} gives no certificate: {error}", settings.directory);
+            Box::new(CertificateRecord { error: Some(message), ..begun.clone() })
         };
-        if let Some(why) = unsupported_by_acme(host) {
-            return Err(not_asked(why));
+
+        if let Some(reason) = unsupported_by_acme(host) {
+            return Err(not_asked(reason));
         }
         if acme::is_stolen(&self.sources.secrets(), &settings.directory) {
             return Err(not_asked(format!(
@@ -295,13 +312,14 @@ impl Orders {
             )));
         }
         if !acme::has_account(&self.sources.secrets(), &settings.directory) {
-            let registered = acme::register(settings).await.map_err(refused)?;
+            let registered = acme::register(settings).await.map_err(rejected)?;
             self.store_account(settings, registered).await.map_err(failed)?;
         }
+
         self.check_reachability(host).await.map_err(failed)?;
         let credentials = self.open(ACCOUNT_SECRET).map_err(failed)?;
-        self.write(host, vec![change(host, &begun)]).await.map_err(failed)?;
-        acme::order(settings, &credentials, host).await.map_err(refused)
+        self.write(host, vec![record_change(host, &begun)]).await.map_err(failed)?;
+        acme::order(settings, &credentials, host).await.map_err(rejected)
     }
 
     async fn store_account(
@@ -322,25 +340,27 @@ impl Orders {
         self.write(ACCOUNT_SECRET, changes).await
     }
 
-    /// Does what the server would do. The gateways may have heard of the account only just now.
+    /// Checks that a gateway responds to a challenge for `host`, as the ACME server would.
+    /// Retries for up to [`PROPAGATION_TIMEOUT`], because the gateways may not have learnt about a new account yet.
     async fn check_reachability(&self, host: &str) -> Result<(), OrderError> {
         let thumbprint = acme::thumbprint(&self.sources.secrets()).unwrap_or_default();
         let members = self.cluster.members().await?;
         let addresses = self.addresses(&members);
-        let deadline = Instant::now() + SPREAD_TIMEOUT;
+        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
         loop {
-            let answers = probe(host, &thumbprint).await?;
-            // At an own address, this may be the router, or the own gateway a moment too early.
-            let is_unclear = answers.iter().any(|(address, answer)| {
-                *answer == HostAnswer::Other && addresses.own.contains(address)
+            let responses = probe(host, &thumbprint).await?;
+            // An unexpected response at this member's address may come from the router, or from a gateway that does
+            // not have the account yet.
+            let is_unclear = responses.iter().any(|(address, response)| {
+                *response == HostAnswer::Other && addresses.own.contains(address)
             });
-            let is_over = Instant::now() > deadline;
-            match reachability_problem(host, &answers, &addresses) {
-                None if !is_unclear || is_over => return Ok(()),
-                Some(why) if answers.is_empty() || is_over => {
-                    return Err(OrderError::Unreachable { finding: why });
+            let has_timed_out = Instant::now() > deadline;
+            match reachability_problem(host, &responses, &addresses) {
+                None if !is_unclear || has_timed_out => return Ok(()),
+                Some(finding) if responses.is_empty() || has_timed_out => {
+                    return Err(OrderError::Unreachable { finding });
                 }
-                _ => sleep(SPREAD_INTERVAL).await,
+                _ => sleep(PROPAGATION_POLL_INTERVAL).await,
             }
         }
     }
@@ -359,7 +379,7 @@ impl Orders {
         addresses
     }
 
-    /// Issues a certificate with the cluster's own authority, which the first one creates.
+    /// Issues a certificate with the cluster's own authority. Creates or extends the authority first if necessary.
     async fn issue(
         &self,
         host: &str,
@@ -368,7 +388,8 @@ impl Orders {
         let version = self.sources.vault.version(ROOT_SECRET);
         let earlier = version.as_ref().map(|_| self.open(ROOT_SECRET)).transpose()?;
         if earlier.as_ref().is_none_or(|authority| !authority::covers(authority, host)) {
-            let (hosts, own) = (self.sources.hosts(), self.sources.own_certificates());
+            let hosts = self.sources.hosts();
+            let own = self.sources.own_certificates();
             let is_internal = |host: &&str| {
                 !own.contains_key(*host) && self.issuer(host, settings).starts_with(INTERNAL)
             };
@@ -382,6 +403,7 @@ impl Orders {
                 self.key_changes(ROOT_SECRET, note, &root.key, root.chain, wall_clock()).await?;
             self.write(ROOT_SECRET, changes).await?;
         }
+
         let key = self.open(ROOT_SECRET)?;
         Ok(authority::issue(&key, &self.cluster.genesis().name, host, wall_clock())?)
     }
@@ -391,7 +413,7 @@ impl Orders {
         opened.map_err(|error| OrderError::OpenSecret { name: secret.to_owned(), error })
     }
 
-    /// Returns the changes that store a key with its public part.
+    /// Returns the changes that store the private `key` in the secret `name`, with `public` as its unencrypted part.
     async fn key_changes(
         &self,
         name: &str,
@@ -411,6 +433,6 @@ impl Orders {
     }
 }
 
-fn change(host: &str, record: &CertificateRecord) -> FieldChange {
+fn record_change(host: &str, record: &CertificateRecord) -> FieldChange {
     fields::certificate(host).set(record)
 }

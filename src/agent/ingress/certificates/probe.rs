@@ -1,4 +1,4 @@
-//! Checks a host as an ACME server does: finds its addresses, and asks each for the answer to a challenge.
+//! Checks a host name as an ACME server would: resolves it, and sends a test challenge to each of its addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,7 +26,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 const ADDRESSES_MAX: usize = 16;
 
-const ANSWER_BYTES_MAX: usize = 1024;
+const RESPONSE_BYTES_MAX: usize = 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LookupError {
@@ -36,7 +36,7 @@ pub(crate) enum LookupError {
     TimedOut { host: String },
 }
 
-/// Why there is no response from one address.
+/// An error from sending the test challenge to one address.
 #[derive(Debug, thiserror::Error)]
 enum RequestError {
     #[error(transparent)]
@@ -47,17 +47,18 @@ enum RequestError {
     Http(#[from] reqwest::Error),
 }
 
-/// What answers at each address of `host`. Empty if the host has no DNS record.
+/// Sends a test challenge to each address of `host`, and returns who responded there.
+/// The map is empty if the host has no DNS record.
 pub(super) async fn probe(
     host: &str,
     thumbprint: &str,
 ) -> Result<BTreeMap<IpAddr, HostAnswer>, LookupError> {
     let addresses = addresses_of(host).await?;
-    let asking = addresses.into_iter().take(ADDRESSES_MAX).map(|address| async move {
-        let answer = ask(host, address, thumbprint).await;
-        (address, answer.unwrap_or_else(|error| HostAnswer::Nobody(error.to_string())))
+    let requests = addresses.into_iter().take(ADDRESSES_MAX).map(|address| async move {
+        let response = send_challenge(host, address, thumbprint).await;
+        (address, response.unwrap_or_else(|error| HostAnswer::Nobody(error.to_string())))
     });
-    Ok(join_all(asking).await.into_iter().collect())
+    Ok(join_all(requests).await.into_iter().collect())
 }
 
 async fn addresses_of(host: &str) -> Result<BTreeSet<IpAddr>, LookupError> {
@@ -74,18 +75,18 @@ async fn addresses_of(host: &str) -> Result<BTreeSet<IpAddr>, LookupError> {
     Err(LookupError::Failed { host: host.to_owned(), error })
 }
 
-/// True if a name server answers that `host` does not exist, or has no address (RFC 2308).
+/// Returns whether a name server confirms that `host` does not exist or has no address (RFC 2308).
 async fn has_no_record(servers: &Upstreams, host: &str) -> bool {
     let Ok(name) = DomainName::from_ascii(host) else { return false };
     let mut query = Message::query();
     query.metadata.recursion_desired = true;
     query.add_query(Query::query(name, RecordType::A));
     let Ok(query) = query.to_vec() else { return false };
-    let Some(bytes) = servers.ask_datagram(&query).await else { return false };
+    let Some(bytes) = servers.query_udp(&query).await else { return false };
     let Ok(response) = Message::from_vec(&bytes) else { return false };
     match response.metadata.response_code {
         ResponseCode::NXDomain => true,
-        // An alias of a name without addresses is answered with the alias alone.
+        // For an alias of a name without addresses, the response contains only the alias.
         ResponseCode::NoError => {
             response.answers.iter().all(|record| record.record_type() != RecordType::A)
         }
@@ -93,24 +94,28 @@ async fn has_no_record(servers: &Upstreams, host: &str) -> bool {
     }
 }
 
-async fn ask(host: &str, address: IpAddr, thumbprint: &str) -> Result<HostAnswer, RequestError> {
+async fn send_challenge(
+    host: &str,
+    address: IpAddr,
+    thumbprint: &str,
+) -> Result<HostAnswer, RequestError> {
     let token = HEXLOWER.encode(&random::<16>()?);
     let client = http::client(true)?
         .resolve(host, SocketAddr::new(address, HTTP_PORT))
         .timeout(REQUEST_TIMEOUT)
         .build()?;
     let url = format!("http://{host}{ACME_CHALLENGE_PATH}{token}");
-    let answer = client.get(url).send().await.map_err(reqwest::Error::without_url)?;
-    let is_ours = read(answer).await == format!("{token}.{thumbprint}").as_bytes();
+    let response = client.get(url).send().await.map_err(reqwest::Error::without_url)?;
+    let is_ours = read_body(response).await == format!("{token}.{thumbprint}").as_bytes();
     Ok(if is_ours { HostAnswer::Gateway } else { HostAnswer::Other })
 }
 
-/// The beginning of the body.
-async fn read(mut answer: Response) -> Vec<u8> {
+/// Reads the response body, and stops once it exceeds [`RESPONSE_BYTES_MAX`] or an error occurs.
+async fn read_body(mut response: Response) -> Vec<u8> {
     let mut body = Vec::new();
-    while let Ok(Some(piece)) = answer.chunk().await {
-        body.extend_from_slice(&piece);
-        if body.len() > ANSWER_BYTES_MAX {
+    while let Ok(Some(chunk)) = response.chunk().await {
+        body.extend_from_slice(&chunk);
+        if body.len() > RESPONSE_BYTES_MAX {
             break;
         }
     }

@@ -1,4 +1,4 @@
-//! The DNS sockets. Questions for other domains are forwarded to the servers that the system used before.
+//! The DNS server's sockets. Queries for other domains are forwarded to the servers that the system used before.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use crate::net::dns::system_resolver::Upstreams;
 
 pub(super) const DATAGRAM_LENGTH_MAX: usize = 4096;
 
-/// Limit of parallel forwarded questions and connections.
+/// The maximum number of forwarded UDP queries and TCP connections that are handled at once.
 const CONCURRENT_MAX: usize = 256;
 
 /// How many ports are tried to find one that is free for both TCP and UDP.
@@ -27,10 +27,11 @@ const ACCEPT_PAUSE: Duration = Duration::from_secs(2);
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A DNS server. It answers until it is dropped.
+/// A running DNS server, which stops when it is dropped.
 #[derive(Debug)]
 pub struct DnsServer {
     tasks: Vec<AbortHandle>,
+    /// The address to which clients send their queries.
     pub local: SocketAddr,
 }
 
@@ -54,7 +55,8 @@ impl DnsServer {
         upstreams: Upstreams,
     ) -> io::Result<Self> {
         let (listener, socket) = bind(listen).await?;
-        let (local, socket) = (socket.local_addr()?, Arc::new(socket));
+        let local = socket.local_addr()?;
+        let socket = Arc::new(socket);
         let permits = Arc::new(Semaphore::new(CONCURRENT_MAX));
         let shared = Arc::new(DnsServerState { zone, upstreams, permits });
         let datagrams = spawn(serve_datagrams(socket, Arc::clone(&shared)));
@@ -63,8 +65,10 @@ impl DnsServer {
     }
 }
 
-/// Opens one port for TCP and UDP. For port 0 the system only finds one that is free for one of the two. TCP
-/// chooses, because each connection of the last minute occupies a port.
+/// Binds the same port for TCP and UDP.
+///
+/// For port 0, the kernel picks a port that is free for only one protocol, so several ports may be tried. TCP is
+/// bound first, because it has fewer free ports: each connection of the last minute still occupies one.
 async fn bind(listen: SocketAddr) -> io::Result<(TcpListener, UdpSocket)> {
     let mut ports_left = if listen.port() == 0 { PORTS_TRIED_MAX } else { 1 };
     loop {
@@ -80,19 +84,20 @@ async fn bind(listen: SocketAddr) -> io::Result<(TcpListener, UdpSocket)> {
 async fn serve_datagrams(socket: Arc<UdpSocket>, shared: Arc<DnsServerState>) {
     let mut buffer = vec![0u8; DATAGRAM_LENGTH_MAX];
     loop {
-        // An error here belongs to an earlier answer and does not affect the next question.
+        // An error here concerns an earlier response, and does not affect the next query.
         let Ok((length, source)) = socket.recv_from(&mut buffer).await else { continue };
-        let question = &buffer[..length];
-        match shared.zone.with(|zone| answer(zone, question, Transport::Udp)) {
+        let query = &buffer[..length];
+        match shared.zone.with(|zone| answer(zone, query, Transport::Udp)) {
             DnsAction::Answer(bytes) => drop(socket.send_to(&bytes, source).await),
             DnsAction::Drop => {}
             DnsAction::Foreign(refusal) => {
                 let Ok(permit) = Arc::clone(&shared.permits).try_acquire_owned() else { continue };
-                let (socket, shared) = (Arc::clone(&socket), Arc::clone(&shared));
-                let question = question.to_vec();
+                let socket = Arc::clone(&socket);
+                let shared = Arc::clone(&shared);
+                let query = query.to_vec();
                 spawn(async move {
-                    let answer = shared.upstreams.ask_datagram(&question).await;
-                    let _ = socket.send_to(&answer.unwrap_or(refusal), source).await;
+                    let response = shared.upstreams.query_udp(&query).await;
+                    let _ = socket.send_to(&response.unwrap_or(refusal), source).await;
                     drop(permit);
                 });
             }
@@ -118,16 +123,16 @@ async fn serve_connections(listener: TcpListener, shared: Arc<DnsServerState>) {
 }
 
 async fn serve_connection(mut stream: TcpStream, shared: &DnsServerState) -> io::Result<()> {
-    while let Ok(question) = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await {
-        let question = question?;
-        let answer = match shared.zone.with(|zone| answer(zone, &question, Transport::Tcp)) {
+    while let Ok(query) = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await {
+        let query = query?;
+        let response = match shared.zone.with(|zone| answer(zone, &query, Transport::Tcp)) {
             DnsAction::Answer(bytes) => bytes,
             DnsAction::Drop => return Ok(()),
             DnsAction::Foreign(refusal) => {
-                shared.upstreams.ask_stream(&question).await.unwrap_or(refusal)
+                shared.upstreams.query_tcp(&query).await.unwrap_or(refusal)
             }
         };
-        write_message(&mut stream, &answer).await?;
+        write_message(&mut stream, &response).await?;
     }
     Ok(())
 }
@@ -153,7 +158,7 @@ mod tests {
     use super::*;
     use crate::net::dns::answer::DnsZone;
 
-    fn question(name: &str) -> Vec<u8> {
+    fn query(name: &str) -> Vec<u8> {
         let mut message = Message::query();
         message.add_query(Query::query(name.parse().unwrap(), RecordType::AAAA));
         message.to_vec().unwrap()
@@ -167,16 +172,16 @@ mod tests {
     }
 
     async fn ask(server: &DnsServer, name: &str) -> (Message, Message) {
-        let asked = question(name);
-        let answer = Upstreams::new(vec![server.local]).ask_datagram(&asked).await.unwrap();
-        let over_tcp = Upstreams::new(vec![server.local]).ask_stream(&asked).await.unwrap();
+        let asked = query(name);
+        let answer = Upstreams::new(vec![server.local]).query_udp(&asked).await.unwrap();
+        let over_tcp = Upstreams::new(vec![server.local]).query_tcp(&asked).await.unwrap();
         (Message::from_vec(&answer).unwrap(), Message::from_vec(&over_tcp).unwrap())
     }
 
     #[tokio::test]
     async fn dns_server_answers_member_names_and_forwards_other_queries() {
         let listen: SocketAddr = "127.0.0.1:0".parse().unwrap();
-        // This server has another zone, with one name more.
+        // This server has no upstream servers.
         let alone = DnsServer::start(listen, zone(), Upstreams::default()).await.unwrap();
         for message in <[Message; 2]>::from(ask(&alone, "web-1.raptor.").await) {
             assert_eq!(message.answers.len(), 1);
@@ -189,11 +194,11 @@ mod tests {
         let dead = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let upstreams = Upstreams::new(vec![dead, upstream.local_addr().unwrap()]);
         let server = DnsServer::start(listen, zone(), upstreams).await.unwrap();
-        let asked = question("example.org.");
+        let asked = query("example.org.");
         let answering = async {
             let mut buffer = [0u8; 512];
             let (length, source) = upstream.recv_from(&mut buffer).await.unwrap();
-            // Answers with a wrong id or from another server must be ignored.
+            // Responses with a wrong ID or from another server must be ignored.
             upstream.send_to(&[buffer[0] ^ 1, buffer[1]], source).await.unwrap();
             let stranger = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             stranger.send_to(&buffer[..2], source).await.unwrap();
@@ -201,7 +206,7 @@ mod tests {
             buffer[..length].to_vec()
         };
         let local = Upstreams::new(vec![server.local]);
-        let (answer, sent) = tokio::join!(local.ask_datagram(&asked), answering);
+        let (answer, sent) = tokio::join!(local.query_udp(&asked), answering);
         assert_eq!(answer.unwrap(), sent);
         assert_eq!(sent, asked);
     }

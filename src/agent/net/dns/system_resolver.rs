@@ -1,11 +1,12 @@
-//! Makes the system's resolver use the agent, restores it, and asks the name servers that it used before.
+//! Configures the system's resolver to use the agent, restores it, and queries the name servers that it used before.
 //!
-//! systemd-resolved gets the agent as server for the members' domain on the mesh interface. It forgets that
-//! when the interface disappears. Other systems get the agent in `resolv.conf`.
+//! With systemd-resolved, the agent becomes the server for the members' domain on the mesh interface. The setting
+//! disappears with the interface.
 //!
-//! There it is the first name server, and the original ones follow. Docker copies the file into containers,
-//! without loopback addresses, or remembers it for as long as they run: with the agent alone they would get
-//! public servers, or none when the agent stops. The original file is restored when the agent stops.
+//! On other systems, the agent becomes the first name server in `resolv.conf`, and the original file is restored when
+//! the agent stops. The original servers stay in the file because of Docker, which either copies the file into
+//! containers without its loopback addresses, or remembers it for as long as they run. With only the agent listed,
+//! containers would get public servers, or no server at all once the agent stops.
 
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
@@ -30,20 +31,33 @@ const RESOLVED_SOCKET: &str = "/run/systemd/resolve/io.systemd.Resolve";
 
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The way in which the system's resolver has been configured to use the agent.
 #[derive(Debug)]
 pub enum ResolverConfig {
+    /// systemd-resolved sends queries for the members' domain to the agent, as a setting of `interface`.
     Resolved { interface: String },
+    /// The agent is the first name server in `resolv.conf`.
     ResolvConf(Box<ResolvConf>),
-    Nothing { why: String },
+    /// The resolver does not use the agent. `why` is the explanation for the user.
+    Unconfigured { why: String },
 }
 
-/// Identifies one run of systemd-resolved: its socket's inode and time.
-pub type SystemdResolvedId = (u64, i64, i64);
+/// Identifies one run of systemd-resolved by the inode and the change time of its socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct SystemdResolvedId {
+    inode: u64,
+    ctime_seconds: i64,
+    ctime_nanoseconds: i64,
+}
 
-/// The current run of systemd-resolved; `None` if it does not answer.
+/// Returns the ID of the latest run of systemd-resolved, or `None` if its socket does not exist.
 pub(super) fn systemd_resolved_id() -> Option<SystemdResolvedId> {
-    let found = fs::metadata(RESOLVED_SOCKET).ok()?;
-    Some((found.ino(), found.ctime(), found.ctime_nsec()))
+    let socket = fs::metadata(RESOLVED_SOCKET).ok()?;
+    Some(SystemdResolvedId {
+        inode: socket.ino(),
+        ctime_seconds: socket.ctime(),
+        ctime_nanoseconds: socket.ctime_nsec(),
+    })
 }
 
 pub(super) fn is_resolved_running() -> bool {
@@ -55,41 +69,42 @@ pub(super) fn is_resolved_running() -> bool {
 pub(super) fn configure_resolver(
     local: SocketAddr,
     interface: Option<&str>,
-    agent_folder: &Path,
+    agent_directory: &Path,
     may_write: bool,
 ) -> ResolverConfig {
-    let nothing = |why: String| ResolverConfig::Nothing {
+    let unconfigured = |why: String| ResolverConfig::Unconfigured {
         why: format!("{why}; configure your resolver to ask it for {DOMAIN} and {REVERSE_DOMAIN}"),
     };
     if is_resolved_running() {
         let Some(interface) = interface else {
             let why = "systemd-resolved needs a network interface, and raptor has none";
-            return nothing(why.to_owned());
+            return unconfigured(why.to_owned());
         };
         return match configure_resolved(local, interface) {
             Ok(()) => ResolverConfig::Resolved { interface: interface.to_owned() },
-            Err(why) => nothing(format!("systemd-resolved: {why}")),
+            Err(why) => unconfigured(format!("systemd-resolved: {why}")),
         };
     }
+
     if !may_write {
-        return nothing("systemd-resolved does not run (dns.resolver)".to_owned());
+        return unconfigured("systemd-resolved does not run (dns.resolver)".to_owned());
     }
-    if !is_of_this_network() {
-        return nothing(format!("{RESOLV_CONF} may be used by programs in another network"));
+    if !is_only_used_in_this_namespace() {
+        return unconfigured(format!("{RESOLV_CONF} may be used by programs in another network"));
     }
     if local.port() != DNS_PORT {
-        return nothing(format!("{RESOLV_CONF} can only name servers at port {DNS_PORT}"));
+        return unconfigured(format!("{RESOLV_CONF} can only name servers at port {DNS_PORT}"));
     }
-    match ResolvConf::take(local.ip(), agent_folder, !is_systemd_unit()) {
+    match ResolvConf::take(local.ip(), agent_directory, !is_systemd_unit()) {
         Ok(taken) => ResolverConfig::ResolvConf(Box::new(taken)),
-        Err(error) => nothing(format!("{RESOLV_CONF}: {error}")),
+        Err(error) => unconfigured(format!("{RESOLV_CONF}: {error}")),
     }
 }
 
 /// Reverts [`configure_resolver`]. If that fails, the next start tries again.
 pub(super) fn restore_resolver(resolver: ResolverConfig) -> io::Result<()> {
     match resolver {
-        ResolverConfig::Nothing { .. } => Ok(()),
+        ResolverConfig::Unconfigured { .. } => Ok(()),
         ResolverConfig::Resolved { interface } => {
             // Failure is harmless: systemd-resolved forgets the setting with the interface.
             let _ = resolvectl(&["revert", &interface]);
@@ -99,13 +114,15 @@ pub(super) fn restore_resolver(resolver: ResolverConfig) -> io::Result<()> {
     }
 }
 
-/// True if `resolv.conf` is only used by programs in this agent's network namespace. That is so if process 1
-/// is in the same namespace or has another file. A sandboxed systemd unit cannot inspect process 1, but is in
-/// its network.
-fn is_of_this_network() -> bool {
+/// Returns whether `resolv.conf` is used only by processes in this agent's network namespace.
+///
+/// That is the case if process 1 is in the same namespace or has a different file. A sandboxed systemd unit cannot
+/// inspect process 1, but always shares its network namespace.
+fn is_only_used_in_this_namespace() -> bool {
     if is_systemd_unit() {
         return true;
     }
+
     let network = |process: &str| fs::read_link(format!("/proc/{process}/ns/net")).ok();
     let file = |path: &str| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     let [Some(first), Some(own)] = ["1", "self"].map(network) else { return false };
@@ -140,7 +157,7 @@ fn resolvectl(arguments: &[&str]) -> Result<(), ResolvectlError> {
     })
 }
 
-/// A shared list of servers. The one that answered last is asked first.
+/// A shared list of upstream DNS servers. The server that responded last is queried first.
 #[derive(Debug, Clone, Default)]
 pub struct Upstreams(Arc<RwLock<Vec<SocketAddr>>>);
 
@@ -159,41 +176,40 @@ impl Upstreams {
 
     fn prefer(&self, server: SocketAddr) {
         let mut servers = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(place) = servers.iter().position(|other| *other == server).filter(|at| *at > 0)
-        {
-            servers[..=place].rotate_right(1);
+        if let Some(index) = servers.iter().position(|other| *other == server) {
+            servers[..=index].rotate_right(1);
         }
     }
 
-    /// Asks the servers in turn over UDP. `None` if none answers.
-    pub(crate) async fn ask_datagram(&self, question: &[u8]) -> Option<Vec<u8>> {
+    /// Sends a query to each server in turn over UDP. Returns the first response, or `None` if no server responds.
+    pub(crate) async fn query_udp(&self, query: &[u8]) -> Option<Vec<u8>> {
         for server in self.servers() {
-            if let Ok(Ok(answer)) = timeout(UPSTREAM_TIMEOUT, datagram(server, question)).await {
+            if let Ok(Ok(response)) = timeout(UPSTREAM_TIMEOUT, exchange_udp(server, query)).await {
                 self.prefer(server);
-                return Some(answer);
+                return Some(response);
             }
         }
         None
     }
 
-    /// Asks the servers in turn over TCP. `None` if none answers.
-    pub(crate) async fn ask_stream(&self, question: &[u8]) -> Option<Vec<u8>> {
+    /// Sends a query to each server in turn over TCP. Returns the first response, or `None` if no server responds.
+    pub(crate) async fn query_tcp(&self, query: &[u8]) -> Option<Vec<u8>> {
         for server in self.servers() {
-            let asking = async {
+            let exchange = async {
                 let mut stream = TcpStream::connect(server).await?;
-                write_message(&mut stream, question).await?;
+                write_message(&mut stream, query).await?;
                 read_message(&mut stream).await
             };
-            if let Ok(Ok(answer)) = timeout(UPSTREAM_TIMEOUT, asking).await {
-                return Some(answer);
+            if let Ok(Ok(response)) = timeout(UPSTREAM_TIMEOUT, exchange).await {
+                return Some(response);
             }
         }
         None
     }
 }
 
-async fn datagram(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
-    // A new port for each question, connected to the server, so that only its answers count.
+async fn exchange_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+    // Each query uses a new port. The socket is connected, so that it receives only this server's responses.
     let from: SocketAddr = if server.is_ipv4() {
         (Ipv4Addr::UNSPECIFIED, 0).into()
     } else {
@@ -201,11 +217,11 @@ async fn datagram(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     };
     let socket = UdpSocket::bind(from).await?;
     socket.connect(server).await?;
-    socket.send(question).await?;
+    socket.send(query).await?;
     let mut buffer = vec![0u8; DATAGRAM_LENGTH_MAX];
     loop {
         let length = socket.recv(&mut buffer).await?;
-        if length >= 2 && buffer[..2] == question[..2] {
+        if length >= 2 && buffer[..2] == query[..2] {
             buffer.truncate(length);
             return Ok(buffer);
         }
@@ -217,25 +233,25 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The only port that `resolv.conf` supports.
 pub(super) const DNS_PORT: u16 = 53;
 
-/// Start of a `resolv.conf` that raptor wrote.
+/// The text at the start of a `resolv.conf` that raptor has written. The path of the backup follows it.
 const MARK: &str = "# by raptor: the original is restored when the agent stops; a copy is in ";
 
-/// Prefix of the original's lines that are turned into comments.
-const OFF: &str = "#raptor: ";
+/// The prefix with which raptor comments out lines of the original `resolv.conf`.
+const DISABLED_PREFIX: &str = "#raptor: ";
 
-/// Number of raptor's own lines at the top: the mark, the agent's process id, the server.
+/// The number of lines that raptor adds at the top of `resolv.conf`: the marker, the process ID and the server.
 const OWN_LINES: usize = 3;
 
-/// Restores the original if the agent was killed and no other agent has replaced it. `$1` is the agent's
-/// process id, `$2` the file, `$3` the prefix of commented lines.
-const GUARD: &str = "
+/// A shell script that restores `resolv.conf` if the agent was killed and no other agent has replaced it.
+/// `$1` is the agent's process ID, `$2` is the file, and `$3` is the prefix of commented-out lines.
+const GUARD_SCRIPT: &str = "
 while kill -0 \"$1\" 2>/dev/null; do sleep 2; done
 sleep 3
 [ \"$(sed -n 2p \"$2\")\" = \"# agent $1\" ] || exit 0
 text=$(sed -e 1,3d -e \"s/^$3//\" \"$2\") && printf '%s\\n' \"$text\" >\"$2\"
 ";
 
-/// A `resolv.conf` that names the agent.
+/// The system's `resolv.conf` while it lists the agent as the first name server.
 #[derive(Debug)]
 pub struct ResolvConf {
     server: IpAddr,
@@ -243,16 +259,16 @@ pub struct ResolvConf {
     _guard: Option<Child>,
 }
 
-pub(super) fn backup_file(agent_folder: &Path) -> PathBuf {
-    agent_folder.join("resolv.conf.original")
+pub(super) fn backup_file(agent_directory: &Path) -> PathBuf {
+    agent_directory.join("resolv.conf.original")
 }
 
-/// The name servers that programs on this machine ask. One may be the agent.
+/// Returns the name servers in `resolv.conf`, which may include the agent.
 pub(crate) fn name_servers() -> Vec<SocketAddr> {
     upstreams(Ipv4Addr::UNSPECIFIED.into())
 }
 
-/// The system's name servers, without the agent, which listens at `own`.
+/// Returns the name servers in `resolv.conf`, except for the agent's own address `own`.
 pub fn upstreams(own: IpAddr) -> Vec<SocketAddr> {
     upstreams_in(&fs::read_to_string(RESOLV_CONF).unwrap_or_default(), own)
 }
@@ -282,14 +298,15 @@ fn servers(text: &str) -> Vec<IpAddr> {
 }
 
 impl ResolvConf {
-    /// Makes `server` the first name server, after saving the original in `agent_folder`. Set `is_guarded` if
-    /// nothing else restores the file after the agent was killed. Fails if the file belongs to another
-    /// program.
-    pub fn take(server: IpAddr, agent_folder: &Path, is_guarded: bool) -> io::Result<Self> {
-        let backup = backup_file(agent_folder);
+    /// Makes `server` the first name server, after saving the original file in `agent_directory`.
+    ///
+    /// Set `is_guarded` to start a process that restores the file if the agent is killed. Fails if another process
+    /// manages the file.
+    pub fn take(server: IpAddr, agent_directory: &Path, is_guarded: bool) -> io::Result<Self> {
+        let backup = backup_file(agent_directory);
         let taken = Self { server, backup, _guard: None };
         taken.write()?;
-        let guard = if is_guarded { guard().ok() } else { None };
+        let guard = if is_guarded { spawn_guard().ok() } else { None };
         Ok(Self { _guard: guard, ..taken })
     }
 
@@ -305,7 +322,8 @@ impl ResolvConf {
         let Some(original) = original(&found, |backup| Path::new(backup).exists()) else {
             return Err(io::Error::other("another agent on this computer uses it"));
         };
-        keep(&self.backup, original.as_bytes())?;
+
+        write_backup(&self.backup, original.as_bytes())?;
         // Written in place: in containers the file is a mount and cannot be replaced.
         fs::write(
             RESOLV_CONF,
@@ -313,20 +331,20 @@ impl ResolvConf {
         )
     }
 
-    /// The new content if another program has replaced the file; `None` if it is still ours.
-    pub(crate) fn rewritten(&self) -> Option<String> {
+    /// Returns the content of `resolv.conf` if another process has replaced the file, and `None` otherwise.
+    pub(crate) fn replaced_content(&self) -> Option<String> {
         let found = fs::read_to_string(RESOLV_CONF).ok()?;
-        (!found.starts_with(&mark(&self.backup))).then_some(found)
+        if found.starts_with(&mark(&self.backup)) { None } else { Some(found) }
     }
 
-    /// Makes the agent the first server again. Returns the servers that the other program had set.
-    pub(crate) fn take_again(&self, text: &str) -> io::Result<Vec<SocketAddr>> {
+    /// Makes the agent the first name server again. Returns the servers in `text`, which another process has written.
+    pub(crate) fn reapply(&self, text: &str) -> io::Result<Vec<SocketAddr>> {
         self.write()?;
         Ok(upstreams_in(text, self.server))
     }
 
-    /// Restores the original, unless another program has replaced the file. If that fails, the next start
-    /// tries again.
+    /// Restores the original `resolv.conf`, unless another process has replaced the file. If restoring fails, the
+    /// next start of the agent tries again.
     pub fn release(self) -> io::Result<()> {
         restore(&self.backup)
     }
@@ -339,10 +357,10 @@ fn mark(backup: &Path) -> String {
 fn with_server(original: &str, server: IpAddr, backup: &Path, process: u32) -> String {
     let mut text = format!("{}# agent {process}\nnameserver {server}\n", mark(backup));
     for line in original.lines() {
-        // With `rotate`, programs would ask the other servers for members' names.
+        // With `rotate`, processes would send queries for members' names to the other servers.
         let words: Vec<&str> = line.split_whitespace().filter(|word| *word != "rotate").collect();
         if words.first() == Some(&"options") && line.contains("rotate") {
-            text.extend([&words.join(" "), "\n", OFF]);
+            text.extend([&words.join(" "), "\n", DISABLED_PREFIX]);
         }
         text.push_str(line);
         text.push('\n');
@@ -350,26 +368,29 @@ fn with_server(original: &str, server: IpAddr, backup: &Path, process: u32) -> S
     text
 }
 
-/// The original content. `None` if the file belongs to another agent that will restore it: its backup
-/// `exists`. If that agent's folder was deleted, the original is taken from the comments.
+/// Returns the content that `resolv.conf` had before raptor changed it to `text`.
+///
+/// Returns `None` if the backup of another agent `exists`, because that agent will restore the file. If the backup
+/// was deleted, the content is reconstructed from `text`.
 fn original(text: &str, exists: impl Fn(&str) -> bool) -> Option<String> {
     let Some(marked) = text.strip_prefix(MARK) else { return Some(text.to_owned()) };
     if exists(marked.lines().next().unwrap_or_default()) {
         return None;
     }
     let lines = text.lines().skip(OWN_LINES);
-    let original = lines.flat_map(|line| [line.strip_prefix(OFF).unwrap_or(line), "\n"]);
+    let original =
+        lines.flat_map(|line| [line.strip_prefix(DISABLED_PREFIX).unwrap_or(line), "\n"]);
     Some(original.collect())
 }
 
-fn keep(backup: &Path, original: &[u8]) -> io::Result<()> {
+fn write_backup(backup: &Path, original: &[u8]) -> io::Result<()> {
     let mut file =
         fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(backup)?;
     file.write_all(original)?;
     file.sync_all()
 }
 
-/// Restores the original from `backup`, if there is one.
+/// Restores `resolv.conf` from `backup`, if the backup exists, and deletes the backup.
 pub fn restore(backup: &Path) -> io::Result<()> {
     let original = match fs::read(backup) {
         Ok(original) => original,
@@ -386,12 +407,14 @@ pub fn restore(backup: &Path) -> io::Result<()> {
 }
 
 /// Starts a shell that restores the file if the agent is killed.
-fn guard() -> io::Result<Child> {
+fn spawn_guard() -> io::Result<Child> {
     let process = std::process::id().to_string();
     let mut shell = Command::new("sh");
-    shell.args(["-c", GUARD, "raptor-names", &process, RESOLV_CONF, OFF]).current_dir("/");
+    shell
+        .args(["-c", GUARD_SCRIPT, "raptor-names", &process, RESOLV_CONF, DISABLED_PREFIX])
+        .current_dir("/");
     shell.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    // Its own process group, so that it survives the end of the agent's group.
+    // The shell has its own process group, so that it survives a signal to the agent's group.
     shell.process_group(0).kill_on_drop(true).spawn()
 }
 
@@ -441,17 +464,20 @@ mod tests {
 
     #[test]
     fn guard_restores_resolv_conf_when_the_agent_is_gone() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("resolv.conf");
-        // A process id that nobody has: it is above the limit.
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("resolv.conf");
+        // No process has this ID, because it is above the kernel's limit.
         let process = 0x7fff_fff0;
         let run = |process: u32| {
             let text =
                 with_server(ORIGINAL, "127.0.0.153".parse().unwrap(), Path::new("/b"), 0x7fff_fff0);
             fs::write(&file, text).unwrap();
-            let guard = GUARD.replace("sleep 3", "true");
+            let guard = GUARD_SCRIPT.replace("sleep 3", "true");
             let mut shell = std::process::Command::new("sh");
-            shell.args(["-c", &guard, "guard", &process.to_string()]).arg(&file).arg(OFF);
+            shell
+                .args(["-c", &guard, "guard", &process.to_string()])
+                .arg(&file)
+                .arg(DISABLED_PREFIX);
             assert!(shell.status().unwrap().success());
             fs::read_to_string(&file).unwrap()
         };

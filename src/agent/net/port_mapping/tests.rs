@@ -1,3 +1,5 @@
+//! Tests port mappings against fake NAT-PMP and `UPnP` routers.
+
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -7,7 +9,7 @@ use std::thread;
 
 use super::*;
 
-/// Ends a test that hangs.
+/// The timeout after which a hanging test fails.
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// The mapped port. Nothing listens on it, and nothing is sent to it.
@@ -15,7 +17,7 @@ const INNER: NonZeroU16 = NonZeroU16::new(4_863).unwrap();
 
 /// A NAT-PMP request: the lifetime and the external port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Asked {
+struct MappingRequest {
     outer: u16,
     seconds: u32,
 }
@@ -23,11 +25,11 @@ struct Asked {
 /// A router that supports NAT-PMP (RFC 6886, section 3) on its own loopback address.
 struct Router {
     route: DefaultGateway,
-    asked: mpsc::UnboundedReceiver<Asked>,
+    asked: mpsc::UnboundedReceiver<MappingRequest>,
 }
 
 impl Router {
-    /// Grants a lifetime of at most `seconds` and has the external address `outer`.
+    /// Starts a router that has the external address `outer` and grants lifetimes of at most `seconds`.
     fn new(outer: Ipv4Addr, seconds: u32) -> Self {
         static COUNT: AtomicU8 = AtomicU8::new(1);
         let [high, low] =
@@ -40,34 +42,39 @@ impl Router {
         Self { route: DefaultGateway { router, client: Ipv4Addr::LOCALHOST }, asked }
     }
 
-    async fn asked(&mut self) -> Asked {
+    async fn asked(&mut self) -> MappingRequest {
         timeout(LIMIT, self.asked.recv()).await.unwrap().unwrap()
     }
 }
 
-fn serve(socket: &UdpSocket, outer: Ipv4Addr, seconds: u32, sender: &mpsc::UnboundedSender<Asked>) {
+fn serve(
+    socket: &UdpSocket,
+    outer: Ipv4Addr,
+    seconds: u32,
+    sender: &mpsc::UnboundedSender<MappingRequest>,
+) {
     const EPOCH: [u8; 4] = [0, 0, 0, 9];
     let mut buffer = [0; 1_500];
     while let Ok((length, source)) = socket.recv_from(&mut buffer) {
-        let answer = match &buffer[..length] {
+        let response = match &buffer[..length] {
             [0, 0] => [&[0, 128, 0, 0][..], &EPOCH, &outer.octets()].concat(),
             [0, 1, _, _, inner @ .., o1, o2, s1, s2, s3, s4] => {
-                let asked = Asked {
+                let asked = MappingRequest {
                     outer: u16::from_be_bytes([*o1, *o2]),
                     seconds: u32::from_be_bytes([*s1, *s2, *s3, *s4]),
                 };
                 let granted = asked.seconds.min(seconds).to_be_bytes();
-                let answer = [&[0, 129, 0, 0], &EPOCH, inner, &[*o1, *o2], &granted].concat();
+                let response = [&[0, 129, 0, 0], &EPOCH, inner, &[*o1, *o2], &granted].concat();
                 if sender.send(asked).is_err() {
                     return;
                 }
-                answer
+                response
             }
-            // PCP requests are refused as an unsupported version (RFC 6886, section 3.5).
+            // PCP requests are rejected as an unsupported version (RFC 6886, section 3.5).
             [2, operation, ..] => [&[0, 128 | operation, 0, 1][..], &EPOCH].concat(),
             _ => continue,
         };
-        socket.send_to(&answer, source).unwrap();
+        socket.send_to(&response, source).unwrap();
     }
 }
 
@@ -97,7 +104,8 @@ async fn port_mapping_is_requested_again_after_a_change_of_router() {
     let [mut home, mut hotel] = [7, 8].map(|last| Router::new([203, 0, 113, last].into(), 600));
     let route = Arc::new(Mutex::new(Some(home.route)));
     let (report, mut reports) = mpsc::channel(4);
-    let (moved, seen) = (Arc::<Notify>::default(), Arc::clone(&route));
+    let moved = Arc::<Notify>::default();
+    let seen = Arc::clone(&route);
     let find = move || *seen.lock().unwrap();
     let mapping = PortMapping::through(find, INNER, Arc::clone(&moved), report);
     assert_eq!(next_report(&mut reports).await, Ok("203.0.113.7:4863".parse().unwrap()));
@@ -130,10 +138,13 @@ async fn external_address_that_others_cannot_reach_is_not_announced() {
 fn router_is_the_gateway_of_the_preferred_default_route() {
     let hex = |address: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(address));
     let line = |device: &str, to: [u8; 4], router: [u8; 4], flags: &str, metric: u32, mask| {
-        let (to, router, mask) = (hex(to), hex(router), hex(mask));
+        let to = hex(to);
+        let router = hex(router);
+        let mask = hex(mask);
         format!("{device}\t{to}\t{router}\t{flags}\t0\t0\t{metric}\t{mask}\t0\t0\t0\n")
     };
-    let (all, home) = ([0; 4], [192, 168, 1, 0]);
+    let all = [0; 4];
+    let home = [192, 168, 1, 0];
     let head = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\n".to_owned();
     let near = line("eth0", home, all, "0001", 0, [255, 255, 255, 0]);
     let slow = line("wlan0", all, [10, 0, 0, 1], "0003", 600, all);
@@ -155,8 +166,8 @@ fn value(request: &str, name: &str) -> String {
     rest.split_once('<').unwrap().0.to_owned()
 }
 
-/// The answer of a router that grants only mappings without an end, and has given away port 7000.
-fn answer(request: &str) -> (u16, String) {
+/// Returns the HTTP status and body from a router that grants only permanent mappings and whose port 7000 is taken.
+fn response(request: &str) -> (u16, String) {
     if request.contains("GetExternalIPAddress") {
         let address = "<NewExternalIPAddress>203.0.113.7</NewExternalIPAddress>";
         let name = "GetExternalIPAddressResponse";
@@ -192,7 +203,7 @@ fn serve_upnp(listener: &TcpListener) {
         }
         let mut request = vec![0; length];
         stream.read_exact(&mut request).unwrap();
-        let (status, body) = answer(&String::from_utf8(request).unwrap());
+        let (status, body) = response(&String::from_utf8(request).unwrap());
         let soap = "http://schemas.xmlsoap.org/soap/envelope/";
         let body = format!("<s:Envelope xmlns:s=\"{soap}\"><s:Body>{body}</s:Body></s:Envelope>");
         let head = format!("HTTP/1.1 {status} x\r\nContent-Length: {}\r\n", body.len());
@@ -215,6 +226,6 @@ async fn permanent_mapping_of_another_port_is_accepted_if_the_router_grants_no_o
         service_type: SERVICE.to_owned(),
     });
     let inner = "192.168.1.2:7000".parse().unwrap();
-    let endpoint = gateway.hold(inner, 7_000, 600).await.unwrap();
-    assert_eq!(endpoint, SocketAddr::from(([203, 0, 113, 7], 7_000 + STRIDE)));
+    let endpoint = gateway.map_port(inner, 7_000, 600).await.unwrap();
+    assert_eq!(endpoint, SocketAddr::from(([203, 0, 113, 7], 7_000 + FALLBACK_PORT_STRIDE)));
 }

@@ -1,3 +1,5 @@
+//! Tests the responses to DNS queries for a small zone.
+
 use super::*;
 
 fn zone() -> DnsZone {
@@ -17,7 +19,7 @@ fn ask(name: &str, kind: RecordType) -> Message {
     message
 }
 
-/// The return code, the answers as text, and whether there is an SOA for negative caching.
+/// Returns the response code, the answer records as text, and whether there is an SOA record for negative caching.
 fn resolve(name: &str, kind: RecordType) -> (ResponseCode, Vec<String>, bool) {
     let asked = ask(name, kind);
     let verdict = answer(&zone(), &asked.to_vec().unwrap(), Transport::Udp);
