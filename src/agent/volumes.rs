@@ -1,6 +1,8 @@
-//! Copies of volumes (`docs/volumes.md`). As an owner, a member takes snapshots ([`owner`]) and sends them to
-//! its standbys; as a standby, it keeps their [`stores`]. All that touches a volume's files or needs
-//! `rustic_core` runs in the [`copier`], a process of its own.
+//! Snapshots, replication, restores and moves of volumes (`docs/volumes.md`).
+//!
+//! As the `owner` of a volume, a member takes snapshots and sends them to its standbys. As a standby, it keeps those
+//! snapshots in restic repositories (`stores`). Work that reads a volume's files or needs `rustic_core` runs in a
+//! separate process, the [`copier`].
 
 pub mod copier;
 pub mod failover;
@@ -52,7 +54,8 @@ use crate::tasks::handle::TasksHandle;
 use crate::volumes::failover::{grantor, holder};
 use crate::volumes::stores::Stores;
 
-/// Most take under 100 MB. With fewer, two first copies of large apps would hold up all others.
+/// The most scheduled snapshots that a member takes at the same time. A copier usually needs under 100 MB of memory.
+/// With a lower limit, the first copies of two large apps would hold up all other apps.
 const SCHEDULED_COPIERS_MAX: usize = 3;
 
 /// The parts of the agent that volumes use.
@@ -76,19 +79,23 @@ pub(crate) struct VolumeContext {
     pub(crate) caller: Caller,
 }
 
+/// The state that all snapshots, restores, moves and failovers on this member share.
 pub(crate) struct Copies {
     home: Home,
     pub(crate) stores: Stores,
     pub(crate) granted: grantor::GrantedLeases,
     holders: holder::Holders,
-    /// By app: one snapshot or restore at a time.
+    /// One lock per app name, which allows one snapshot or restore of the app at a time. Moves and backups also take
+    /// locks here, under names of their own.
     work: NamedLocks,
-    /// The app whose volumes a restore wants, or has changed. Its scheduled snapshot begins anew.
+    /// Announces the name of an app whose volumes a restore or a move is about to use, or has changed. The app's
+    /// scheduled snapshot is then cancelled and scheduled again.
     restored: watch::Sender<String>,
-    /// By app, what is unpacked for a move to this member.
+    /// The snapshots that have been unpacked for a move to this member, keyed by app name.
     staged: Mutex<BTreeMap<String, restore::Staged>>,
+    /// Enforces [`SCHEDULED_COPIERS_MAX`].
     copiers: Semaphore,
-    /// When `volumes.max_rate` allows the next byte.
+    /// The earliest time at which `volumes.max_rate` allows the next byte to be sent.
     next_byte: Mutex<Instant>,
 }
 
@@ -107,28 +114,29 @@ impl Copies {
         }
     }
 
-    /// Takes the app's lock. A scheduled snapshot gives way.
+    /// Cancels the app's scheduled snapshot if one is running, and takes the app's lock.
     async fn lock_app(&self, app: &str) -> OwnedMutexGuard<()> {
         self.restored.send_replace(app.to_owned());
         self.work.lock(app).await
     }
 
-    /// When so many bytes may go, at `rate` bytes per second for all uploads of this member together.
-    fn turn_to_send(&self, length: usize, rate: u64) -> Instant {
+    /// Reserves bandwidth for `length` bytes, and returns the time at which they may be sent. All uploads of this
+    /// member share `rate`, which is in bytes per second. A rate of 0 means no limit.
+    fn reserve_bandwidth(&self, length: usize, rate: u64) -> Instant {
         let mut next = lock(&self.next_byte);
         let turn = Instant::now().max(*next);
-        *next = turn
-            + Duration::from_micros((length as u64 * 1_000_000).checked_div(rate).unwrap_or(0));
+        let micros = (length as u64 * 1_000_000).checked_div(rate).unwrap_or(0);
+        *next = turn + Duration::from_micros(micros);
         turn
     }
 
-    /// The folder for an app's shadow and cache.
+    /// Returns the directory for an app's working files, such as the shadow copy of its volumes and restic's cache.
     fn scratch(&self, app: &str) -> PathBuf {
         self.home.services_folder().join("copies").join(app)
     }
 }
 
-/// Runs as long as the agent.
+/// Runs all background work on volumes for as long as the agent runs.
 pub(crate) async fn run(agent: &VolumeContext) {
     tokio::join!(
         owner::run(agent),
@@ -143,19 +151,24 @@ fn unavailable(error: &dyn std::error::Error) -> AgentError {
     AgentError::Unavailable(raptor_api::error::chain(error))
 }
 
-/// Creates the folder, too. A crash leaves the old content or the new.
+/// Writes `value` to `path` as JSON, and creates the parent directory if needed. The write is atomic, so a crash
+/// leaves either the old content or the new.
 async fn write_json(
     path: PathBuf,
     value: impl Serialize + Send + 'static,
 ) -> Result<(), AgentError> {
     blocking(move || {
         let json = serde_json::to_vec(&value)?;
-        let folder = path.parent().map_or(Ok(()), create_folder);
-        folder.and_then(|()| write_atomic(&path, &json)).map_err(std::io::Error::other)
+        if let Some(directory) = path.parent() {
+            create_folder(directory).map_err(std::io::Error::other)?;
+        }
+        write_atomic(&path, &json).map_err(std::io::Error::other)
     })
     .await
 }
 
+/// Runs blocking I/O on another thread. A missing file becomes [`AgentError::NotFound`], and any other failure
+/// becomes [`AgentError::Unavailable`].
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, AgentError> {

@@ -24,6 +24,7 @@ use crate::scheduler::jobs;
 use crate::tasks::known_app::KnownApp;
 
 impl KnownApp {
+    /// Builds the planner's view of the app `name` from its record and the members' reports.
     pub(crate) fn view(
         &self,
         name: &str,
@@ -50,8 +51,8 @@ impl KnownApp {
                 .intent
                 .stopped
                 .iter()
-                .filter(|it| *it.1)
-                .map(|it| it.0.clone())
+                .filter(|(_, is_stopped)| **is_stopped)
+                .map(|(service, _)| service.clone())
                 .collect(),
             job_triggers: jobs::triggers(&self.record, wall_clock()),
             job_runs: jobs::runs(&self.record),
@@ -68,7 +69,8 @@ impl KnownApp {
         let TaskReport { id, revision, problem, .. } = &task.report;
         let revision = self.revision_of_task(revision);
         let target = self.targets().get(revision).and_then(|targets| targets.get(id.service()));
-        // A busy engine is silent for seconds, and the program may have crashed meanwhile.
+        // The time since the engine's last confirmation does not count. A busy engine may not respond for seconds, and
+        // the task may have crashed meanwhile.
         let state = match (task.condition, task.confirmed_for) {
             (TaskState::Ready { .. }, Some(lasted)) => TaskState::Ready { lasted },
             (state, _) => aged(state, member.age),
@@ -89,6 +91,7 @@ impl KnownApp {
         }
     }
 
+    /// Describes the state of the app `name` and its services for the API.
     pub(crate) fn report(
         &self,
         name: &str,
@@ -97,13 +100,15 @@ impl KnownApp {
         now: Timestamp,
     ) -> AppReport {
         let spec = self.specs.get(&plan.revision);
-        let mut services: BTreeMap<_, _> = spec.into_iter().flat_map(|it| &it.services).collect();
-        // A job goes on after a rollback or a deploy that removes it, and a person may have to stop it.
+        let mut services: BTreeMap<_, _> =
+            spec.into_iter().flat_map(|spec| &spec.services).collect();
+        // A job keeps running after a rollback or a deploy that removes it, and an operator may have to stop it.
         let is_active = |runs: &BTreeMap<_, JobRun>| runs.values().any(|run| run.state.is_active());
         let unknown = ServiceSpec::default();
         for (job, _) in self.record.observed.job_runs.iter().filter(|(_, runs)| is_active(runs)) {
             services.entry(job).or_insert(&unknown);
         }
+
         let tasks = AppTasks::new(name, members);
         let report = |(service, spec): (&String, &ServiceSpec)| {
             self.service_report(&tasks, service, spec, plan, now)
@@ -113,16 +118,16 @@ impl KnownApp {
             attempt: self.record.intent.desired.clone(),
             is_complete: plan.is_complete
                 && tasks_of(name, members)
-                    .all(|(.., it)| it.report.state != ReportedState::Unknown),
+                    .all(|(.., task)| task.report.state != ReportedState::Unknown),
             is_settled: plan.is_settled,
             services: services.into_iter().map(report).collect(),
             log: Vec::new(),
             volumes: Vec::new(),
-            problems: self.deaf_servers(name, members),
+            problems: self.stopped_listening_warnings(name, members),
         }
     }
 
-    /// Whether a task may have opened ports of its machine itself, and is about to end.
+    /// Returns whether `task` is shutting down and may have opened host ports itself, which will then be free.
     fn releases_ports(&self, task: &TaskReport) -> bool {
         let spec = self.specs.get(&task.revision);
         let service = spec.and_then(|spec| spec.services.get(task.id.service()));
@@ -130,29 +135,31 @@ impl KnownApp {
             && service.is_none_or(ServiceSpec::may_open_host_ports)
     }
 
-    /// Without a port or a check in the file, a task is ready as soon as it runs.
-    fn deaf_servers(&self, app: &str, members: &KnownReports) -> Vec<Problem> {
-        let deaf = tasks_of(app, members).filter(|(_, member, task)| {
+    /// Warns of each task that listens on no port, although its service has listened before. Nothing else would show
+    /// that, because a task without a port or a health check in the Compose file is ready as soon as it runs.
+    fn stopped_listening_warnings(&self, app: &str, members: &KnownReports) -> Vec<Problem> {
+        let mut warnings = Vec::new();
+        for (_, member, task) in tasks_of(app, members) {
             let state = aged(task.condition, member.age);
             let is_old = matches!(state, TaskState::Ready { lasted } if lasted >= LISTEN_TIME);
-            is_old
-                && !task.is_listening
-                && self.record.observed.servers.contains_key(task.report.id.service())
-        });
-        deaf.map(|(.., task)| {
+            let has_listened = self.record.observed.servers.contains_key(task.report.id.service());
+            if !is_old || task.is_listening || !has_listened {
+                continue;
+            }
+
             let service = Subject::service(app, task.report.id.service());
             let name = &service.name;
             let message = format!("{name} has listened on a port before, and listens on none now");
-            Problem::with_command(
+            let problem = Problem::with_command(
                 Reason::StoppedListening,
                 [service.clone()],
                 message,
                 &format!("logs {name}"),
                 "usually says why",
-            )
-            .warning()
-        })
-        .collect()
+            );
+            warnings.push(problem.warning());
+        }
+        warnings
     }
 
     fn service_report(
@@ -171,14 +178,17 @@ impl KnownApp {
             TaskState::Ended { exit_code } => exit_code == 0 && !has_ports,
             _ => false,
         };
-        let (mut tasks, mut ready, mut problem) = (Vec::new(), 0, None);
+
+        let mut tasks = Vec::new();
+        let mut ready = 0;
+        let mut problem = None;
         for (member, task) in app_tasks.by_service.get(service).into_iter().flatten() {
             let is_in_start_period = is_in_start_period(member, task, spec);
             tasks.push(TaskReport { is_in_start_period, ..task_report(member, task) });
             if target.is_none_or(|target| task.fingerprint != target.fingerprint)
                 || task.report.id.is_one_off()
             {
-                // It is listed, and says nothing about the revision that is on its way.
+                // The task is listed, but says nothing about the revision that is being deployed.
                 continue;
             }
             if is_ready(task) && task.report.state != ReportedState::Unknown {
@@ -187,30 +197,41 @@ impl KnownApp {
                 problem.get_or_insert_with(|| task.report.problem.clone());
             }
         }
+
         let replicas = plan.replicas.get(service).copied().unwrap_or_default();
-        let job = target.is_none_or(|target| target.job.is_some());
-        let job = job.then(|| jobs::report(&self.record, (service, spec), plan, members, now));
+        let is_job = target.is_none_or(|target| target.job.is_some());
+        let job = if is_job {
+            Some(jobs::report(&self.record, service, spec, plan, members, now))
+        } else {
+            None
+        };
         if let Some(job) = &job {
             let is_due = self.record.intent.job_triggers.get(service).is_some_and(|trigger| {
                 !trigger.is_scheduled && trigger.awaits_run(&plan.revision, job.at)
             });
             let is_done = matches!(job.state, None | Some(JobState::Succeeded | JobState::Stopped));
             ready = if is_done && !is_due { replicas } else { 0 };
-            problem = problem.filter(|_| !is_done);
+            if is_done {
+                problem = None;
+            }
         }
+
         let kind = match ServiceKind::of(spec) {
             ServiceKind::Free if target.is_some_and(ServiceTarget::is_bound) => ServiceKind::Pinned,
             kind => kind,
         };
-        let (published, open, mut unpublished) = places(&self.record, app, service, spec, members);
+        let PortStatus { published, open, mut unpublished } =
+            port_status(&self.record, app, service, spec, members);
         for port in &mut unpublished {
             port.awaits_old_task = matches!(port.cause, ListenerError::Taken { .. })
                 && tasks_of(app, members).any(|(.., task)| self.releases_ports(&task.report));
         }
+
         let waiting = plan.waiting.iter().filter(|waiting| waiting.service == service);
         let mut notes: Vec<String> =
             waiting.map(|waiting| waiting.reason.clone()).chain(problem).collect();
         notes.dedup();
+
         ServiceReport {
             service: service.to_owned(),
             counts: Some(TaskCounts { ready, replicas }),
@@ -230,7 +251,7 @@ impl KnownApp {
     }
 }
 
-/// See [`ServiceReport::depends_on`].
+/// Returns the services and volumes that a service needs. See [`ServiceReport::depends_on`].
 fn dependencies(app: &str, target: &ServiceTarget) -> BTreeSet<Subject> {
     let mut subjects: BTreeSet<Subject> =
         target.needs.iter().map(|need| Subject::service(app, &need.service)).collect();
@@ -249,20 +270,21 @@ fn dependencies(app: &str, target: &ServiceTarget) -> BTreeSet<Subject> {
     subjects
 }
 
-/// How long a server may run before it is odd that it does not listen.
+/// How long a server may be ready without listening on a port before that causes a warning.
 const LISTEN_TIME: Duration = Duration::from_secs(20);
 
+/// The latest report that the coordinator has of one member.
 #[derive(Debug, Clone)]
 pub(crate) struct KnownReport {
     pub(crate) name: Name,
     pub(crate) report: MemberReport,
-    /// Time since then.
+    /// How long ago the report arrived.
     pub(crate) age: Duration,
     /// Whether the member may have writes that the coordinator lacks, or tasks from an unconfirmed order.
     pub(crate) may_be_ahead: bool,
 }
 
-/// The members that take part, with what they run.
+/// The latest report of each reachable member that has sent one.
 pub(crate) type KnownReports = BTreeMap<NodeId, KnownReport>;
 
 /// The tasks of one app in the members' reports.
@@ -282,7 +304,7 @@ impl<'a> AppTasks<'a> {
     }
 }
 
-/// The tasks of an app, with their members.
+/// Iterates over the tasks of `app`, each with the id and the report of its member.
 fn tasks_of<'a>(
     app: &'a str,
     members: &'a KnownReports,
@@ -316,7 +338,8 @@ pub(super) fn apps_with_tasks(members: &KnownReports) -> BTreeSet<&str> {
     tasks.map(|task| task.report.id.app()).collect()
 }
 
-/// The state `age` later. How long a task is not ready, only its member can say.
+/// Returns the state of a task `age` after it was reported. Only the time in the ready state advances, because only the
+/// task's member can tell how long the task has been unready.
 fn aged(state: TaskState, age: Duration) -> TaskState {
     match state {
         TaskState::Ready { lasted } => TaskState::Ready { lasted: lasted + age },
@@ -324,7 +347,7 @@ fn aged(state: TaskState, age: Duration) -> TaskState {
     }
 }
 
-/// An app that was removed from the document, and still has tasks.
+/// Builds the report for an app that was removed from the document, but still has tasks.
 pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
     let tasks = AppTasks::new(app, members);
     let report = |service: &str| ServiceReport {
@@ -352,7 +375,8 @@ pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
     }
 }
 
-/// See [`ServiceReport::engine_problems`]. A member without containers needs no engine.
+/// Returns the problems of the Docker engines that `service` needs. A member that runs none of its containers usually
+/// does not count. See [`ServiceReport::engine_problems`].
 fn engine_problems(
     tasks: &AppTasks<'_>,
     service: &str,
@@ -380,7 +404,7 @@ fn engine_problems(
     affected.into_iter().filter_map(problem).collect()
 }
 
-/// See [`TaskReport::is_in_start_period`].
+/// Returns whether `task` is still in its health check's start period. See [`TaskReport::is_in_start_period`].
 fn is_in_start_period(member: &KnownReport, task: &MemberTask, spec: &ServiceSpec) -> bool {
     let start_period = Duration::from_millis(spec.healthcheck.start_period_ms.unwrap_or(0));
     task.report.state == ReportedState::Starting
@@ -393,20 +417,35 @@ fn task_report(member: &KnownReport, task: &MemberTask) -> TaskReport {
     TaskReport { node: Some(member.name.clone()), ..task.report.clone() }
 }
 
-/// Where a service is published, who reaches it there, and why some members do not publish it.
-fn places(
+/// The state of a service's published ports on all members.
+struct PortStatus {
+    /// The addresses at which the service is published, formatted for the user.
+    published: Vec<String>,
+    /// Who can reach the published ports.
+    open: Vec<OpenPorts>,
+    /// The reasons why some members do not publish a port.
+    unpublished: Vec<UnpublishedPort>,
+}
+
+/// Collects the state of a service's published ports from the members' reports.
+fn port_status(
     record: &AppRecord,
     app: &str,
     service: &str,
     spec: &ServiceSpec,
     members: &KnownReports,
-) -> (Vec<String>, Vec<OpenPorts>, Vec<UnpublishedPort>) {
-    let (mut places, mut open) = (Vec::new(), Vec::new());
+) -> PortStatus {
+    let mut places = Vec::new();
+    let mut open = Vec::new();
     let mut problems = BTreeMap::<&ListenerError, BTreeSet<Name>>::new();
     for port in &spec.ports {
         let listener = ListenerKey::Published { app, service, port }.to_string();
         let reports = members.iter().filter_map(|(node, member)| {
-            Some((*node, member, member.report.listeners.iter().find(|it| it.name == listener)?))
+            Some((
+                *node,
+                member,
+                member.report.listeners.iter().find(|report| report.name == listener)?,
+            ))
         });
         // A member reports a port of the last revision until it has heard of this one.
         let reports = reports.filter_map(|(node, member, report)| {
@@ -415,6 +454,7 @@ fn places(
             site.runs_service |= member.report.tasks.iter().any(|task| is_own(&task.report.id));
             site.opening(port).map(|_| (site, member, report))
         });
+
         let is_open = reports.clone().any(|(.., report)| report.address.is_some());
         let has_failed = reports.clone().any(|(.., report)| report.error.is_some());
         for (site, member, report) in reports {
@@ -423,13 +463,17 @@ fn places(
             let is_elsewhere = is_open && port.host_ip.is_some_and(|ip| !network.has(ip));
             match &report.error {
                 Some(ListenerError::Failed { .. }) if is_elsewhere => {}
-                Some(why) => {
-                    problems.entry(why).or_default().insert(member.name.clone());
+                Some(error) => {
+                    problems.entry(error).or_default().insert(member.name.clone());
                 }
                 None => {}
             }
-            // The socket of a conflict is open, but leads to the other service.
-            let Some(address) = report.address.filter(|_| report.error.is_none()) else { continue };
+
+            // After a conflict the socket is open, but leads to the other service.
+            if report.error.is_some() {
+                continue;
+            }
+            let Some(address) = report.address else { continue };
             open.push((site, port));
             let place = place(port, address, network, has_failed);
             if !places.contains(&place) {
@@ -437,6 +481,7 @@ fn places(
             }
         }
     }
+
     let unpublished = |(cause, names): (&ListenerError, BTreeSet<Name>)| {
         let message = if names.len() == members.len() {
             cause.to_string()
@@ -445,5 +490,9 @@ fn places(
         };
         UnpublishedPort { message, cause: cause.clone(), members: names, awaits_old_task: false }
     };
-    (places, exposure::open_ports(open), problems.into_iter().map(unpublished).collect())
+    PortStatus {
+        published: places,
+        open: exposure::open_ports(open),
+        unpublished: problems.into_iter().map(unpublished).collect(),
+    }
 }

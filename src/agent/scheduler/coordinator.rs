@@ -1,14 +1,14 @@
-//! Plans all apps and orders the members to run them. One living member does this for the cluster.
+//! The coordinator plans all apps and orders the members to run them. One elected member does this for the cluster.
 //!
-//! Nothing of a plan is remembered. If the coordinator dies, the next one continues from the tasks that run.
-//! A round waits for the document and for members to take their orders. What needs a runtime, such as a log
-//! or an image, is a future of its own that ends with the [`Term`].
+//! No plan is remembered. If the coordinator dies, its successor continues from the tasks that are running. A planning
+//! round waits only for the document and for members to accept their orders. Work that needs a runtime, such as reading
+//! a log or fetching an image, runs in the background and is cancelled with the [`Term`].
 //!
 //! A coordinator may have missed writes. Stamps keep it from acting on an outdated document: see
 //! [`crate::scheduler::stamps`].
 //!
-//! It writes into the document where tasks and data are, which revision is good, and which attempt has
-//! failed.
+//! The coordinator records in the document where tasks and data are, which revision is good, and which deploy attempt
+//! has failed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,10 +35,11 @@ use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Re
 use crate::cluster::view::{ClusterView, StampHistory, ViewReader, send_if_changed};
 use crate::hooks::HookQueue;
 use crate::scheduler::app_status::{KnownReports, apps_with_tasks, removed_app};
-use crate::scheduler::copy_records::{assess, changed_standbys, checked_leftovers};
+use crate::scheduler::copy_records::{assess_copies, changed_standbys, checked_leftovers};
 use crate::scheduler::data_records::changed_data;
 use crate::scheduler::decisions::{
-    Decisions, RolloutId, accepted, changed_slots, changed_unready, nodes, placed,
+    Decisions, JournalEvent, RolloutId, acceptance_changes, changed_slots, changed_unready,
+    placement_changes, serving_nodes,
 };
 use crate::scheduler::handle::SchedulerHandle;
 use crate::scheduler::member_link::MemberLink;
@@ -48,16 +49,17 @@ use crate::scheduler::member_trouble::{
 };
 use crate::scheduler::membership::{ClusterMember, Membership};
 use crate::scheduler::term::{
-    ANSWER_TIMEOUT, Failure, OrderRequest, RETRY_INTERVAL, Term, read_failure_log,
+    Failure, OrderRequest, RESPONSE_TIMEOUT, RETRY_INTERVAL, Term, read_failure_log,
 };
 use crate::scheduler::{jobs, worker_reports};
 use crate::secrets::Vault;
 
-/// Time between two rounds: while something changes, and otherwise.
+/// The longest time between two planning rounds while something is changing.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest time between two planning rounds while nothing is changing.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// After a round, the coordinator rests for this many times the time that planning took, up to [`COOLDOWN_MAX`].
+/// The coordinator rests after a round for this many times the time that planning took, up to [`COOLDOWN_MAX`].
 /// Otherwise a stream of reports could leave the event loop no time to respond to probes.
 const COOLDOWN_FACTOR: u32 = 3;
 const COOLDOWN_MAX: Duration = Duration::from_millis(500);
@@ -66,7 +68,7 @@ const COOLDOWN_MAX: Duration = Duration::from_millis(500);
 /// would delay all apps.
 const WORKER_WAIT: Duration = Duration::from_millis(500);
 
-/// If planning has to wait for this long, the state of the apps counts as unknown.
+/// How long planning may wait for a member before the reported state of the apps counts as outdated.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Schedules the tasks of all apps. Every agent runs a coordinator, but only the elected one is active.
@@ -79,10 +81,11 @@ pub(crate) struct Coordinator {
     pub(crate) clock: Clock,
     pub(crate) hooks: HookQueue,
     pub(crate) vault: Arc<Vault>,
-    /// `None` unless this member is elected.
+    /// The state of the current term, or `None` unless this member is elected.
     pub(crate) term: Option<Term>,
 }
 
+/// The part of the cluster view whose changes trigger a planning round.
 #[derive(PartialEq)]
 pub(crate) struct CoordinatorInput {
     apps: Arc<AppRecords>,
@@ -127,7 +130,7 @@ impl Controller for Coordinator {
 
         if !is_elected || !has_work {
             self.term = None;
-            // A dry run must not go by members that have changed since.
+            // A dry run must not rely on a view of the members that is no longer updated.
             self.scheduler.views.send_replace(Arc::default());
             self.scheduler.reports.send_replace(is_elected.then(Arc::default));
             let coordinator = seen.coordinator.and_then(|node| seen.members.get(&node));
@@ -149,7 +152,7 @@ impl Controller for Coordinator {
 
     async fn next_event(&mut self) {
         match &mut self.term {
-            Some(term) => term.receive_news(self.clock).await,
+            Some(term) => term.receive_events(self.clock).await,
             None => std::future::pending().await,
         }
     }
@@ -161,11 +164,11 @@ impl Controller for Coordinator {
 }
 
 impl Coordinator {
-    /// Plans, and gives the orders that are due. Returns the longest time until the next round.
+    /// Plans all apps, and sends the orders that are due. Returns the longest time to wait until the next round.
     ///
     /// # Errors
     ///
-    /// Fails if the decisions cannot be written. The orders that need no write have been given then.
+    /// Fails if the decisions cannot be written. The orders that need no write have been sent even then.
     async fn round(
         &self,
         term: &mut Term,
@@ -173,9 +176,8 @@ impl Coordinator {
         records: &AppRecords,
     ) -> Result<Duration, AgentError> {
         let now = self.clock.now();
-        if std::mem::replace(&mut term.pause_count, seen.pauses.pause_count)
-            != seen.pauses.pause_count
-        {
+        if term.pause_count != seen.pauses.pause_count {
+            term.pause_count = seen.pauses.pause_count;
             term.request_new_reports(seen, &self.link);
         }
         term.watch_members(now, seen, &self.link);
@@ -195,9 +197,11 @@ impl Coordinator {
 
         let mut reports = term.known_reports(now, seen);
         let grants = Arc::clone(&self.view.document().grants);
-        for (node, known) in reports.iter_mut().filter(|it| seen.members[it.0].role.is_worker()) {
+        for (node, known) in
+            reports.iter_mut().filter(|(node, _)| seen.members[*node].role.is_worker())
+        {
             let grant = grants.get(node).cloned().unwrap_or_default();
-            self.check_worker(term, (*node, &grant), records, &mut known.report);
+            self.check_worker(term, *node, &grant, records, &mut known.report);
         }
         term.read_apps(records, &self.vault, &reports);
         let (views, members) = term.views(now, seen, &reports, &self.scheduler.deploy_arrivals);
@@ -217,14 +221,15 @@ impl Coordinator {
         });
 
         let mut decisions = Decisions::default();
-        let is_in_doubt = |it: &ClusterMember| it.status == Status::Suspect && !it.is_suspect;
+        let is_in_doubt =
+            |member: &ClusterMember| member.status == Status::Suspect && !member.is_suspect;
         let is_unsettled = seen.members.values().any(is_in_doubt)
             || term.members.values().any(|member| member.stamps.holds_up_plans(now));
         let wait = if is_unsettled || is_changing { BUSY_INTERVAL } else { IDLE_INTERVAL };
         for (name, plan) in &plans {
             let record = &term.known[name].record;
             let view = &views[name];
-            let standbys = changed_standbys((record, view), &members, seen, &reports);
+            let standbys = changed_standbys(record, view, &members, seen, &reports);
             decisions.add(format!("choose the standbys of {name}"), standbys);
             let checks = checked_leftovers(name, record, &reports);
             decisions.add(format!("former owners have checked their volumes of {name}"), checks);
@@ -255,8 +260,8 @@ impl Coordinator {
         written.map(|_| wait)
     }
 
-    /// Does the part of the plans that is right whatever a suspected member runs. It was perhaps the last
-    /// coordinator.
+    /// Starts spare replicas while a suspected member has not reported. That part of the plans is right whatever the
+    /// member runs. The member may have been the previous coordinator, in which case no report may ever come.
     async fn start_spares(
         &self,
         term: &mut Term,
@@ -267,9 +272,9 @@ impl Coordinator {
         let mut decisions = Decisions::default();
         for (app, view) in views {
             let services = view.services_with_spares();
-            let mut nodes = nodes(view);
+            let mut nodes = serving_nodes(view);
             nodes.retain(|service, _| services.contains(service));
-            let changes = placed(app, &term.known[app].record, &BTreeMap::new(), &nodes);
+            let changes = placement_changes(app, &term.known[app].record, &BTreeMap::new(), &nodes);
             decisions.add(format!("place {app}"), changes);
         }
 
@@ -278,16 +283,19 @@ impl Coordinator {
         self.write(term, decisions).await
     }
 
+    /// Removes the tasks that the worker `node` may not run from its `report`, and orders it to stop them.
     fn check_worker(
         &self,
         term: &mut Term,
-        (node, grant): (NodeId, &Grant),
+        node: NodeId,
+        grant: &Grant,
         records: &AppRecords,
         report: &mut MemberReport,
     ) {
         let Some(member) = term.members.get_mut(&node) else { return };
-        let strays = member.tasks.check((self.cluster, node), grant, records, report);
-        // No round waits for this: a worker could answer slowly on purpose.
+        let strays = member.tasks.check(self.cluster, node, grant, records, report);
+
+        // No round waits for this order, because a worker could respond slowly on purpose.
         if !strays.is_empty()
             && !member.stamps.may_be_ahead()
             && member.stray_stop.as_ref().is_none_or(AbortHandle::is_finished)
@@ -297,12 +305,13 @@ impl Coordinator {
                 PerformActions { actions, stamps: member.stamps.covered_by(&term.stamps) };
             let link = Arc::clone(&self.link);
             let order =
-                async move { drop(timeout(ANSWER_TIMEOUT, link.order(node, request)).await) };
+                async move { drop(timeout(RESPONSE_TIMEOUT, link.order(node, request)).await) };
             member.stray_stop = Some(term.futures.spawn(order.boxed()));
         }
     }
 
-    /// Adds what a plan decides for the document: where tasks and data are, and what became of the attempt.
+    /// Adds the document changes that follow from `plan` to `decisions`: where tasks and data are, and whether the
+    /// deploy attempt has succeeded or failed.
     fn decide(
         &self,
         term: &mut Term,
@@ -313,8 +322,9 @@ impl Coordinator {
     ) {
         let app = &view.name;
         let known = &term.known[app];
-        let mut placed = placed(app, &known.record, &plan.volumes, &nodes(view));
-        placed.extend(changed_slots(known, view));
+        let mut changes =
+            placement_changes(app, &known.record, &plan.volumes, &serving_nodes(view));
+        changes.extend(changed_slots(known, view));
         let may_recover = |service: &str| {
             let rollout = RolloutId {
                 app: app.clone(),
@@ -327,41 +337,45 @@ impl Coordinator {
             }
             is_allowed
         };
-        placed.extend(changed_unready(&known.record, view, may_recover));
-        placed.extend(changed_data(app, known, reports));
+        changes.extend(changed_unready(&known.record, view, may_recover));
+        changes.extend(changed_data(app, known, reports));
         let grants = Arc::clone(&self.view.document().grants);
-        placed.extend(worker_reports::changed_slots(
-            (app, &known.record),
+        changes.extend(worker_reports::changed_slots(
+            app,
+            &known.record,
             &plan.steps,
             &grants,
             reports,
         ));
-        decisions.add(format!("place {app}"), placed);
+        decisions.add(format!("place {app}"), changes);
         decisions
             .add(format!("jobs of {app}"), jobs::changes(known, view, plan, self.me, wall_clock()));
         for (service, outcome) in &plan.ended_moves {
             decisions.end_move(app, service, outcome);
         }
+
         for step in &plan.steps {
             tracing::info!(app = app.as_str(), ?step, "app: step");
             match step {
                 Step::Accept { revision } => {
                     term.failure_logs.remove(app);
-                    let changes = accepted(app, &term.known[app].record, revision);
+                    let changes = acceptance_changes(app, &term.known[app].record, revision);
                     decisions.add(format!("{app} {revision} is ready"), changes);
                     decisions
                         .hooks
                         .push((HookEvent::Deployed, json!({"app": app, "revision": revision})));
                 }
                 Step::Fail { attempt, task, failure } => {
-                    let lines = task.is_none().then(Vec::new);
+                    // Without a task there is no log to wait for.
+                    let lines = if task.is_none() { Some(Vec::new()) } else { None };
                     let failure =
                         Failure { attempt: attempt.clone(), cause: failure.clone(), lines };
                     term.failures.insert(app.clone(), failure);
                     if let Some((task, node)) = task.clone() {
-                        let (link, news) = (Arc::clone(&self.link), term.news.clone());
+                        let link = Arc::clone(&self.link);
+                        let events = term.events.clone();
                         term.futures
-                            .spawn(read_failure_log(link, app.clone(), task, node, news).boxed());
+                            .spawn(read_failure_log(link, app.clone(), task, node, events).boxed());
                     }
                 }
                 Step::Fetch { .. }
@@ -372,6 +386,8 @@ impl Coordinator {
                 | Step::Cancel { .. } => {}
             }
         }
+
+        // A failure is recorded only once the task's log has been read.
         if term.failures.get(app).is_some_and(|failure| failure.lines.is_some())
             && let Some(Failure { attempt, cause, lines }) = term.failures.remove(app)
         {
@@ -382,6 +398,7 @@ impl Coordinator {
         }
     }
 
+    /// Publishes the state of all apps for the API, and runs the hooks for copies that have become late.
     fn report(
         &self,
         term: &Term,
@@ -393,30 +410,40 @@ impl Coordinator {
         for app in apps_with_tasks(members).into_iter().filter(|app| !plans.contains_key(*app)) {
             reports.insert(app.to_owned(), removed_app(app, members));
         }
-        let silent = term.member_problems(self.clock.now(), seen);
+
+        let member_problems = term.member_problems(self.clock.now(), seen);
         for (name, plan) in plans {
             let log = term.failure_logs.get(name).cloned().unwrap_or_default();
-            let spares = term.prefetches.get(name).into_iter().flat_map(|it| it.spares.warnings());
+            let spares = term
+                .prefetches
+                .get(name)
+                .into_iter()
+                .flat_map(|prefetch| prefetch.spares.warnings());
             let gateways = members.values().filter_map(gateway_problem);
             let report = term.known[name].report(name, plan, members, wall_clock());
-            let app = (name.as_str(), &*term.known[name].record);
+            let record = &term.known[name].record;
             let (volumes, problems) =
-                assess(app, (seen, members), &term.silent_since, wall_clock());
+                assess_copies(name, record, seen, members, &term.silent_since, wall_clock());
             self.notify_late(name, &volumes);
+
             let mut report = AppReport { log, volumes, ..report };
             report.problems.extend(
                 members.values().filter_map(|member| process_runtime_problem(name, member)),
             );
             report.problems.extend(problems);
-            report.problems.extend(silent.iter().cloned().chain(gateways).chain(spares));
+            report.problems.extend(member_problems.iter().cloned().chain(gateways).chain(spares));
             report.problems.extend(members.values().flat_map(protection_warnings));
             if let Some(app) = term.known[name].target_spec() {
-                report.problems.extend(members.values().flat_map(|it| privilege_warnings(app, it)));
-                report.problems.extend(members.values().filter_map(|it| firewall_warning(app, it)));
-                report.problems.extend(plugin_warnings(app, &term.known[name].record, members));
+                report
+                    .problems
+                    .extend(members.values().flat_map(|member| privilege_warnings(app, member)));
+                report
+                    .problems
+                    .extend(members.values().filter_map(|member| firewall_warning(app, member)));
+                report.problems.extend(plugin_warnings(app, record, members));
             }
             note_full_members(&mut report, plan, seen);
-            note_unreachable_members(&mut report, &term.known[name].record, seen, members);
+            note_unreachable_members(&mut report, record, seen, members);
             reports.insert(name.clone(), report);
         }
 
@@ -444,20 +471,23 @@ impl Coordinator {
         });
     }
 
-    /// Runs the hooks for each volume whose copy was not late in the last report.
+    /// Runs the hooks for each volume whose copy is late now, but was not late in the previous report.
     fn notify_late(&self, app: &str, volumes: &[CopyStatus]) {
         let last = self.scheduler.reports.borrow();
         let last = last.as_ref().and_then(|reports| reports.by_app.get(app));
-        for CopyStatus { volume, copied_at, .. } in volumes.iter().filter(|it| it.is_late) {
-            if !last.is_some_and(|last| {
-                last.volumes.iter().any(|it| it.volume == *volume && it.is_late)
-            }) {
+        for CopyStatus { volume, copied_at, .. } in volumes.iter().filter(|status| status.is_late) {
+            let was_late = last.is_some_and(|last| {
+                last.volumes.iter().any(|status| status.volume == *volume && status.is_late)
+            });
+            if !was_late {
                 let details = json!({"app": app, "volume": volume, "copied_at": copied_at});
                 self.hooks.notify(HookEvent::CopyLate, details);
             }
         }
     }
 
+    /// Writes `decisions` to the document unless that has changed since the round began. After a successful write,
+    /// records the decisions' journal events and runs their hooks.
     async fn write(
         &self,
         term: &mut Term,
@@ -476,7 +506,7 @@ impl Coordinator {
         term.stamps.push(stamp);
         term.recoveries.record(self.clock.now(), recovered);
 
-        for (kind, app, text, error) in events {
+        for JournalEvent { kind, app, text, error } in events {
             self.link.record(kind, &app, text, error);
         }
         for (event, details) in hooks {
@@ -545,7 +575,7 @@ async fn send_order(
     node: NodeId,
     order: PerformActions,
 ) -> Option<Box<MemberReport>> {
-    match timeout(ANSWER_TIMEOUT, link.order(node, order)).await {
+    match timeout(RESPONSE_TIMEOUT, link.order(node, order)).await {
         Ok(Ok(report)) => Some(Box::new(report)),
         Ok(Err(error)) => {
             tracing::warn!(%error, "a member does not take orders");

@@ -1,4 +1,5 @@
-//! The coordinator's part in copies: it chooses standbys and witnesses, and says how safe each volume is.
+//! The coordinator's part in replicating volumes: it chooses standbys and witnesses, and assesses how well each volume
+//! is protected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,18 +17,21 @@ use raptor_planner::services::plan::{MemberViews, choose_grantors, choose_standb
 use crate::scheduler::app_status::KnownReports;
 use crate::scheduler::membership::{ClusterMember, Membership};
 
-/// A standby that has not answered for so long is replaced.
+/// How long a standby may be unreachable before it is replaced.
 const ABSENCE_MAX: Duration = Duration::from_secs(600);
 
-/// After a boot, an owner that hears nobody keeps its tasks stopped for so long: another member may have
-/// taken its volumes over.
-const NEWS_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long after a boot an owner that reaches no other member keeps its tasks stopped. Another member may have become
+/// the owner of its volumes meanwhile.
+const BOOT_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A member answers a moment before its changes of the document arrive.
+/// How long after a member becomes reachable its changes to the document are assumed to have arrived.
 const SYNC_TIME: Duration = Duration::from_secs(3);
 
+/// Returns the document changes that update an app's standbys, its lease grantors, and the list of members that
+/// keep its named snapshots.
 pub(super) fn changed_standbys(
-    (record, view): (&AppRecord, &AppView),
+    record: &AppRecord,
+    view: &AppView,
     members: &MemberViews,
     seen: &Membership,
     reports: &KnownReports,
@@ -37,7 +41,7 @@ pub(super) fn changed_standbys(
 
     let mut absent = BTreeSet::new();
     for (node, member) in &seen.members {
-        if !member.answers() && member.status_for >= ABSENCE_MAX {
+        if !member.is_reachable() && member.status_for >= ABSENCE_MAX {
             absent.insert(*node);
         }
     }
@@ -52,16 +56,21 @@ pub(super) fn changed_standbys(
         }
     }
 
-    let mut changes = Vec::from_iter(changed_holders((app, record), seen, reports));
+    let mut changes = Vec::from_iter(changed_holders(app, record, seen, reports));
     // Without a revision that this version can read, the groups are unknown.
     if !view.revisions.contains_key(view.target()) {
         return changes;
     }
-    for owner in
-        record.ownership.standbys.keys().filter(|owner| groups.iter().all(|it| it.owner != **owner))
+
+    for owner in record
+        .ownership
+        .standbys
+        .keys()
+        .filter(|owner| groups.iter().all(|group| group.owner != **owner))
     {
         changes.push(OwnershipFields(app).standbys().entry(owner).unset());
     }
+
     let mut grantors = BTreeMap::new();
     let mut outgoing = BTreeMap::new();
     for group in &groups {
@@ -82,8 +91,10 @@ pub(super) fn changed_standbys(
 
         if may_fail_over(record) {
             let current = record.ownership.grantors.get(&group.owner).copied();
-            let chosen = choose_grantors((group, &chosen, current), view, members, &absent);
-            grantors.extend(chosen.map(|chosen| (group.owner, chosen)));
+            if let Some(chosen) = choose_grantors((group, &chosen, current), view, members, &absent)
+            {
+                grantors.insert(group.owner, chosen);
+            }
         }
 
         // Replaced grantors may still fail over. Their record keeps the standby from being evicted with that data.
@@ -131,8 +142,11 @@ fn grantors_of_lease(
     (is_trusted || is_recorded).then_some(reported)
 }
 
+/// Returns the change that updates the list of members with snapshots of `app` that never expire, or `None` if the list
+/// is up to date. A member without a complete report keeps its recorded state.
 fn changed_holders(
-    (app, record): (&str, &AppRecord),
+    app: &str,
+    record: &AppRecord,
     seen: &Membership,
     reports: &KnownReports,
 ) -> Option<FieldChange> {
@@ -141,7 +155,7 @@ fn changed_holders(
             || record.ownership.data.kept_snapshots.get(node).is_some_and(|kept| kept.has_named)
     };
     let is_holder = |node: &NodeId| {
-        let Some(known) = reports.get(node).filter(|it| it.report.copies.is_complete) else {
+        let Some(known) = reports.get(node).filter(|known| known.report.copies.is_complete) else {
             return was_holder(node);
         };
         let stores = known.report.copies.stores.iter().filter(|store| store.id.app == app);
@@ -159,11 +173,14 @@ fn changed_holders(
         }
     }
 
-    (holders != record.ownership.snapshot_holders)
-        .then(|| OwnershipFields(app).snapshot_holders().set(&holders))
+    if holders == record.ownership.snapshot_holders {
+        return None;
+    }
+    Some(OwnershipFields(app).snapshot_holders().set(&holders))
 }
 
-/// Records the leftovers that their members have checked. Each member speaks only for its own files.
+/// Returns the changes that record which former owners have compared their old volumes with the current data. A
+/// member's report counts only for its own files.
 pub(super) fn checked_leftovers(
     app: &str,
     record: &AppRecord,
@@ -186,41 +203,44 @@ pub(super) fn checked_leftovers(
     changes
 }
 
-/// See [`NEWS_TIMEOUT`]. `uptime` is that of the coordinator `me`.
-pub(super) fn awaits_news(
+/// Returns whether the coordinator `me` must keep an app's tasks stopped, because it has just booted, has a
+/// standby, and has not synchronised with any other member yet. See [`BOOT_SYNC_TIMEOUT`].
+pub(super) fn awaits_sync_after_boot(
     record: &AppRecord,
-    (me, uptime): (NodeId, Duration),
+    me: NodeId,
+    uptime: Duration,
     seen: &Membership,
 ) -> bool {
-    let has_told = |it: &ClusterMember| it.status == Status::Alive && it.status_for >= SYNC_TIME;
-    uptime < NEWS_TIMEOUT
+    let has_synced =
+        |member: &ClusterMember| member.status == Status::Alive && member.status_for >= SYNC_TIME;
+    uptime < BOOT_SYNC_TIMEOUT
         && record
             .ownership
             .standbys
             .get(&me)
             .is_some_and(|standbys| standbys.iter().any(|node| *node != me))
-        && seen.members.iter().all(|(node, member)| *node == me || !has_told(member))
+        && seen.members.iter().all(|(node, member)| *node == me || !has_synced(member))
 }
 
-/// `silent_since` keeps its times from round to round, so that no message changes by a second.
-pub(super) fn assess(
-    (app, record): (&str, &AppRecord),
-    (seen, reports): (&Membership, &KnownReports),
+/// Returns the replication status of each of the app's volumes, and the problems with their protection.
+///
+/// `silent_since` is when each unreachable member was last seen. Those times stay the same from round to round, so that
+/// rounding does not change the messages.
+pub(super) fn assess_copies(
+    app: &str,
+    record: &AppRecord,
+    seen: &Membership,
+    reports: &KnownReports,
     silent_since: &BTreeMap<NodeId, Timestamp>,
     now: Timestamp,
 ) -> (Vec<CopyStatus>, Vec<Problem>) {
-    let members = seen.members.iter().map(|(node, member)| {
+    let mut members = BTreeMap::new();
+    for (node, member) in &seen.members {
         let report = reports.get(node).map(|known| &known.report.copies);
-        (
-            *node,
-            CopyMember {
-                name: &member.name,
-                report,
-                silent_since: silent_since.get(node).copied(),
-            },
-        )
-    });
-    let members = members.collect();
+        let silent_since = silent_since.get(node).copied();
+        members.insert(*node, CopyMember { name: &member.name, report, silent_since });
+    }
+
     let (mut statuses, mut problems) = copies::assess((app, record), &members, now);
     problems.extend(copies::assess_protection(
         app,
@@ -242,9 +262,11 @@ mod tests {
     use super::*;
     use crate::scheduler::app_status::KnownReport;
 
-    /// Whether a member counts as a holder after it has reported a snapshot of `kind`, or nothing yet.
+    /// Returns whether a member is listed as keeping snapshots after it has reported a snapshot of `kind`. `None` means
+    /// that it has not reported yet.
     fn is_holder(was_holder: bool, kind: Option<SnapshotKind>) -> bool {
-        let (node, name): (_, Name) = (key(1).node_id(), "a".parse().unwrap());
+        let node = key(1).node_id();
+        let name: Name = "a".parse().unwrap();
         let member = ClusterMember {
             name: name.clone(),
             labels: [].into(),
@@ -262,13 +284,16 @@ mod tests {
         };
         let mut report = MemberReport::default();
         report.copies.is_complete = kind.is_some();
-        report.copies.stores.extend(kind.map(|kind| StoreReport {
-            id: StoreId { app: "shop".to_owned(), owner: node },
-            holder: node,
-            snapshots: vec![Snapshot { kind, ..Snapshot::default() }],
-            notice: None,
-        }));
-        let snapshot_holders = was_holder.then_some(node).into_iter().collect();
+        if let Some(kind) = kind {
+            report.copies.stores.push(StoreReport {
+                id: StoreId { app: "shop".to_owned(), owner: node },
+                holder: node,
+                snapshots: vec![Snapshot { kind, ..Snapshot::default() }],
+                notice: None,
+            });
+        }
+
+        let snapshot_holders = if was_holder { [node].into() } else { BTreeSet::new() };
         let record = AppRecord {
             ownership: DataOwnership { snapshot_holders, ..DataOwnership::default() },
             ..AppRecord::default()
@@ -276,12 +301,13 @@ mod tests {
         let seen = Membership { members: [(node, member)].into(), ..Membership::default() };
         let reports =
             [(node, KnownReport { may_be_ahead: false, name, report, age: Duration::ZERO })].into();
-        changed_holders(("shop", &record), &seen, &reports).is_some() != was_holder
+        changed_holders("shop", &record, &seen, &reports).is_some() != was_holder
     }
 
     #[test]
     fn member_is_a_holder_until_it_reports_that_it_has_no_lasting_snapshot() {
-        let (named, scheduled) = (Some(SnapshotKind::Manual), Some(SnapshotKind::Scheduled));
+        let named = Some(SnapshotKind::Manual);
+        let scheduled = Some(SnapshotKind::Scheduled);
         assert!(is_holder(false, named));
         assert!(is_holder(true, None));
         assert!(!is_holder(true, scheduled));

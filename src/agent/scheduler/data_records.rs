@@ -1,5 +1,5 @@
-//! What only the tasks can tell the document: the unnamed volumes, which depend on the image; the members on
-//! which global services have data; and which services listen on a port.
+//! Records the facts in the document that only running tasks reveal: the unnamed volumes, which depend on the image;
+//! the members on which global services have data; and which services listen on a port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,9 +16,11 @@ use raptor_planner::services::volumes::data_keys;
 use crate::scheduler::app_status::KnownReports;
 use crate::tasks::known_app::KnownApp;
 
-/// A task that listens at this age is a server. A job may start one for a moment, to fill a database.
+/// How old a listening task must be to count as a server. A job may listen for a moment, for example while it
+/// initialises a database.
 const SERVER_AGE: Duration = Duration::from_secs(10);
 
+/// Returns the document changes that record the unnamed volumes, global data and servers that the app's tasks report.
 pub(super) fn changed_data(
     app: &str,
     known: &KnownApp,
@@ -29,34 +31,46 @@ pub(super) fn changed_data(
         let own = member.report.tasks.iter().filter(|task| task.report.id.app() == app);
         tasks.extend(own.map(|task| (*node, task)));
     }
-    let changes = [unnamed_changes, global_changes, server_changes];
-    changes.into_iter().flat_map(|changes| changes(app, known, &tasks)).collect()
+
+    let mut changes = unnamed_changes(app, known, &tasks);
+    changes.extend(global_changes(app, known, &tasks));
+    changes.extend(server_changes(app, known, &tasks));
+    changes
 }
 
+/// Returns the changes that record each service that listens on a port as a server, and so not as a job.
 fn server_changes(
     app: &str,
     known: &KnownApp,
     tasks: &[(NodeId, &MemberTask)],
 ) -> Vec<FieldChange> {
-    // One revision only: the tasks of two would take turns in the record.
+    // Only one revision counts, because the tasks of two revisions would keep overwriting each other's record.
     let revision =
         known.record.observed.last_good.as_ref().unwrap_or(known.record.intent.desired.revision());
     let Some(spec) = known.specs.get(revision) else { return Vec::new() };
+
     let mut servers = BTreeMap::new();
     for (_, task) in tasks.iter().filter(|(_, task)| task.is_listening) {
         let name = task.report.id.service();
-        if task.age >= SERVER_AGE && task.fingerprint == known.fingerprint(revision, name) {
-            servers.extend(spec.services.get(name).and_then(command_hash).map(|hash| (name, hash)));
+        if task.age >= SERVER_AGE
+            && task.fingerprint == known.fingerprint(revision, name)
+            && let Some(hash) = spec.services.get(name).and_then(command_hash)
+        {
+            servers.insert(name, hash);
         }
     }
-    servers.retain(|name, hash| known.record.observed.servers.get(*name) != Some(hash));
-    let changes = |(name, hash): (&str, String)| {
-        let is_no_job = ObservedFields(app).observed_jobs().entry(name).unset();
-        [ObservedFields(app).servers().entry(name).set(&hash), is_no_job]
-    };
-    servers.into_iter().flat_map(changes).collect()
+
+    let mut changes = Vec::new();
+    for (name, hash) in servers {
+        if known.record.observed.servers.get(name) != Some(&hash) {
+            changes.push(ObservedFields(app).servers().entry(name).set(&hash));
+            changes.push(ObservedFields(app).observed_jobs().entry(name).unset());
+        }
+    }
+    changes
 }
 
+/// Returns the changes that record new unnamed volumes with their owners, and forget those that no task uses any more.
 fn unnamed_changes(
     app: &str,
     known: &KnownApp,
@@ -76,7 +90,8 @@ fn unnamed_changes(
             }
         }
     }
-    // Until then a rollback may need any of them.
+
+    // No volume is forgotten until the desired revision is accepted, because a rollback may need any of them.
     let accepted =
         record.observed.last_good.as_ref().filter(|good| *good == record.intent.desired.revision());
     let Some(accepted) = accepted else { return changes };
@@ -89,7 +104,7 @@ fn unnamed_changes(
                 && matches!(task.condition, TaskState::Ready { .. })
                 && task.fingerprint == known.fingerprint(accepted, id.service())
         });
-        // Its history stays until `volume rm`, so that no rule removes the machine.
+        // The volume's history stays until `volume rm`, so that no scaling rule removes its machine.
         if is_settled && !tasks.iter().any(|(_, task)| task.unnamed_volumes.contains_key(name)) {
             changes.push(OwnershipFields(app).unnamed_volumes().entry(name).unset());
         }
@@ -97,6 +112,7 @@ fn unnamed_changes(
     changes
 }
 
+/// Returns the changes that add each member on which a global service has started to the locations of its data.
 fn global_changes(
     app: &str,
     known: &KnownApp,
@@ -108,12 +124,15 @@ fn global_changes(
             continue;
         };
         let service = spec.services.get(task.report.id.service());
-        let Some(service) = service.filter(|it| it.replicas == Replicas::Global) else { continue };
+        let Some(service) = service.filter(|service| service.replicas == Replicas::Global) else {
+            continue;
+        };
         for key in data_keys(spec, service).into_iter().chain(task.unnamed_volumes.keys().cloned())
         {
             found.entry(key).or_default().insert(*node);
         }
     }
+
     let mut changes = Vec::new();
     for (key, mut nodes) in found {
         let recorded = known.record.ownership.global_volumes.get(&key);

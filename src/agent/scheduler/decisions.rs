@@ -1,4 +1,4 @@
-//! Turns the results of a round into changes of the document, events and hooks.
+//! Turns the results of a planning round into changes to the document, journal events and hooks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,16 +18,17 @@ use serde_json::Value;
 use crate::scheduler::jobs;
 use crate::tasks::known_app::KnownApp;
 
-/// For so long, connections wait for a task to become ready. Then they go to one that only runs.
+/// How long connections wait for a running task to become ready. Afterwards they are sent to it even if it is not
+/// ready.
 const UNREADY_TIME: Duration = Duration::from_secs(2);
 
-/// How often the document learns that a service is ready again, at most, and in which time. A task that
-/// opens and closes its port would otherwise push everything else out of the document's history.
+/// The most times within [`RECOVERIES_WINDOW`] that a service is recorded as ready again. A task that keeps opening and
+/// closing its port would otherwise push everything else out of the document's history.
 pub(crate) const RECOVERIES_MAX: usize = 6;
 
 const RECOVERIES_WINDOW: Duration = Duration::from_secs(3600);
 
-/// One service in one deploy.
+/// The identity of one service within one deploy attempt.
 #[derive(Clone, PartialEq)]
 pub(crate) struct RolloutId {
     pub(crate) app: String,
@@ -47,6 +48,7 @@ struct Recovery {
 }
 
 impl Recoveries {
+    /// Returns whether `rollout` is below its rate limit, so that another recovery may be recorded.
     pub(crate) fn allows(&mut self, now: Moment, rollout: &RolloutId) -> bool {
         self.recent.retain(|recovery| now.since(recovery.at) < RECOVERIES_WINDOW);
         self.recent.iter().filter(|recovery| recovery.rollout == *rollout).count() < RECOVERIES_MAX
@@ -57,13 +59,23 @@ impl Recoveries {
     }
 }
 
-/// The changes of the document from one round.
+/// An event that the coordinator records in the journal.
+pub(crate) struct JournalEvent {
+    pub(crate) kind: EventKind,
+    pub(crate) app: String,
+    pub(crate) text: String,
+    /// The cause of the failure, or `None` if the event reports no failure.
+    pub(crate) error: Option<String>,
+}
+
+/// The changes to the document from one planning round, and what must happen once they are written.
 #[derive(Default)]
 pub(crate) struct Decisions {
+    /// Descriptions of the changes, for the document's history.
     pub(crate) notes: Vec<String>,
     pub(crate) changes: Vec<FieldChange>,
-    /// For the journal, once the changes are written: kind, app, text and error.
-    pub(crate) events: Vec<(EventKind, String, String, Option<String>)>,
+    /// The events to record once the changes are written.
+    pub(crate) events: Vec<JournalEvent>,
     /// The hooks to run once the changes are written, each with its details.
     pub(crate) hooks: Vec<(HookEvent, Value)>,
     /// The services that were failing and are now ready. [`Recoveries`] counts them once the changes are written.
@@ -71,6 +83,7 @@ pub(crate) struct Decisions {
 }
 
 impl Decisions {
+    /// Adds `changes`, which `note` describes. The note is dropped if there are no changes.
     pub(crate) fn add(&mut self, note: String, changes: Vec<FieldChange>) {
         if !changes.is_empty() {
             self.notes.push(note);
@@ -78,6 +91,7 @@ impl Decisions {
         }
     }
 
+    /// Removes the finished move of `service` from the document, and adds a journal event if the move was abandoned.
     pub(crate) fn end_move(&mut self, app: &str, service: &str, outcome: &MoveOutcome) {
         let mut changes = vec![IntentFields(app).moves().entry(service).unset()];
 
@@ -85,11 +99,17 @@ impl Decisions {
             // The replicas may spread again. A command that waits for the move reads this as its failure.
             changes.push(IntentFields(app).moved().entry(service).unset());
             let text = format!("gave up moving {app}/{service}");
-            self.events.push((EventKind::Deploy, app.to_owned(), text, Some(reason.clone())));
+            self.events.push(JournalEvent {
+                kind: EventKind::Deploy,
+                app: app.to_owned(),
+                text,
+                error: Some(reason.clone()),
+            });
         }
         self.add(format!("end the move of {app}/{service}"), changes);
     }
 
+    /// Marks a deploy attempt as failed, and adds a journal event that says whether the app is rolled back.
     pub(crate) fn add_failure(
         &mut self,
         view: &AppView,
@@ -97,23 +117,33 @@ impl Decisions {
         failure: &AttemptFailure,
     ) {
         let app = &view.name;
-        self.add(format!("{app} {attempt} is not ready"), failed(app, attempt, failure));
+        let change = ObservedFields(app).failed().entry(attempt).set(failure);
+        self.add(format!("{app} {attempt} is not ready"), vec![change]);
+
         let good = view.last_good.as_ref().filter(|good| view.revisions.contains_key(*good));
         let mut services = view.revisions.get(attempt.revision()).into_iter().flatten();
         let pauses = services.any(|(_, target)| target.on_failure == FailureAction::Pause);
         // A later deploy may have replaced the attempt meanwhile.
         let rolls_back = view.desired == *attempt && !pauses;
-        self.events.push(if let Some(good) = good.filter(|_| rolls_back) {
+
+        let event = if rolls_back && let Some(good) = good {
             let text = format!("rolled {app} back to {good}, because {attempt} failed: {failure}");
-            (EventKind::Rollback, app.clone(), text, None)
+            JournalEvent { kind: EventKind::Rollback, app: app.clone(), text, error: None }
         } else {
             let text = format!("gave up revision {attempt} of {app}");
-            (EventKind::Deploy, app.clone(), text, Some(failure.to_string()))
-        });
+            JournalEvent {
+                kind: EventKind::Deploy,
+                app: app.clone(),
+                text,
+                error: Some(failure.to_string()),
+            }
+        };
+        self.events.push(event);
     }
 }
 
-pub(crate) fn nodes(view: &AppView) -> BTreeMap<String, BTreeSet<NodeId>> {
+/// Returns the members on which each service has a live task that is not draining, keyed by service name.
+pub(crate) fn serving_nodes(view: &AppView) -> BTreeMap<String, BTreeSet<NodeId>> {
     let mut nodes: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
     for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == Traffic::Open) {
         nodes.entry(task.service.clone()).or_default().insert(task.node);
@@ -121,9 +151,9 @@ pub(crate) fn nodes(view: &AppView) -> BTreeMap<String, BTreeSet<NodeId>> {
     nodes
 }
 
-/// The changes for data that is created, and for services whose members differ from those in the
-/// document.
-pub(super) fn placed(
+/// Returns the changes that record the owners of new data (`volumes`, keyed by data key), and the members of each
+/// service (`nodes`) where those differ from the document.
+pub(super) fn placement_changes(
     app: &str,
     record: &AppRecord,
     volumes: &BTreeMap<String, NodeId>,
@@ -133,7 +163,8 @@ pub(super) fn placed(
     for (key, node) in volumes {
         changes.extend(HistoryWriter { app, record }.set_owner(key, *node));
     }
-    // The last known members stay while a service has no task: its requests wait there.
+
+    // A service without tasks keeps its last known members, because its requests wait there.
     for (service, nodes) in
         nodes.iter().filter(|(name, nodes)| record.observed.nodes.get(*name) != Some(*nodes))
     {
@@ -142,7 +173,8 @@ pub(super) fn placed(
     changes
 }
 
-/// The changes for services whose tasks run while none is ready.
+/// Returns the changes that mark each service as unready whose tasks run while none is ready. The mark of any other
+/// service is removed if `may_recover` returns `true` for the service's name.
 pub(crate) fn changed_unready(
     record: &AppRecord,
     view: &AppView,
@@ -153,27 +185,38 @@ pub(crate) fn changed_unready(
             && task.program == ProgramState::Running
     };
     let mut unready: BTreeSet<&String> =
-        view.tasks.iter().filter(is_late).map(|it| &it.service).collect();
+        view.tasks.iter().filter(is_late).map(|task| &task.service).collect();
     for task in view.tasks.iter().filter(|task| task.is_serving()) {
         unready.remove(&task.service);
     }
-    let over = record.observed.unready.keys().filter(|it| !unready.contains(it) && may_recover(it));
-    let new = unready.iter().filter(|service| !record.observed.unready.contains_key(**service));
-    over.map(|service| ObservedFields(&view.name).unready().entry(service).unset())
-        .chain(new.map(|service| ObservedFields(&view.name).unready().entry(*service).set(&true)))
-        .collect()
+
+    let mut changes = Vec::new();
+    for service in record.observed.unready.keys() {
+        if !unready.contains(service) && may_recover(service) {
+            changes.push(ObservedFields(&view.name).unready().entry(service).unset());
+        }
+    }
+    for service in unready {
+        if !record.observed.unready.contains_key(service) {
+            changes.push(ObservedFields(&view.name).unready().entry(service).set(&true));
+        }
+    }
+    changes
 }
 
-/// The changes for the slots of services with `balance: hash`. Other services cost no such writes.
+/// Returns the changes that record which member runs each slot of the services with `balance: hash`. The slots of other
+/// services are not recorded, which saves writes.
 pub(crate) fn changed_slots(app: &KnownApp, view: &AppView) -> Vec<FieldChange> {
     let Some(spec) = app.target_spec() else { return Vec::new() };
-    let is_hashed = |name: &str| spec.services.get(name).is_some_and(|it| it.hash_key.is_some());
+    let is_hashed =
+        |name: &str| spec.services.get(name).is_some_and(|service| service.hash_key.is_some());
     let mut slots: BTreeMap<&str, BTreeSet<(u32, NodeId)>> = BTreeMap::new();
     for task in &view.tasks {
         if task.is_alive() && task.traffic == Traffic::Open && is_hashed(&task.service) {
             slots.entry(&task.service).or_default().insert((task.slot, task.node));
         }
     }
+
     let mut changes = Vec::new();
     for service in app.record.observed.slots.keys().filter(|service| !is_hashed(service)) {
         changes.push(ObservedFields(&view.name).slots().entry(service).unset());
@@ -186,7 +229,13 @@ pub(crate) fn changed_slots(app: &KnownApp, view: &AppView) -> Vec<FieldChange> 
     changes
 }
 
-pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Vec<FieldChange> {
+/// Returns the changes that accept `revision` as good, and delete the records of jobs and failures that it makes
+/// obsolete.
+pub(super) fn acceptance_changes(
+    app: &str,
+    record: &AppRecord,
+    revision: &Revision,
+) -> Vec<FieldChange> {
     let mut changes = vec![accept(app, record, revision)];
     changes.extend(jobs::delete_obsolete_triggers(app, record, revision));
 
@@ -203,8 +252,9 @@ pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Ve
             ]);
         }
     }
+
     for attempt in record.observed.failed.keys() {
-        // Earlier failures of this revision are over.
+        // Earlier failures of the accepted revision no longer apply.
         if !record.intent.revisions.contains_key(attempt.revision())
             || attempt.revision() == revision
         {
@@ -212,8 +262,4 @@ pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Ve
         }
     }
     changes
-}
-
-fn failed(app: &str, attempt: &Attempt, failure: &AttemptFailure) -> Vec<FieldChange> {
-    vec![ObservedFields(app).failed().entry(attempt).set(failure)]
 }

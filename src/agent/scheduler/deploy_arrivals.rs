@@ -10,7 +10,7 @@ use raptor_model::{AppRecords, Attempt};
 use raptor_sys::sync::lock;
 use tokio::time::Instant;
 
-/// Clones share their state.
+/// The time at which this member first saw each app's desired deploy attempt. Clones share their state.
 #[derive(Clone, Default)]
 pub(crate) struct DeployArrivals {
     by_app: Arc<Mutex<BTreeMap<String, Arrival>>>,
@@ -22,6 +22,7 @@ struct Arrival {
 }
 
 impl DeployArrivals {
+    /// Records the current time for each desired attempt in `records` that is new, and forgets all other attempts.
     pub(crate) fn note(&self, records: &AppRecords) {
         let mut by_app = lock(&self.by_app);
         by_app.retain(|app, arrival| {
@@ -35,7 +36,7 @@ impl DeployArrivals {
         }
     }
 
-    /// For how long this member has known that `attempt` is desired. Zero if it has only just arrived.
+    /// Returns for how long this member has known that `attempt` is desired, or zero if it has not been recorded yet.
     pub(crate) fn age(&self, app: &str, attempt: &Attempt) -> Duration {
         match lock(&self.by_app).get(app) {
             Some(arrival) if arrival.attempt == *attempt => arrival.at.elapsed(),

@@ -29,13 +29,14 @@ pub(crate) struct ForecastContext {
     pub(crate) link: Arc<dyn MemberLink>,
 }
 
+/// Predicts what would happen to the machines and the apps if the members in `request` failed.
 pub(crate) async fn forecast(
     agent: &ForecastContext,
     view: FleetView,
     request: &PlanWithout,
 ) -> Result<Forecast, AgentError> {
-    if let Some(why) = &view.not_synced {
-        return Err(AgentError::Unavailable(why.clone()));
+    if let Some(reason) = &view.not_synced {
+        return Err(AgentError::Unavailable(reason.clone()));
     }
 
     // A member that is already down may have left its last copy on one of the named members.
@@ -83,6 +84,7 @@ async fn apps_without(
     Ok(Outage { dead, members, views, records: &records, copies, stores: &stores }.forecast())
 }
 
+/// Asks each reachable full member that is not among `dead` for its snapshot repositories.
 async fn surviving_stores(
     agent: &ForecastContext,
     members: &MemberViews,

@@ -1,4 +1,4 @@
-//! What the API can ask the coordinator of this agent.
+//! The API's access to this agent's coordinator: its latest reports, and plans that are computed on request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,13 +37,13 @@ pub(crate) fn check_current(reports: &AppReports) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// The apps and members as the planner saw them last.
+/// The input of the last planning round: the view of each app, keyed by name, and the views of the members.
 pub(crate) type AppViews = Arc<(BTreeMap<String, AppView>, MemberViews)>;
 
 /// The results of the coordinator's last round. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct SchedulerHandle {
-    /// `None` if another member is the coordinator, or before this coordinator has planned.
+    /// The state of all apps, or `None` if another member is the coordinator or this coordinator has not planned yet.
     pub(crate) reports: Arc<watch::Sender<Option<Arc<AppReports>>>>,
     pub(crate) deploy_arrivals: DeployArrivals,
     pub(crate) has_had_apps: Arc<AtomicBool>,
@@ -51,8 +51,8 @@ pub(crate) struct SchedulerHandle {
 }
 
 impl SchedulerHandle {
-    /// True if the document has had an app since this agent started. Until then its coordinator sleeps.
-    pub fn has_had_apps(&self) -> bool {
+    /// Returns whether the document has had an app since this agent started. Until then the coordinator is inactive.
+    pub(crate) fn has_had_apps(&self) -> bool {
         self.has_had_apps.load(Ordering::Relaxed)
     }
 
@@ -68,9 +68,10 @@ impl SchedulerHandle {
         Ok(self.views.borrow().clone())
     }
 
-    /// The steps that would follow if the revision of `request` were deployed now. Only the coordinator knows
-    /// all tasks. `seen` are the members if it has not planned yet.
-    pub fn dry_run(
+    /// Returns the steps that would follow if the revision in `request` were deployed now. Call this on the
+    /// coordinator, which alone knows all tasks. The members are taken from `seen` if the coordinator has not
+    /// planned yet.
+    pub(crate) fn dry_run(
         &self,
         vault: &Vault,
         app: &str,
@@ -92,10 +93,12 @@ impl SchedulerHandle {
             );
             record.intent.stopped.remove(job);
         }
+
         let known = KnownApp::read(&Arc::new(record), vault, None);
         if !known.specs.contains_key(&request.revision) {
             return Err(AgentError::Invalid("this member cannot read the revision".to_owned()));
         }
+
         let views = self.recent_views()?;
         let (views, members) = views.as_ref();
         let mut view = known.view(app, &BTreeMap::new(), false);
@@ -108,7 +111,8 @@ impl SchedulerHandle {
         Ok(dry_run(view, &possible))
     }
 
-    /// Only the coordinator knows.
+    /// Plans which services and data must move to fulfil `request`. Call this on the coordinator, which alone knows all
+    /// tasks.
     pub(crate) fn plan_moves(
         &self,
         apps: &AppRecords,
@@ -127,15 +131,19 @@ impl SchedulerHandle {
                     record.ownership.volumes.values().any(|owner| owner == source)
                 }
             };
-            let view = match views.get(name).filter(|view| view.desired == record.intent.desired) {
-                _ if !is_concerned => continue,
-                Some(view) => view.clone(),
-                None => return Err(AgentError::Unavailable(format!("no member plans {name}"))),
+            if !is_concerned {
+                continue;
+            }
+            let Some(view) = views.get(name).filter(|view| view.desired == record.intent.desired)
+            else {
+                return Err(AgentError::Unavailable(format!("no member plans {name}")));
             };
-            // The view is older than what its own round has written.
-            let (volumes, last_good) =
-                (record.ownership.volumes.clone(), record.observed.last_good.clone());
+
+            // These fields come from the record, because the view predates what its own round has written.
+            let volumes = record.ownership.volumes.clone();
+            let last_good = record.observed.last_good.clone();
             let failed = record.observed.failed.keys().cloned().collect();
+
             let mut members =
                 with_load(members, views.values().filter(|other| other.name != *name));
             match request {
@@ -151,10 +159,11 @@ impl SchedulerHandle {
                     members.retain(|node, _| node == source || targets.contains(node));
                 }
             }
+
             let members = &members;
             let planner = MovePlanner {
                 apps,
-                view: &AppView { volumes, last_good, failed, ..view },
+                view: &AppView { volumes, last_good, failed, ..view.clone() },
                 members,
             };
             match request {
@@ -179,22 +188,23 @@ impl SchedulerHandle {
         Ok(plan)
     }
 
-    /// Only the coordinator knows. The caller records [`RunPlace::volumes`].
-    pub fn place_run(
+    /// Chooses the member for a one-off task of `service run`. Call this on the coordinator, which alone knows all
+    /// tasks. The caller must record [`RunPlace::volumes`] in the document.
+    pub(crate) fn place_run(
         &self,
         records: &AppRecords,
         PlaceRun { app, service }: &PlaceRun,
     ) -> Result<RunPlace, AgentError> {
         let refusal =
-            |why: &str| AgentError::Conflict(format!("{app}/{service} cannot run: {why}"));
+            |reason: &str| AgentError::Conflict(format!("{app}/{service} cannot run: {reason}"));
 
         let views = self.recent_views()?;
         let (views, members) = views.as_ref();
         let record = records.get(app);
-        // A deploy ends as soon as the document says so, and the round that wrote it a moment later.
+        // A deploy command finishes as soon as the document says so, which may be just before the views are updated.
         let view = views
             .get(app)
-            .filter(|view| record.is_some_and(|it| it.intent.desired == view.desired));
+            .filter(|view| record.is_some_and(|record| record.intent.desired == view.desired));
         let (Some(view), Some(record)) = (view, record) else {
             return Err(AgentError::Unavailable(format!("no member plans the app {app}")));
         };
@@ -203,12 +213,14 @@ impl SchedulerHandle {
                 "Compose's containers have its data; `raptor deploy` takes it over",
             ));
         }
-        // The view is older than what its own round has written.
+
+        // The owners come from the record, because the view predates what its own round has written.
         let view = AppView { volumes: record.ownership.volumes.clone(), ..view.clone() };
         let (node, volumes) =
             place_one_off(&view, members, service).map_err(|error| refusal(&error.to_string()))?;
         let name = members.get(&node).ok_or_else(|| refusal("its member has left"))?.name.clone();
-        let (revision, volumes) = (view.target().clone(), volumes.into_keys().collect());
+        let revision = view.target().clone();
+        let volumes = volumes.into_keys().collect();
         Ok(RunPlace { node, name, revision, volumes })
     }
 }

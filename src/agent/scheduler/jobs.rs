@@ -1,4 +1,4 @@
-//! The jobs of an app between the document, the planner and the API.
+//! Translates the triggers and runs of an app's jobs between the document, the planner and the API.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,15 +15,17 @@ use raptor_planner::services::{AppView, ServicePlan};
 use crate::scheduler::app_status::KnownReports;
 use crate::tasks::known_app::KnownApp;
 
-/// A scheduled run that has not begun within this time is skipped.
+/// How long after its scheduled time a run may still begin. A run that has not begun by then is skipped.
 const SCHEDULE_WINDOW: Duration = Duration::from_secs(60);
 
+/// Returns the trigger of each job, keyed by service name, without scheduled triggers that have expired.
 pub(super) fn triggers(record: &AppRecord, now: Timestamp) -> BTreeMap<String, JobTrigger> {
     let mut triggers = record.intent.job_triggers.clone();
     triggers.retain(|_, trigger| !trigger.is_scheduled || now.since(trigger.at) < SCHEDULE_WINDOW);
     triggers
 }
 
+/// Returns the last run of each replica of each job, in the form that the planner uses.
 pub(super) fn runs(record: &AppRecord) -> JobRuns {
     let mut runs = JobRuns::new();
     for (service, slots) in &record.observed.job_runs {
@@ -33,7 +35,7 @@ pub(super) fn runs(record: &AppRecord) -> JobRuns {
     runs
 }
 
-/// What a plan has decided about jobs, and the triggers of those whose time has come.
+/// Returns the document changes that record what `plan` has decided about jobs, and that trigger the jobs that are due.
 pub(super) fn changes(
     app: &KnownApp,
     view: &AppView,
@@ -41,8 +43,8 @@ pub(super) fn changes(
     coordinator: NodeId,
     now: Timestamp,
 ) -> Vec<FieldChange> {
-    let (name, record) = (&view.name, &app.record);
-    let mut changes = changed_runs(record, view, plan, coordinator);
+    let name = &view.name;
+    let mut changes = changed_runs(&app.record, view, plan, coordinator);
     for service in &plan.observed_jobs {
         changes.push(ObservedFields(name).observed_jobs().entry(service).set(&true));
     }
@@ -140,10 +142,11 @@ fn changed_runs(
     changes
 }
 
-/// The last run of a job. Of several replicas, the one that needs most attention speaks for all.
+/// Describes the last run of a job. If the job has several replicas, the one that needs the most attention is reported.
 pub(super) fn report(
     record: &AppRecord,
-    (service, spec): (&str, &ServiceSpec),
+    service: &str,
+    spec: &ServiceSpec,
     plan: &ServicePlan,
     members: &KnownReports,
     now: Timestamp,

@@ -1,4 +1,4 @@
-//! The coordinator's way to the members and the document.
+//! The interface through which the coordinator reaches the members and the document.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,35 +18,42 @@ use crate::peers::client::PeerClient;
 use crate::scheduler::membership::Membership;
 use crate::tasks::handle::TasksHandle;
 
-/// All that the coordinator asks and orders. `node` may be its own member. The calls have no time limits.
+/// All requests that the coordinator makes. The `node` of a request may be the coordinator's own member. The methods
+/// have no timeouts.
 #[async_trait]
 pub(crate) trait MemberLink: Send + Sync {
     async fn membership(&self) -> Result<Membership, AgentError>;
 
-    /// See [`crate::cluster::Cluster::write_if_current`].
+    /// Writes to the document if that still has the stamp `expected`. Returns the new stamp, or `None` if the document
+    /// has changed. See [`crate::cluster::Cluster::write_if_current`].
     async fn write_if_current(
         &self,
         request: WriteRequest,
         expected: Stamp,
     ) -> Result<Option<Stamp>, AgentError>;
 
-    /// Returns when the view has all that the document of `node` had at the time of the call.
+    /// Pulls the document of `node`, and returns once the view has every write that `node` had at the time of the call.
     async fn pull(&self, node: NodeId) -> Result<(), AgentError>;
 
+    /// Records an event in the journal.
     fn record(&self, kind: EventKind, app: &str, text: String, error: Option<String>);
 
-    /// The first report that is not version `after`, or the same after some seconds.
+    /// Waits until `node` has a report whose version is not `after`, and returns it. If nothing changes for some
+    /// seconds, returns the unchanged report.
     async fn next_report(&self, node: NodeId, after: u64) -> Result<MemberReport, AgentError>;
 
-    /// The member answers without waiting for a runtime. Repeating an order is safe.
+    /// Sends orders to `node`, and returns its new report. The member responds without waiting for a runtime. Repeating
+    /// an order is safe.
     async fn order(&self, node: NodeId, order: PerformActions) -> Result<MemberReport, AgentError>;
 
+    /// Returns the last lines of the log of `task`.
     async fn last_lines(&self, node: NodeId, task: &str) -> Result<Vec<String>, AgentError>;
 
+    /// Makes `node` download `image`, and waits until it has the image.
     async fn prefetch(&self, node: NodeId, image: &str) -> Result<(), AgentError>;
 }
 
-/// The [`MemberLink`] of a real agent. Requests to the own member skip the API.
+/// The [`MemberLink`] of a real agent. Requests to the agent's own member bypass the API.
 pub(crate) struct AgentLink {
     pub(crate) cluster: Cluster,
     pub(crate) api: MemberApi,

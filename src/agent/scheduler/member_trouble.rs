@@ -1,4 +1,5 @@
-//! Says which member is at fault when its engine, its disk or its gateway keeps a service from working.
+//! Describes the problems of members that affect an app, such as a failed Docker engine, a full disk or a broken
+//! gateway.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +14,9 @@ use crate::scheduler::app_status::{KnownReport, KnownReports};
 use crate::scheduler::jobs;
 use crate::scheduler::membership::Membership;
 
-/// The report of the member `name`, whose tasks do not know where they run.
-pub(super) fn name_member(report: &MemberReport, name: &Name) -> MemberReport {
+/// Returns a copy of `report` in which task problems that the member causes mention the member's `name`. The tasks
+/// themselves do not know where they run.
+pub(super) fn with_member_name(report: &MemberReport, name: &Name) -> MemberReport {
     let mut named = report.clone();
     for MemberTask { report: task, .. } in &mut named.tasks {
         let is_waiting = task.is_container && task.state == ReportedState::Starting;
@@ -27,7 +29,7 @@ pub(super) fn name_member(report: &MemberReport, name: &Name) -> MemberReport {
     named
 }
 
-/// Names the members on which each service was last seen, and which do not report their tasks now.
+/// Adds the members to `report` on which each service was last seen, but which do not report their tasks now.
 pub(super) fn note_unreachable_members(
     report: &mut AppReport,
     record: &AppRecord,
@@ -59,18 +61,19 @@ pub(super) fn note_unreachable_members(
 }
 
 pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
-    let (name, why) = (&member.name, member.report.gateway_problem.as_ref()?);
+    let name = &member.name;
+    let cause = member.report.gateway_problem.as_ref()?;
     let remedy = "find its process there with `pgrep -af 'agent gateway'`, and end it with `kill -9`, so that \
                   raptor starts a new gateway; if none is running, `raptor agent gateway` shows why";
     Some(Problem::new(
         Reason::GatewayFailed,
         [Subject::member(name)],
-        format!("the gateway of {name} does not work, so its published ports may be down: {why}"),
+        format!("the gateway of {name} does not work, so its published ports may be down: {cause}"),
         remedy,
     ))
 }
 
-/// Reports that `member` has process tasks of `app`, but does not know their state.
+/// Returns a problem if `member` has process tasks of `app`, but cannot read their state.
 pub(super) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option<Problem> {
     let mut tasks = member.report.tasks.iter().map(|task| &task.report);
     let has_processes = tasks.any(|task| task.id.app() == app && !task.is_container);
@@ -90,11 +93,14 @@ pub(super) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option
     ))
 }
 
+/// Returns a warning if the firewall of `member` blocks published ports of `app`.
 pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Problem> {
     let blocked = member.report.blocked_ports.iter();
-    let own = blocked.filter(|it| it.service.split('/').next() == Some(&app.name));
-    let ports: BTreeSet<_> = own.map(|it| format!("{}/{}", it.port, it.protocol)).collect();
+    let own = blocked.filter(|blocked| blocked.service.split('/').next() == Some(&app.name));
+    let ports: BTreeSet<_> =
+        own.map(|blocked| format!("{}/{}", blocked.port, blocked.protocol)).collect();
     let list = ports.into_iter().reduce(|list, port| format!("{list}, {port}"))?;
+
     let remedy = "list them in `tcp_ports` or `udp_ports` of the module `firewall` and run `raptor slave` \
                   again, or set `x-scope: mesh`";
     let message = format!("the firewall of {} blocks ports of {}: {list}", member.name, app.name);
@@ -139,46 +145,51 @@ pub(super) fn plugin_warnings(
     warnings
 }
 
-/// The protections that `member` could not set up. Its services work without them.
+/// Warns of each security measure that `member` could not set up. Its services work without them.
 pub(super) fn protection_warnings(member: &KnownReport) -> Vec<Problem> {
     let KnownReport { name, report, .. } = member;
     let warning = |reason, message: String, remedy: &str| {
         Problem::new(reason, [Subject::member(name)], message, remedy).warning()
     };
 
-    let root = report.is_gateway_root.then(|| {
-        warning(Reason::GatewayIsRoot, format!("the gateway of {name} reads the internet as root: it cannot change its user"),
-            "run raptor where the user id 65529 exists; `gateway/gateway.log` in its home has the cause",
-        )
-    });
-    let metadata = report.metadata_problem.as_ref().map(|why| {
-        warning(
+    let mut warnings = Vec::new();
+    if report.is_gateway_root {
+        warnings.push(warning(
+Reason::GatewayIsRoot,
+format!("the gateway of {name} reads the internet as root: it cannot change its user"),
+"run raptor where the user id 65529 exists; `gateway/gateway.log` in its home has the cause",
+));
+    }
+    if let Some(cause) = &report.metadata_problem {
+        warnings.push(warning(
             Reason::MetadataReachable,
-            format!("containers on {name} are not kept from a cloud's metadata service: {why}"),
+            format!("containers on {name} are not kept from a cloud's metadata service: {cause}"),
             "use a kernel with nftables, or block 169.254.169.254 yourself; only clouds have it",
-        )
-    });
-    root.into_iter().chain(metadata).collect()
+        ));
+    }
+    warnings
 }
 
-/// What the tasks of `app` lack on a member without root. A `local` member has no clients from outside, and
-/// all tasks beside it.
+/// Warns of the features that the tasks of `app` lack on a member whose agent is not root. A `local` member is exempt,
+/// because it has no outside clients and all tasks run on its host.
 pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Problem> {
-    let (name, report) = (&member.name, &member.report);
+    let KnownReport { name, report, .. } = member;
     if !report.is_unprivileged || report.network.is_local {
         return Vec::new();
     }
+
     let runs = |service: &str| {
         report
             .tasks
             .iter()
-            .any(|it| it.report.id.app() == app.name && it.report.id.service() == service)
+            .any(|task| task.report.id.app() == app.name && task.report.id.service() == service)
     };
     let hides_client = |port: &PublishedPort| {
         let is_loopback = port.host_ip.is_some_and(|ip| ip.is_loopback())
             || port.limits.scope == Some(Scope::Loopback);
         port.http.is_none() && !port.proxy_protocol && !is_loopback
     };
+
     let remedy = "keep the service on members whose agent is root, with `x-machines`";
     let mut warnings = Vec::new();
     for (service, spec) in app.services.iter().filter(|(service, _)| runs(service)) {
@@ -202,12 +213,14 @@ pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Pro
     warnings
 }
 
-/// A member that cannot store a revision ignores the order to start it, and so has no task that could tell.
+/// Adds a note to each service that should start on a member whose disk is full. Such a member cannot store the
+/// revision and ignores the order, so it has no task that could report the problem.
 pub(super) fn note_full_members(report: &mut AppReport, plan: &ServicePlan, seen: &Membership) {
     for step in &plan.steps {
         if let Step::Start { service, node, .. } = step
             && let Some(member) = seen.members.get(node).filter(|member| member.is_full)
-            && let Some(waiting) = report.services.iter_mut().find(|it| it.service == *service)
+            && let Some(waiting) =
+                report.services.iter_mut().find(|waiting| waiting.service == *service)
         {
             waiting.note = format!("the disk of {} is full", member.name);
         }
@@ -223,14 +236,19 @@ mod tests {
     #[test]
     fn protection_that_a_member_lacks_is_a_warning() {
         let warnings = |report| {
-            let (name, report) = ("vps".parse().unwrap(), from_value(report).unwrap());
+            let name = "vps".parse().unwrap();
+            let report = from_value(report).unwrap();
             let found = protection_warnings(&KnownReport {
                 may_be_ahead: false,
                 name,
                 report,
                 age: std::time::Duration::ZERO,
             });
-            found.into_iter().filter(Problem::is_warning).map(|it| it.message).collect::<Vec<_>>()
+            found
+                .into_iter()
+                .filter(Problem::is_warning)
+                .map(|problem| problem.message)
+                .collect::<Vec<_>>()
         };
         assert!(warnings(json!({})).is_empty());
         assert_eq!(
@@ -260,7 +278,10 @@ mod tests {
                 report,
                 age: std::time::Duration::ZERO,
             };
-            privilege_warnings(&app, &member).into_iter().map(|it| it.message).collect::<Vec<_>>()
+            privilege_warnings(&app, &member)
+                .into_iter()
+                .map(|problem| problem.message)
+                .collect::<Vec<_>>()
         };
         let hidden = "shop/db on pi sees every client at a private address, which its access rules may trust";
         let alone = "shop/db on pi finds by name only the containers of its own machine";

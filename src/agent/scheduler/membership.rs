@@ -11,7 +11,7 @@ use raptor_planner::services::plan::{MemberView, MemberViews};
 
 use crate::cluster::observations::{FleetObservation, PauseHistory};
 
-/// What the coordinator is chosen for.
+/// The subject that is passed to [`choose`], so that all members elect the same coordinator.
 const SUBJECT: &str = "apps";
 
 /// How long to wait for the first report of a reachable member, unless this member is overloaded.
@@ -40,9 +40,11 @@ pub(crate) fn elect_coordinator(seen: &FleetObservation) -> Option<NodeId> {
     choose(SUBJECT, candidates.into_iter().filter(|node| drawbacks(node) == least))
 }
 
+/// The state of all members, as this member sees it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Membership {
-    /// None until this member has had time to see who answers.
+    /// The elected coordinator, or `None` if there is no candidate or this member has not had time to see who is
+    /// reachable.
     pub(crate) coordinator: Option<NodeId>,
     pub(crate) members: BTreeMap<NodeId, ClusterMember>,
     pub(crate) computers: Computers,
@@ -51,33 +53,38 @@ pub(crate) struct Membership {
     pub(crate) slowdown: u32,
 }
 
+/// The properties and the state of one member that matter for scheduling.
 #[derive(Debug, Clone)]
 #[allow(clippy::struct_excessive_bools)] // They are independent.
 pub(crate) struct ClusterMember {
     pub(crate) name: Name,
     pub(crate) labels: Labels,
     pub(crate) role: Role,
-    /// See [`MemberView::computer`].
+    /// The member that represents this member's host. See [`MemberView::computer`].
     pub(crate) computer: NodeId,
     pub(crate) is_stand_in: bool,
     pub(crate) refuses_tasks: bool,
     pub(crate) status: Status,
+    /// For how long the member has had its `status`.
     pub(crate) status_for: Duration,
-    /// It is silent because its agent restarts, and will report the same tasks again.
+    /// Whether the member is unreachable only because its agent is restarting. It will report the same tasks again.
     pub(crate) is_restarting: bool,
-    /// It has had time to refute a suspicion, and has not.
+    /// Whether the member is suspected, and has had time to refute the suspicion without doing so.
     pub(crate) is_suspect: bool,
     pub(crate) is_flapping: bool,
     pub(crate) is_drained: bool,
+    /// Whether the member's disk is full.
     pub(crate) is_full: bool,
 }
 
 impl ClusterMember {
-    pub(crate) fn answers(&self) -> bool {
+    /// Returns whether the member is alive or merely suspected.
+    pub(crate) fn is_reachable(&self) -> bool {
         matches!(self.status, Status::Alive | Status::Suspect)
     }
 
-    /// The member as a place for tasks. The planner adds its load.
+    /// Builds the planner's view of this member, without the load of its tasks, which the planner adds. A member
+    /// without a `report` does not count as alive.
     pub(crate) fn view(&self, report: Option<&MemberReport>) -> MemberView {
         MemberView {
             name: self.name.clone(),
@@ -86,7 +93,7 @@ impl ClusterMember {
             computer: self.computer,
             is_stand_in: self.is_stand_in,
             refuses_tasks: self.refuses_tasks,
-            is_alive: self.answers() && report.is_some(),
+            is_alive: self.is_reachable() && report.is_some(),
             is_suspect: self.is_suspect,
             is_flapping: self.is_flapping,
             is_drained: self.is_drained,
@@ -147,7 +154,7 @@ impl Membership {
         lost.map(|member| member.status_for).collect()
     }
 
-    /// The members before any has reported what it runs. They may have Docker.
+    /// Returns views of all members for use before they have reported. Every member is assumed to have Docker.
     pub(crate) fn possible_members(&self) -> MemberViews {
         let report = MemberReport { has_docker: true, ..MemberReport::default() };
         self.members.iter().map(|(node, member)| (*node, member.view(Some(&report)))).collect()

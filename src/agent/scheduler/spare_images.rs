@@ -1,4 +1,5 @@
-//! Keeps the image of each service on a member that does not run it, so that the image outlives a machine.
+//! Keeps a copy of each service's image on a member that does not run the service, so that the image survives the loss
+//! of a machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -17,13 +18,14 @@ use tokio::time::{sleep, timeout};
 
 use crate::scheduler::member_link::MemberLink;
 
-/// How often a spare copy is looked for: `docker system prune` removes it. A copy that takes longer is named.
+/// How often the presence of a spare copy is checked, because `docker system prune` removes it. A download that takes
+/// longer than this causes a warning.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Longest pause after failures. Each attempt may ask a registry.
-const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
+/// The longest delay after repeated failures. The delay grows because each attempt may contact a registry.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Dropping it ends the downloads.
+/// The background tasks that keep spare copies of one app's images. Dropping this value cancels the downloads.
 pub(crate) struct SpareImages {
     lone: Vec<LoneImage>,
     _keepers: JoinSet<()>,
@@ -32,38 +34,43 @@ pub(crate) struct SpareImages {
 /// The image of a service that runs on only one member.
 struct LoneImage {
     subjects: [Subject; 3],
-    /// The beginning of the warning, which the failure completes.
+    /// The first part of the warning, to which the text of `failure` is appended.
     start: String,
-    /// Why there is no spare copy.
+    /// The reason why there is no spare copy, or `None` if no problem is known.
     failure: watch::Receiver<Option<String>>,
 }
 
 impl SpareImages {
-    /// `nodes` are the members that run each service. The app's `standbys` get all its images: one of them
-    /// may be the only survivor.
+    /// Starts keeping spare copies of the app's images. `nodes` are the members that run each service, keyed by service
+    /// name. The app's `standbys` get all its images, because one of them may be the only survivor.
     pub(crate) fn keep(
-        (spec, view): (&AppSpec, &AppView),
-        (nodes, standbys): (&BTreeMap<String, BTreeSet<NodeId>>, &BTreeSet<NodeId>),
+        spec: &AppSpec,
+        view: &AppView,
+        nodes: &BTreeMap<String, BTreeSet<NodeId>>,
+        standbys: &BTreeSet<NodeId>,
         members: &MemberViews,
         link: &Arc<dyn MemberLink>,
     ) -> Self {
-        let (mut lone, mut keepers) = (Vec::new(), JoinSet::new());
+        let mut lone = Vec::new();
+        let mut keepers = JoinSet::new();
         for (name, service) in &spec.services {
             let Runtime::Docker { image, .. } = &service.runtime else { continue };
             let only = nodes.get(name).filter(|nodes| nodes.len() == 1).and_then(BTreeSet::first);
             let only = only.and_then(|node| Some((*node, members.get(node)?)));
-            // A service that cannot move needs its image all the same when its data is restored elsewhere.
+
+            // Even a service that cannot move needs its image when its data is restored on another member.
             let any_other = || {
                 let (holder, own) = only?;
                 let first = members.iter().filter(|(node, _)| standbys.contains(node));
                 let mut others = first.chain(members).filter(|(node, _)| **node != holder);
-                let other = others.find(|(_, it)| {
-                    let is_open = it.is_alive && !it.is_drained && !it.is_full;
-                    is_open && it.has_docker && it.architecture == own.architecture
+                let other = others.find(|(_, member)| {
+                    let is_open = member.is_alive && !member.is_drained && !member.is_full;
+                    is_open && member.has_docker && member.architecture == own.architecture
                 });
                 other.map(|(node, _)| *node)
             };
             let Some(node) = successor(view, members, name).or_else(any_other) else { continue };
+
             let runs_it =
                 |other: &NodeId| nodes.get(name).is_some_and(|nodes| nodes.contains(other));
             for standby in standbys.iter().filter(|other| **other != node && !runs_it(other)) {
@@ -71,10 +78,13 @@ impl SpareImages {
                 keepers
                     .spawn(keep_copy(Arc::clone(link), *standby, image.clone(), failure).boxed());
             }
+
             let (failure, failures) = watch::channel(None);
             keepers.spawn(keep_copy(Arc::clone(link), node, image.clone(), failure).boxed());
             if let (Some((_, holder)), Some(other)) = (only, members.get(&node)) {
-                let (app, holder, other) = (&view.name, &holder.name, &other.name);
+                let app = &view.name;
+                let holder = &holder.name;
+                let other = &other.name;
                 let start =
                     format!("only {holder} has the image of {app}/{name}; the copy to {other}");
                 let subjects =
@@ -85,6 +95,7 @@ impl SpareImages {
         Self { lone, _keepers: keepers }
     }
 
+    /// Returns a warning for each image that only one member has, because its spare copy is late or has failed.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = Problem> {
         self.lone.iter().filter_map(|LoneImage { subjects, start, failure }| {
             let message = format!("{start} {}", failure.borrow().as_deref()?);
@@ -101,6 +112,7 @@ impl SpareImages {
     }
 }
 
+/// Keeps making `node` download `image`, and publishes the current problem, or `None`, in `failure`.
 async fn keep_copy(
     link: Arc<dyn MemberLink>,
     node: NodeId,
@@ -118,6 +130,6 @@ async fn keep_copy(
         };
         failures = if copied.is_ok() { 0 } else { failures.saturating_add(1) };
         failure.send_replace(copied.err().map(|error| format!("has failed: {error}")));
-        sleep(backoff(CHECK_INTERVAL, PAUSE_MAX, failures)).await;
+        sleep(backoff(CHECK_INTERVAL, RETRY_DELAY_MAX, failures)).await;
     }
 }

@@ -12,26 +12,27 @@ use crate::cluster::view::StampHistory;
 
 /// How long a write that a member has reported may take to arrive here by itself.
 const PUSH_TIME: Duration = Duration::from_millis(200);
-/// A member that is ahead for this long is a problem for `status`.
+/// How long a member may be ahead of the coordinator before `status` reports a problem.
 const PROBLEM_TIME: Duration = Duration::from_secs(5);
 /// How long all planning waits for the writes of one member. Afterwards planning resumes, and that member rejects
 /// its orders until the coordinator has those writes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How one member's document relates to the coordinator's.
+/// The relation between one member's document and the coordinator's document.
 #[derive(Debug, Default)]
 pub(crate) struct MemberStamps {
     /// The last stamp of the member that the coordinator's document covers.
     covered: Option<Stamp>,
     /// The stamp that the member had reported before its document was last pulled.
     pulled: Option<Stamp>,
-    /// Since when the member reports stamps that are not covered.
+    /// When the member began to report stamps that are not covered, or `None` if its last stamp is covered.
     ahead_since: Option<Moment>,
     /// When the two documents last had the same stamp.
     in_sync_at: Option<Moment>,
 }
 
 impl MemberStamps {
+    /// Compares the stamp that the member has `reported` with the coordinator's `own` stamps, and records the result.
     pub(crate) fn compare(&mut self, now: Moment, reported: Stamp, own: &StampHistory) {
         // A pull leaves out writes whose time is far ahead of this member's clock.
         let has_pulled_all =
@@ -72,12 +73,13 @@ impl MemberStamps {
         self.ahead_since.is_some_and(|since| now.since(since) < CATCH_UP_TIMEOUT)
     }
 
-    /// Whether the member has all that the coordinator had at `moment`.
+    /// Returns whether the member is known to have every write that the coordinator had at `moment`.
     pub(crate) fn has_writes_until(&self, moment: Moment) -> bool {
         self.in_sync_at >= Some(moment)
     }
 
-    /// The stamps with which the member may obey an order.
+    /// Returns the stamps that the coordinator's document covers. The member obeys an order only if its own stamp is
+    /// among them.
     pub(crate) fn covered_by(&self, own: &StampHistory) -> BTreeSet<Stamp> {
         own.iter().chain(self.covered).collect()
     }

@@ -1,4 +1,4 @@
-//! What a coordinator knows for as long as it is elected: the members' reports, and its own pending work.
+//! The state that a coordinator keeps for as long as it is elected: the members' reports, and its own pending work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,11 +24,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::view::StampHistory;
 use crate::scheduler::app_status::{KnownReport, KnownReports};
-use crate::scheduler::copy_records::awaits_news;
-use crate::scheduler::decisions::{Recoveries, nodes};
+use crate::scheduler::copy_records::awaits_sync_after_boot;
+use crate::scheduler::decisions::{Recoveries, serving_nodes};
 use crate::scheduler::deploy_arrivals::DeployArrivals;
 use crate::scheduler::member_link::MemberLink;
-use crate::scheduler::member_trouble::name_member;
+use crate::scheduler::member_trouble::with_member_name;
 use crate::scheduler::membership::{ClusterMember, FIRST_REPORT_TIMEOUT, Membership};
 use crate::scheduler::spare_images::SpareImages;
 use crate::scheduler::stamps::MemberStamps;
@@ -40,29 +40,31 @@ use crate::tasks::known_task::Serials;
 /// How long a deploy waits for the first report of a member if no other member can run a service.
 const SLOW_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longest time until a member answers with a new report, or with the same.
+/// How long the coordinator waits for a member's next report. A member responds sooner even if nothing has changed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Pause after a member did not answer.
+/// The delay before a failed request to a member is repeated.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Time between two pulls from one member. A worker could report a new stamp at every moment.
+/// The shortest time between two pulls from one member. Without it, a worker could cause constant pulls by reporting
+/// ever new stamps.
 const PULL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long the start of a job waits until all full members know of its run.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// After a member was lost, no deploy is called failed for this long: what it needs may be away.
+/// How long after the loss of a member no deploy is marked as failed, because it may need something on that member.
 const LOSS_GRACE: Duration = Duration::from_secs(60);
 
-/// Replicas are spread again when the members and the app's tasks have not changed for this long.
+/// How long the members and an app's tasks must have been unchanged before its replicas are rebalanced.
 const QUIET_TIME: Duration = Duration::from_secs(30);
 
-const NEWS_QUEUE: usize = 256;
+const EVENT_QUEUE_SIZE: usize = 256;
 
-/// Sends orders to a member, and yields the report that confirms them. It yields `None` after an error or a timeout.
+/// A future that sends orders to a member. It yields the report that confirms them, or `None` after an error or a
+/// timeout.
 pub(crate) type OrderRequest = BoxFuture<'static, Option<Box<MemberReport>>>;
 
 /// The state of an elected coordinator. Dropping it cancels its background work.
@@ -81,12 +83,13 @@ pub(crate) struct Term {
     pub(crate) planning_time: Duration,
     pub(crate) known: KnownApps,
     serials: Serials,
-    /// By app, the attempts that have failed and are not in the document yet.
+    /// The failed deploy attempts that are not recorded in the document yet, keyed by app name.
     pub(crate) failures: BTreeMap<String, Failure>,
-    /// By app, the last lines of the task because of which its last attempt failed.
+    /// The last log lines of the task that made each app's last attempt fail, keyed by app name.
     pub(crate) failure_logs: BTreeMap<String, Vec<String>>,
+    /// The spare images of each app, keyed by app name.
     pub(crate) prefetches: BTreeMap<String, Prefetch>,
-    /// By app, when its last plan had steps.
+    /// When the plan for each app last had steps, keyed by app name.
     pub(crate) busy_at: BTreeMap<String, Moment>,
     pub(crate) recoveries: Recoveries,
     pending_jobs: BTreeMap<ServiceSlot, PendingJob>,
@@ -96,26 +99,27 @@ pub(crate) struct Term {
     /// When each unreachable member was last seen.
     pub(crate) silent_since: BTreeMap<NodeId, Timestamp>,
     pub(crate) futures: JoinSet<()>,
-    pub(crate) news: mpsc::Sender<News>,
-    news_queue: mpsc::Receiver<News>,
+    pub(crate) events: mpsc::Sender<TermEvent>,
+    event_queue: mpsc::Receiver<TermEvent>,
 }
 
 /// A job that is about to start.
 #[derive(Clone, Copy)]
 struct PendingJob {
-    /// The first round in which the document had its run.
+    /// The time of the first round in which the document contained the job's run.
     recorded_at: Moment,
     /// When the job starts even if some members lack its run. This is a running time of the agent, because a paused
     /// agent cannot send the run to anybody.
     deadline: Duration,
 }
 
+/// What the coordinator tracks about one reachable member.
 pub(crate) struct WatchedMember {
-    /// Its last report, and when that came.
+    /// The member's last report and the time at which it arrived, or `None` before the first report.
     report: Option<(MemberReport, Moment)>,
     /// When the last report was requested. The member made the report after this time.
     report_requested_at: Instant,
-    /// Since when it answers the other members.
+    /// When this coordinator found the member reachable, or last saw its agent restarting.
     since: Moment,
     watch: AbortHandle,
     /// How long planning waits for the first report of `watch`.
@@ -126,7 +130,7 @@ pub(crate) struct WatchedMember {
     pub(crate) stamps: MemberStamps,
     /// The latest attempt to get the writes that only this member has.
     pull: Option<AbortHandle>,
-    /// Only used if it is a worker.
+    /// The tasks that the coordinator accepts from this member. This is only used for workers.
     pub(crate) tasks: WorkerTasks,
     /// The last request to stop the tasks that this worker may not run. Unlike a late order, the request does not block
     /// other orders, because a stray task that never stops would otherwise block them for ever.
@@ -152,14 +156,16 @@ impl WatchedMember {
     }
 }
 
+/// A failed deploy attempt that is not recorded in the document yet.
 pub(crate) struct Failure {
     pub(crate) attempt: Attempt,
     pub(crate) cause: AttemptFailure,
-    /// None while they are read.
+    /// The last log lines of the failed task, or `None` while they are being read.
     pub(crate) lines: Option<Vec<String>>,
 }
 
-/// The members with an app's spare images are chosen once for each revision, set of members and placement.
+/// The spare images of one app, together with the inputs from which their members were chosen. The members are chosen
+/// again only when one of these inputs changes.
 pub(crate) struct Prefetch {
     revision: Revision,
     members: BTreeSet<NodeId>,
@@ -168,8 +174,8 @@ pub(crate) struct Prefetch {
     pub(crate) spares: SpareImages,
 }
 
-/// What the futures of a term find out.
-pub(crate) enum News {
+/// A result that the background work of a term sends to the coordinator.
+pub(crate) enum TermEvent {
     Report {
         node: NodeId,
         report: Box<MemberReport>,
@@ -177,15 +183,15 @@ pub(crate) enum News {
     },
     /// An order that continued in the background has succeeded, failed or timed out. This member can get new orders.
     LateOrderFinished(NodeId),
-    /// The records now have all that the member had when it reported this stamp.
+    /// The coordinator's document now has every write that the member had when it reported this stamp.
     Pulled(NodeId, Stamp),
-    /// The last lines for the [`Failure`] of an app. None if the task's member does not answer.
+    /// The last log lines for the [`Failure`] of the named app, or `None` if the task's member did not respond.
     FailureLog(String, Option<Vec<String>>),
 }
 
 impl Term {
     pub(crate) fn new() -> Self {
-        let (news, news_queue) = mpsc::channel(NEWS_QUEUE);
+        let (events, event_queue) = mpsc::channel(EVENT_QUEUE_SIZE);
         Self {
             began_at: Instant::now(),
             waiting_since: None,
@@ -205,8 +211,8 @@ impl Term {
             ordered_starts: BTreeMap::new(),
             silent_since: BTreeMap::new(),
             futures: JoinSet::new(),
-            news,
-            news_queue,
+            events,
+            event_queue,
         }
     }
 
@@ -219,13 +225,16 @@ impl Term {
         self.stamps.clone_from(stamps);
     }
 
-    /// The members that have answered the others for less than `limit`, and have not reported yet.
+    /// Returns the members that have been reachable for less than `limit`, and have not reported yet.
     fn unreported(&self, now: Moment, limit: Duration) -> impl Iterator<Item = &NodeId> {
-        let is_new = move |it: &WatchedMember| it.report.is_none() && now.since(it.since) < limit;
+        let is_new = move |member: &WatchedMember| {
+            member.report.is_none() && now.since(member.since) < limit
+        };
         self.members.iter().filter(move |(_, member)| is_new(member)).map(|(node, _)| node)
     }
 
-    /// The members whose first report the coordinator waits for. Planning without it would start their tasks twice.
+    /// Returns the members whose first report the coordinator must wait for. Planning without those reports would start
+    /// their tasks twice.
     pub(crate) fn awaited_members<'a>(
         &self,
         now: Moment,
@@ -252,7 +261,7 @@ impl Term {
         awaited
     }
 
-    /// What the planner gets.
+    /// Builds the planner's input: the view of each app, keyed by name, and the views of the members.
     pub(crate) fn views(
         &self,
         now: Moment,
@@ -264,6 +273,7 @@ impl Term {
         for (node, member) in &seen.members {
             members.insert(*node, member.view(reports.get(node).map(|known| &known.report)));
         }
+
         let hangs =
             |known: &KnownReport| known.report.docker_problem == Some(RuntimeProblem::Hangs);
         let awaits_engine = self.unreported(now, SLOW_REPORT_TIMEOUT).next().is_some()
@@ -284,7 +294,8 @@ impl Term {
         (views, members)
     }
 
-    /// See [`AppView::outdated_reports`]. The stamp of a worker does not count, because a worker could lie.
+    /// Returns the members whose reports may not reflect the current document. See [`AppView::outdated_reports`]. The
+    /// stamp of a worker does not count, because a worker could lie.
     fn outdated_reports(&self, now: Moment, seen: &Membership) -> BTreeSet<NodeId> {
         let mut outdated: BTreeSet<NodeId> =
             self.unreported(now, SLOW_REPORT_TIMEOUT).copied().collect();
@@ -317,13 +328,14 @@ impl Term {
         unconfirmed
     }
 
+    /// Returns whether neither the members nor the tasks of `app` have changed for [`QUIET_TIME`].
     fn is_quiet(&self, now: Moment, app: &str, seen: &Membership) -> bool {
         let arrivals = self.members.values().map(|member| &member.since);
         arrivals.chain(self.busy_at.get(app)).all(|at| now.since(*at) >= QUIET_TIME)
             && seen.members.values().all(|member| member.status_for >= QUIET_TIME)
     }
 
-    /// Describes the reachable members that do not say what they run, or that take no orders.
+    /// Returns a problem for each reachable member that does not report its tasks, or that ignores its orders.
     pub(crate) fn member_problems(&self, now: Moment, seen: &Membership) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (node, member) in &self.members {
@@ -357,36 +369,37 @@ impl Term {
         reports.any(|(report, _)| !report.tasks.is_empty())
     }
 
-    /// Waits for news, and takes in all that there is. May be dropped.
-    pub(crate) async fn receive_news(&mut self, clock: Clock) {
+    /// Waits for results of the background work, and applies all that have arrived. This method is cancel-safe.
+    pub(crate) async fn receive_events(&mut self, clock: Clock) {
         let mut batch = Vec::new();
-        self.news_queue.recv_many(&mut batch, NEWS_QUEUE).await;
-        for news in batch {
-            match news {
-                News::Report { node, report, requested_at } => {
+        self.event_queue.recv_many(&mut batch, EVENT_QUEUE_SIZE).await;
+        for event in batch {
+            match event {
+                TermEvent::Report { node, report, requested_at } => {
                     self.note_report(clock.now(), node, *report, requested_at);
                 }
-                News::LateOrderFinished(node) => {
+                TermEvent::LateOrderFinished(node) => {
                     if let Some(member) = self.members.get_mut(&node) {
                         member.late_order = None;
                     }
                 }
-                News::Pulled(node, stamp) => {
+                TermEvent::Pulled(node, stamp) => {
                     if let Some(member) = self.members.get_mut(&node) {
                         member.stamps.note_pulled(stamp);
                     }
                 }
-                News::FailureLog(app, Some(lines)) => {
+                TermEvent::FailureLog(app, Some(lines)) => {
                     if let Some(failure) = self.failures.get_mut(&app) {
                         failure.lines = Some(lines);
                     }
                 }
-                // The member has perhaps just died, and the revision is good.
-                News::FailureLog(app, None) => drop(self.failures.remove(&app)),
+                // The failure is dropped, because the member may just have died while the revision is good.
+                TermEvent::FailureLog(app, None) => drop(self.failures.remove(&app)),
             }
         }
     }
 
+    /// Stores the report of `node`, unless a newer report of the same agent is known.
     pub(crate) fn note_report(
         &mut self,
         now: Moment,
@@ -394,7 +407,7 @@ impl Term {
         report: MemberReport,
         requested_at: Instant,
     ) {
-        // The answer to an order may overtake the watch.
+        // The response to an order may overtake the report from the watch.
         if let Some(member) = self.members.get_mut(&node)
             && member.report.as_ref().is_none_or(|(known, _)| {
                 known.instance != report.instance || known.version <= report.version
@@ -419,20 +432,21 @@ impl Term {
         let starts = orders.iter().filter_map(|order| TaskStart::of(&order.app, &order.step));
         member.late_order = Some(starts.filter(|start| start.node == node).collect());
 
-        let news = self.news.clone();
+        let events = self.events.clone();
         let follow = async move {
             // Sending cannot fail, because the term owns this future and the queue.
             if let Some(report) = request.await {
-                let _ = news.send(News::Report { node, report, requested_at }).await;
+                let _ = events.send(TermEvent::Report { node, report, requested_at }).await;
             }
-            let _ = news.send(News::LateOrderFinished(node)).await;
+            let _ = events.send(TermEvent::LateOrderFinished(node)).await;
         };
         self.futures.spawn(follow.boxed());
     }
 
-    /// While this agent was paused, another coordinator may have acted. The reports from before would not show that.
+    /// Restarts the watches of all members after this agent was paused. Another coordinator may have acted during the
+    /// pause, and the earlier reports would not show that.
     pub(crate) fn request_new_reports(&mut self, seen: &Membership, link: &Arc<dyn MemberLink>) {
-        while self.news_queue.try_recv().is_ok() {}
+        while self.event_queue.try_recv().is_ok() {}
         // The queue may have held the log for which a failure waits. The next plan finds the failure again.
         self.failures.clear();
 
@@ -442,7 +456,7 @@ impl Term {
             member.watch.abort();
             member.watch = self
                 .futures
-                .spawn(watch_member(Arc::clone(link), *node, self.news.clone()).boxed());
+                .spawn(watch_member(Arc::clone(link), *node, self.events.clone()).boxed());
             if member.stale_since.is_none() {
                 member.stale_since = Some(seen.pauses.running_time);
                 member.report_timeout = seen.first_report_timeout();
@@ -451,7 +465,7 @@ impl Term {
     }
 
     /// Returns whether a full member has yet to report since a pause of this agent. Suspected members count too,
-    /// because the pause itself makes healthy members look silent.
+    /// because the pause itself makes healthy members look unreachable.
     pub(crate) fn awaits_reports_after_pause(&self, seen: &Membership) -> bool {
         self.members.iter().any(|(node, watched)| {
             watched
@@ -461,7 +475,7 @@ impl Term {
         })
     }
 
-    /// Keeps a watch on each member that answers, and forgets the others.
+    /// Starts watching the reports of each reachable member, and forgets the unreachable members.
     pub(crate) fn watch_members(
         &mut self,
         now: Moment,
@@ -469,13 +483,15 @@ impl Term {
         link: &Arc<dyn MemberLink>,
     ) {
         while self.futures.try_join_next().is_some() {}
-        let is_gone = |node: &NodeId| !seen.members.get(node).is_some_and(ClusterMember::answers);
+        let is_gone =
+            |node: &NodeId| !seen.members.get(node).is_some_and(ClusterMember::is_reachable);
         for (_, member) in self.members.extract_if(.., |node, _| is_gone(node)) {
             member.watch.abort();
         }
         self.silent_since.retain(|node, _| is_gone(node));
+
         for (node, member) in &seen.members {
-            if !member.answers() {
+            if !member.is_reachable() {
                 self.silent_since
                     .entry(*node)
                     .or_insert_with(|| wall_clock().before(member.status_for));
@@ -487,10 +503,10 @@ impl Term {
                 }
                 watched.adapt_report_timeout(now, seen);
             }
-            if member.answers() && !self.members.contains_key(node) {
+            if member.is_reachable() && !self.members.contains_key(node) {
                 let watch = self
                     .futures
-                    .spawn(watch_member(Arc::clone(link), *node, self.news.clone()).boxed());
+                    .spawn(watch_member(Arc::clone(link), *node, self.events.clone()).boxed());
                 self.members.insert(
                     *node,
                     WatchedMember {
@@ -511,7 +527,7 @@ impl Term {
         }
     }
 
-    /// Compares each member's stamp with the own stamps, and pulls the documents that may be ahead.
+    /// Compares each member's stamp with the coordinator's stamps, and pulls the documents that may be ahead.
     pub(crate) fn compare_stamps(&mut self, now: Moment, link: &Arc<dyn MemberLink>) {
         for (node, member) in &mut self.members {
             let Some((report, _)) = &member.report else { continue };
@@ -520,13 +536,14 @@ impl Term {
             if member.stamps.needs_pull(now)
                 && member.pull.as_ref().is_none_or(AbortHandle::is_finished)
             {
-                let pull = pull_document(Arc::clone(link), *node, report.stamp, self.news.clone());
+                let pull =
+                    pull_document(Arc::clone(link), *node, report.stamp, self.events.clone());
                 member.pull = Some(self.futures.spawn(pull.boxed()));
             }
         }
     }
 
-    /// The reachable full members. Only their stamps may delay the coordinator, because a worker could lie.
+    /// Returns the reachable full members. Only their stamps may delay the coordinator, because a worker could lie.
     pub(crate) fn full_members(&self, seen: &Membership) -> impl Iterator<Item = &WatchedMember> {
         let full = seen
             .members
@@ -535,6 +552,7 @@ impl Term {
         full.filter_map(|(node, _)| self.members.get(node))
     }
 
+    /// Returns the conditions that restrict the plan of each app, such as its leases, keyed by app name.
     pub(crate) fn conditions<'a>(
         &'a self,
         me: NodeId,
@@ -550,7 +568,7 @@ impl Term {
             let conditions = AppConditions {
                 record: &app.record,
                 leases: leases.collect(),
-                may_resume: !awaits_news(&app.record, (me, now.elapsed()), seen),
+                may_resume: !awaits_sync_after_boot(&app.record, me, now.elapsed(), seen),
                 has_unrecorded_failure: self.failures.contains_key(name),
             };
             by_app.insert(name.as_str(), conditions);
@@ -558,12 +576,15 @@ impl Term {
         by_app
     }
 
+    /// Returns the ages of recent member losses and of pending starts, from which the planner limits the rate of
+    /// starts.
     pub(crate) fn brake_input(&self, now: Moment, seen: &Membership) -> BrakeInput {
         let order_ages =
             self.ordered_starts.iter().map(|(start, at)| (start.clone(), now.since(*at)));
         BrakeInput { loss_ages: seen.loss_ages(), order_ages: order_ages.collect() }
     }
 
+    /// Returns the starts that workers have been sent, but have not confirmed yet.
     pub(crate) fn starts_in_flight(&self) -> Vec<TaskStart> {
         let late_orders = self.members.values().filter_map(|member| member.late_order.as_ref());
         late_orders.flatten().cloned().collect()
@@ -627,7 +648,8 @@ impl Term {
         let mut reports = KnownReports::new();
         for (node, watched) in &self.members {
             if let (Some((report, at)), Some(member)) = (&watched.report, seen.members.get(node)) {
-                let (name, report) = (member.name.clone(), name_member(report, &member.name));
+                let name = member.name.clone();
+                let report = with_member_name(report, &member.name);
                 let may_be_ahead = watched.stamps.may_be_ahead() || watched.has_late_order();
                 reports
                     .insert(*node, KnownReport { name, report, age: now.since(*at), may_be_ahead });
@@ -636,6 +658,8 @@ impl Term {
         reports
     }
 
+    /// Updates the parsed apps from `records`, remembers the serial numbers of the reported tasks, and forgets all
+    /// state of removed apps.
     pub(crate) fn read_apps(
         &mut self,
         records: &AppRecords,
@@ -646,6 +670,7 @@ impl Term {
         for task in reports.values().flat_map(|known| &known.report.tasks) {
             self.serials.remember(&task.report.id);
         }
+
         self.serials.retain_apps(|app| records.contains_key(app));
         self.failures.retain(|app, _| records.contains_key(app));
         self.busy_at.retain(|app, _| records.contains_key(app));
@@ -653,7 +678,8 @@ impl Term {
         self.prefetches.retain(|app, _| records.contains_key(app));
     }
 
-    /// What a step means for its member.
+    /// Translates a step of a plan into the member that must act and its order. Returns `None` if the step is no order
+    /// for a member, or names an unknown app or an invalid task.
     pub(crate) fn action(&self, app: &str, step: &Step) -> Option<(NodeId, TaskAction)> {
         match step {
             Step::Fetch { service, slot, revision, node } => {
@@ -687,7 +713,7 @@ impl Term {
         }
     }
 
-    /// Lets the member that would take over each service get its image, so that it can do so at once.
+    /// Makes the member that would take over each service of `app` download its image, so that it can start at once.
     pub(crate) fn prefetch(
         &mut self,
         app: &str,
@@ -700,25 +726,29 @@ impl Term {
             member.is_alive && !member.is_drained && member.has_docker && !member.is_full
         });
         let open: BTreeSet<NodeId> = open.map(|(node, _)| *node).collect();
-        let (revision, nodes) = (view.target().clone(), nodes(view));
+        let revision = view.target().clone();
+        let nodes = serving_nodes(view);
         let standbys: BTreeSet<NodeId> = self.known[app]
             .record
             .ownership
             .standbys
             .values()
             .flatten()
-            .filter(|it| open.contains(it))
+            .filter(|node| open.contains(node))
             .copied()
             .collect();
+
         let is_same = |last: &Prefetch| {
-            (&last.revision, &last.members, &last.nodes, &last.standbys)
-                == (&revision, &open, &nodes, &standbys)
+            last.revision == revision
+                && last.members == open
+                && last.nodes == nodes
+                && last.standbys == standbys
         };
         if let Some(spec) = self.known[app].target_spec()
             && !self.prefetches.get(app).is_some_and(is_same)
         {
             let members = with_load(members, views.values().filter(|other| other.name != app));
-            let spares = SpareImages::keep((&**spec, view), (&nodes, &standbys), &members, link);
+            let spares = SpareImages::keep(spec, view, &nodes, &standbys, &members, link);
             self.prefetches.insert(
                 app.to_owned(),
                 Prefetch { revision, members: open, nodes, standbys, spares },
@@ -727,18 +757,18 @@ impl Term {
     }
 }
 
-/// Sends each new report of a member.
-async fn watch_member(link: Arc<dyn MemberLink>, node: NodeId, news: mpsc::Sender<News>) {
+/// Polls `node` for its reports, and sends each to the term.
+async fn watch_member(link: Arc<dyn MemberLink>, node: NodeId, events: mpsc::Sender<TermEvent>) {
     let mut version = 0;
     loop {
         let requested_at = Instant::now();
         match timeout(WATCH_TIMEOUT, link.next_report(node, version)).await {
-            // Version 0: the member does not know its own tasks yet.
+            // Version 0 means that the member does not know its own tasks yet.
             Ok(Ok(MemberReport { version: 0, .. })) | Err(_) => {}
             Ok(Ok(report)) => {
                 version = report.version;
                 let report = Box::new(report);
-                if news.send(News::Report { node, report, requested_at }).await.is_err() {
+                if events.send(TermEvent::Report { node, report, requested_at }).await.is_err() {
                     return;
                 }
             }
@@ -750,14 +780,16 @@ async fn watch_member(link: Arc<dyn MemberLink>, node: NodeId, news: mpsc::Sende
     }
 }
 
+/// Pulls the document of `node`, which has reported `stamp`. Then sleeps for [`PULL_INTERVAL`], because no other pull
+/// from that member starts until this future has finished.
 async fn pull_document(
     link: Arc<dyn MemberLink>,
     node: NodeId,
     stamp: Stamp,
-    news: mpsc::Sender<News>,
+    events: mpsc::Sender<TermEvent>,
 ) {
     match link.pull(node).await {
-        Ok(()) => drop(news.send(News::Pulled(node, stamp)).await),
+        Ok(()) => drop(events.send(TermEvent::Pulled(node, stamp)).await),
         Err(error) => {
             tracing::debug!(%error, "the document of a member cannot be pulled");
         }
@@ -765,23 +797,25 @@ async fn pull_document(
     sleep(PULL_INTERVAL).await;
 }
 
+/// Reads the last log lines of the failed `task` from `node`, and sends them to the term.
 pub(crate) async fn read_failure_log(
     link: Arc<dyn MemberLink>,
     app: String,
     task: String,
     node: NodeId,
-    news: mpsc::Sender<News>,
+    events: mpsc::Sender<TermEvent>,
 ) {
     let lines =
-        timeout(ANSWER_TIMEOUT, link.last_lines(node, &task)).await.ok().and_then(Result::ok);
+        timeout(RESPONSE_TIMEOUT, link.last_lines(node, &task)).await.ok().and_then(Result::ok);
     if lines.is_none() {
         sleep(RETRY_INTERVAL).await;
     }
-    // The term owns this future and the queue.
-    let _ = news.send(News::FailureLog(app, lines)).await;
+    // Sending cannot fail, because the term owns this future and the queue.
+    let _ = events.send(TermEvent::FailureLog(app, lines)).await;
 }
 
-/// True if the app may miss something that is away: a member was lost a moment ago, or one with its data is.
+/// Returns whether the app may lack something that is on an unreachable member. That is the case if any member was lost
+/// within [`LOSS_GRACE`], or if a member that owns data of the app is down.
 fn is_member_missing(app: &KnownApp, seen: &Membership) -> bool {
     seen.members.iter().any(|(node, member)| {
         // An agent that has just started sees the others as booting until it hears of them.

@@ -54,10 +54,12 @@ pub(crate) fn cluster() -> ClusterId {
     "a".repeat(26).parse().unwrap()
 }
 
+/// Lets `seconds` of the paused clock pass.
 pub(crate) async fn pass(seconds: u64) {
     sleep(Duration::from_secs(seconds)).await;
 }
 
+/// A kind of call to a [`FakeRuntime`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Call {
     Fetch,
@@ -85,7 +87,8 @@ impl Call {
     ];
 }
 
-/// Like an engine, it finishes a `create` or `start` whose caller has gone. Clones share everything.
+/// An in-memory task runtime. Like a Docker engine, it finishes a `create` or `start` even if the caller has gone.
+/// Clones share their state.
 #[derive(Clone, Default)]
 pub(crate) struct FakeRuntime {
     state: watch::Sender<RuntimeState>,
@@ -97,7 +100,7 @@ pub(crate) struct FakeRuntime {
 struct RuntimeState {
     tasks: BTreeMap<TaskId, TaskStatus>,
     calls: Vec<Call>,
-    /// The word of each task that was started, in order.
+    /// The value of the environment variable `WORD` of each task that was started, in order.
     started: Vec<String>,
     most_running: usize,
     is_down: bool,
@@ -106,17 +109,17 @@ struct RuntimeState {
 }
 
 impl FakeRuntime {
-    /// These calls hang from now on, and all others go on.
+    /// Makes these calls hang from now on, and lets all other calls proceed.
     pub(crate) fn hang(&self, calls: &[Call]) {
         self.hanging.send_replace(calls.iter().copied().collect());
     }
 
-    /// While it is down, all calls fail and its tasks go on.
+    /// Sets whether the runtime is down. While it is down, all calls fail but its tasks keep running.
     pub(crate) fn set_down(&self, is_down: bool) {
         self.change(|state| state.is_down = is_down);
     }
 
-    /// From now on, every volume exists and is bound to the directory `device`.
+    /// Makes every volume exist from now on, bound to the directory `device`.
     pub(crate) fn bind_volumes_to(&self, device: &str) {
         let options = [("type", "none"), ("o", "bind"), ("device", device)];
         let options = options.map(|(key, value)| (key.to_owned(), value.to_owned()));
@@ -131,7 +134,7 @@ impl FakeRuntime {
         self.state.borrow().started.clone()
     }
 
-    /// The most tasks that ever ran at the same time.
+    /// Returns the highest number of tasks that ever ran at the same time.
     pub(crate) fn most_running(&self) -> usize {
         self.state.borrow().most_running
     }
@@ -149,6 +152,7 @@ impl FakeRuntime {
         self.changes.send_replace(());
     }
 
+    /// Counts `call`, waits while it is set to hang, and fails if the runtime is down.
     async fn enter(&self, call: Call) -> Result<(), TaskError> {
         self.state.send_modify(|state| state.calls.push(call));
         drop(self.hanging.subscribe().wait_for(|calls| !calls.contains(&call)).await);
@@ -159,6 +163,7 @@ impl FakeRuntime {
         Ok(())
     }
 
+    /// Performs `call` and `change` in a separate task, so that they finish even if the caller is cancelled.
     async fn detached(
         &self,
         call: Call,
@@ -212,10 +217,11 @@ impl TaskRuntime for FakeRuntime {
             .await
     }
 
-    /// The task's `WORD` says how it behaves: `crash` ends at once, `deaf` is never ready, and `unconfirmed`
-    /// runs although the call fails.
+    /// Starts a task, whose `WORD` selects its behaviour: `crash` exits at once, `deaf` never becomes ready, and
+    /// `unconfirmed` runs although the call fails.
     async fn start(&self, spec: &TaskSpec) -> Result<(), TaskError> {
-        let (id, word) = (spec.id.clone(), spec.environment["WORD"].clone());
+        let id = spec.id.clone();
+        let word = spec.environment["WORD"].clone();
         self.detached(Call::Start, move |state| {
             let Some(task) = state.tasks.get_mut(&id) else { return };
             if task.phase != TaskPhase::Starting {
@@ -265,7 +271,7 @@ impl TaskRuntime for FakeRuntime {
     }
 
     async fn list(&self) -> Result<Vec<TaskStatus>, TaskError> {
-        // A slow answer is an old one.
+        // The tasks are read first, so that a slow response is also outdated.
         let tasks = self.state.borrow().tasks.values().cloned().collect();
         self.enter(Call::List).await?;
         Ok(tasks)
@@ -280,12 +286,16 @@ impl TaskRuntime for FakeRuntime {
     }
 
     fn logs(&self, _id: &TaskId, _query: LogQuery) -> mpsc::Receiver<LogLine> {
-        let ((sender, lines), engine) = (mpsc::channel(1), self.clone());
+        let (sender, lines) = mpsc::channel(1);
+        let engine = self.clone();
         tokio::spawn(async move {
             if engine.enter(Call::Logs).await.is_ok() {
-                let (at, stream, text) =
-                    (Timestamp::default(), LogStream::Stdout, "last words".to_owned());
-                let _ = sender.send(LogLine { at, stream, text }).await;
+                let line = LogLine {
+                    at: Timestamp::default(),
+                    stream: LogStream::Stdout,
+                    text: "last words".to_owned(),
+                };
+                let _ = sender.send(line).await;
             }
         });
         lines
@@ -317,11 +327,11 @@ pub(super) fn exited(code: i32) -> TaskPhase {
 pub(crate) struct FakeGateway {
     pub(crate) table: watch::Sender<GatewayTable>,
     pub(crate) hangs: watch::Sender<bool>,
-    /// While it is set, it does not tell its status.
+    /// Whether requests for the gateway's status time out.
     pub(crate) is_silent: AtomicBool,
-    /// The requests that are open to each task.
+    /// The number of requests that are open to each task.
     pub(crate) open: AtomicU64,
-    /// The other connections that are open to each task.
+    /// The number of other connections that are open to each task.
     pub(crate) connections: AtomicU64,
 }
 
@@ -356,10 +366,13 @@ impl Gateway for FakeGateway {
         if self.is_silent.load(Ordering::Relaxed) {
             return Err(GatewayClientError::BrokenOff(std::io::ErrorKind::TimedOut.into()));
         }
-        let (mut status, requests) = (GatewayStatus::default(), self.open.load(Ordering::Relaxed));
+
+        let mut status = GatewayStatus::default();
+        let requests = self.open.load(Ordering::Relaxed);
         for route in self.table.borrow().listeners.iter().flat_map(|listener| &listener.routes) {
             for backend in &route.backends {
-                let (task, address) = (backend.task.clone(), backend.address.clone());
+                let task = backend.task.clone();
+                let address = backend.address.clone();
                 let connections = self.connections.load(Ordering::Relaxed);
                 status.backends.push(BackendCounts { task, address, requests, connections });
             }
@@ -372,32 +385,32 @@ impl Gateway for FakeGateway {
     }
 }
 
-/// A machine. Only its agent can be restarted.
+/// A fake member. Its runtimes and its gateway keep their state when its agent is restarted.
 pub(crate) struct Member {
     pub(crate) id: NodeId,
     pub(crate) docker: FakeRuntime,
     pub(crate) process: FakeRuntime,
     pub(crate) gateway: Arc<FakeGateway>,
-    /// While it is set, the member takes no orders.
+    /// Whether orders to the member hang.
     pub(crate) ignores_orders: AtomicBool,
-    /// While it is set, the coordinator gets no report of the member.
+    /// Whether the coordinator's requests for the member's report hang.
     pub(crate) withholds_reports: AtomicBool,
     pub(crate) is_full: AtomicBool,
     pub(crate) is_suspect: AtomicBool,
     pub(crate) is_restarting: AtomicBool,
     is_worker: AtomicBool,
-    /// What it makes of its reports.
+    /// A function that falsifies each report before the coordinator gets it.
     pub(crate) lie: Mutex<fn(&mut MemberReport)>,
-    /// Whether it can get images; with none, each prefetch hangs.
+    /// Whether a prefetch of an image succeeds. With `None`, each prefetch hangs.
     pub(crate) gets_images: Mutex<Option<bool>>,
-    folder: TempDir,
+    directory: TempDir,
     pub(crate) view: ViewWriter,
     agent: Mutex<Option<RunningAgent>>,
 }
 
 impl Member {
     pub(crate) fn home(&self) -> Home {
-        Home::new(self.folder.path())
+        Home::new(self.directory.path())
     }
 
     pub(crate) fn scheduler(&self) -> SchedulerHandle {
@@ -408,7 +421,7 @@ impl Member {
         lock(&self.agent).as_ref().unwrap().tasks.clone()
     }
 
-    /// Its report, as `TASK STATE`.
+    /// Returns the member's tasks, each formatted as `TASK STATE`.
     pub(crate) fn states(&self) -> Vec<String> {
         let apps = self.apps();
         let report = apps.own.borrow().report(apps.clock.now());
@@ -421,13 +434,13 @@ impl Member {
     }
 }
 
-/// The first full member whose agent runs is the coordinator.
+/// A fake cluster whose members share one document. The first full member whose agent is running is the coordinator.
 pub(crate) struct Cluster {
     pub(crate) members: Vec<Member>,
     document: Mutex<Value>,
-    /// What coordinators wrote into the journal.
+    /// The kind and the app of each event that a coordinator has recorded in the journal.
     pub(crate) events: Mutex<Vec<(EventKind, String)>>,
-    /// Has a receiver for each prefetch that is under way.
+    /// A channel with one receiver for each prefetch in progress.
     pub(crate) prefetches: watch::Sender<()>,
 }
 
@@ -446,14 +459,17 @@ impl Cluster {
             is_worker: AtomicBool::new(false),
             lie: Mutex::new(|_| {}),
             gets_images: Mutex::default(),
-            folder: tempfile::tempdir().unwrap(),
+            directory: tempfile::tempdir().unwrap(),
             view: ViewWriter::new(key(number).node_id(), "member".parse().unwrap()),
             agent: Mutex::default(),
         };
-        let (members, document) =
-            ((1..=members).map(member).collect(), Mutex::new(json!({"apps": {}})));
-        let (events, prefetches) = (Mutex::default(), watch::Sender::default());
-        let cluster = Arc::new(Self { members, document, events, prefetches });
+        let cluster = Arc::new(Self {
+            members: (1..=members).map(member).collect(),
+            document: Mutex::new(json!({"apps": {}})),
+            events: Mutex::default(),
+            prefetches: watch::Sender::default(),
+        });
+
         for index in 0..cluster.members.len() {
             cluster.start_agent(index);
         }
@@ -461,7 +477,7 @@ impl Cluster {
         cluster
     }
 
-    /// Kills the agent before it, if there is one.
+    /// Starts an agent on the member `index`, and kills its previous agent if there is one.
     pub(crate) fn start_agent(self: &Arc<Self>, index: usize) {
         let member = &self.members[index];
         member.view.update(|view| {
@@ -471,8 +487,9 @@ impl Cluster {
         });
         let apps = TasksHandle::new(member.view.reader(), AcceptConfig::default());
         let driver = ControllerDriver::new(member.view.reader());
-        let (me, folder, vault) =
-            (member.id, member.folder.path(), Arc::new(Vault::new(Vec::new())));
+        let me = member.id;
+        let directory = member.directory.path();
+        let vault = Arc::new(Vault::new(Vec::new()));
         // In a real agent, opening the runtimes creates this directory.
         std::fs::create_dir_all(member.home().services_folder()).unwrap();
         let (hooks, _) = HookQueue::new();
@@ -480,30 +497,32 @@ impl Cluster {
             process: Arc::new(member.process.clone()),
             docker: Arc::new(member.docker.clone()),
         };
+
         let parts = ManagerParts {
             takeovers: Takeovers::new(
                 me,
                 cluster(),
-                folder.to_owned(),
+                directory.to_owned(),
                 apps.clone(),
                 DockerClient::new("/no/docker"),
             ),
             me,
-            socket: folder.join("agent.sock"),
+            socket: directory.join("agent.sock"),
             apps: apps.clone(),
             hooks: hooks.clone(),
             preparer: TaskPreparer {
                 cluster: cluster(),
-                home: Home::new(folder),
-                projects: ProjectFolders::new(&Home::new(folder)),
+                home: Home::new(directory),
+                projects: ProjectFolders::new(&Home::new(directory)),
                 vault: Arc::clone(&vault),
             },
-            guard: DataGuard::new(&Home::new(folder)),
-            names: ServiceNames::new(folder, Arc::clone(&runtimes.docker), cluster()),
+            guard: DataGuard::new(&Home::new(directory)),
+            names: ServiceNames::new(directory, Arc::clone(&runtimes.docker), cluster()),
         };
+
         let (orders, queue) = mpsc::channel(1);
-        let (gateway, previous_logs) =
-            (member.gateway.clone(), PreviousLogs::new(folder.join("logs")));
+        let gateway = member.gateway.clone();
+        let previous_logs = PreviousLogs::new(directory.join("logs"));
         let local = apps.local.get_or_init(|| LocalTasks {
             access_logs: crate::tasks::logs::AccessLogs::default(),
             cluster: cluster(),
@@ -512,6 +531,7 @@ impl Cluster {
             gateway,
             previous_logs,
         });
+
         let scheduler = SchedulerHandle::default();
         let mut futures = JoinSet::new();
         futures.spawn(driver.run(TaskManager::new(parts, local, queue)));
@@ -636,8 +656,9 @@ impl MemberLink for Cluster {
             let is_suspect = member.is_suspect.load(Ordering::Relaxed);
             let is_alive = member.link().is_ok() && !is_suspect;
             let MemberAttributes { name, role, labels, .. } = self.attributes(index);
-            seen.coordinator =
-                seen.coordinator.or((is_alive && !role.is_worker()).then_some(member.id));
+            if seen.coordinator.is_none() && is_alive && !role.is_worker() {
+                seen.coordinator = Some(member.id);
+            }
             let state = ClusterMember {
                 is_flapping: false,
                 name,
@@ -690,7 +711,8 @@ impl MemberLink for Cluster {
                 }
             }
         });
-        // As a disk does. Without it, a coordinator that writes in each round would stop the time.
+        // A write takes time, as on a disk. Otherwise a coordinator that writes in each round would stop the paused
+        // clock.
         sleep(Duration::from_millis(1)).await;
         Ok(Some(expected))
     }
@@ -720,7 +742,7 @@ impl MemberLink for Cluster {
     async fn prefetch(&self, node: NodeId, _image: &str) -> Result<(), AgentError> {
         let gets_images = *lock(&self.member(node).gets_images);
         if let Some(gets_images) = gets_images {
-            return gets_images.then_some(()).ok_or_else(AgentError::stopping);
+            return if gets_images { Ok(()) } else { Err(AgentError::stopping()) };
         }
         let _under_way = self.prefetches.subscribe();
         std::future::pending().await

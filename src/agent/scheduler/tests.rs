@@ -1,4 +1,4 @@
-//! The coordinator, the manager and the runners together, in paused time.
+//! Tests of the coordinator together with the task manager and the runners, with a paused clock.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ mod workers;
 
 const NONE: [&str; 0] = [];
 
-/// A container with a published port. `word` tells its revisions apart.
+/// Returns a container service with a published port. `word` tells its revisions apart.
 fn web(word: &str) -> ServiceSpec {
     let port = PublishedPort {
         host_ip: None,
@@ -39,7 +39,7 @@ fn web(word: &str) -> ServiceSpec {
     ServiceSpec { ports: vec![port], environment, ..ServiceSpec::default() }
 }
 
-/// One that writes to a volume.
+/// Returns a container service like [`web`] that also writes to a volume.
 fn db(word: &str) -> ServiceSpec {
     let source = MountSource::Volume { name: "data".to_owned(), subpath: None };
     let mount = Mount { target: "/data".to_owned(), source, read_only: false, options: Vec::new() };
@@ -51,7 +51,7 @@ fn process(word: &str) -> ServiceSpec {
     ServiceSpec { runtime: Runtime::Process, command, ..web(word) }
 }
 
-/// One member, on which the app `shop` is ready.
+/// Starts a cluster of one member, and deploys `service` as the app `shop`, which is then ready.
 async fn running(service: ServiceSpec) -> Arc<Cluster> {
     let cluster = Cluster::start(1).await;
     cluster.deploy("shop", service);
@@ -65,7 +65,7 @@ async fn running(service: ServiceSpec) -> Arc<Cluster> {
 async fn task_that_is_replaced_during_its_start_never_runs_beside_its_successor() {
     for (slow, started) in [
         (Call::Create, &["one", "three"][..]),
-        // The engine was told before the task was taken back.
+        // The engine received the start before the task was withdrawn.
         (Call::Start, &["one", "slow", "three"]),
     ] {
         let cluster = running(db("one")).await;
@@ -187,12 +187,13 @@ async fn order_whose_coordinator_has_given_up_is_not_carried_out() {
     member.ignores_orders.store(true, Ordering::Relaxed);
     cluster.deploy("shop", web("one"));
     pass(6).await;
-    let (apps, revision) =
-        (member.apps(), cluster.record("shop").intent.desired.revision().clone());
+    let apps = member.apps();
+    let revision = cluster.record("shop").intent.desired.revision().clone();
     let fingerprint = member.scheduler().views.borrow().0["shop"].revisions[&revision]["main"]
         .fingerprint
         .clone();
-    let (app, service) = ("shop".to_owned(), "main".to_owned());
+    let app = "shop".to_owned();
+    let service = "main".to_owned();
     let actions =
         vec![TaskAction::Start { app, service, slot: 1, last_serial: 0, revision, fingerprint }];
     let late = Orders {
@@ -204,7 +205,8 @@ async fn order_whose_coordinator_has_given_up_is_not_carried_out() {
     assert!(apps.local.get().unwrap().orders.send(late).await.is_ok());
     pass(1).await;
     assert_eq!(member.states(), NONE);
-    // One that is repeated starts one task.
+
+    // A repeated order starts only one task.
     for _ in 0..2 {
         assert_eq!(apps.act(actions.clone()).await.unwrap().tasks.len(), 1);
     }
@@ -307,7 +309,7 @@ async fn next_agent_adopts_tasks_also_while_the_engine_hangs() {
 async fn no_container_starts_before_the_engine_has_listed_its_containers() {
     let cluster = running(db("one")).await;
     let member = &cluster.members[0];
-    // As after a reboot. The engine comes late, and starts its containers by itself.
+    // This simulates a reboot, after which the engine comes up late and starts its containers by itself.
     member.docker.set_down(true);
     member.docker.hang(&[Call::Fetch]);
     cluster.start_agent(0);
@@ -357,7 +359,8 @@ async fn spare_starts_while_a_member_is_suspected_and_goes_if_that_answers_again
     // The first member is also the coordinator, whose successor never gets its report.
     for suspect in [0, 1] {
         let cluster = Cluster::start(2).await;
-        let (member, other) = (&cluster.members[suspect], &cluster.members[1 - suspect]);
+        let member = &cluster.members[suspect];
+        let other = &cluster.members[1 - suspect];
         other.is_full.store(true, Ordering::Relaxed);
         cluster.deploy("shop", web("one"));
         cluster.deploy("data", db("one"));
@@ -419,7 +422,7 @@ async fn listing_from_before_a_start_does_not_make_the_task_gone() {
     member.docker.change_tasks(|_| {});
     pass(1).await;
     cluster.deploy("shop", db("one"));
-    // Longer than a task may take to become ready.
+    // This is longer than a task may take to become ready.
     pass(95).await;
     member.docker.hang(&[]);
     pass(5).await;
@@ -627,11 +630,12 @@ fn cache(word: &str, replicas: Replicas, hash_key: Option<HashKey>) -> ServiceSp
     service
 }
 
-/// The name of each replica in the table of a member, and the task that it leads to in the end.
+/// Returns the name of each replica in the gateway table of the member `index`, with the task that it finally leads to.
 fn replicas(cluster: &Cluster, index: usize) -> BTreeSet<(String, String)> {
     let table = cluster.members[index].gateway.table.borrow();
     let mut found = BTreeSet::new();
-    for replica in table.listeners[0].routes[0].hashing.iter().flat_map(|it| &it.replicas) {
+    for replica in table.listeners[0].routes[0].hashing.iter().flat_map(|hashing| &hashing.replicas)
+    {
         let mut backends = vec![replica.backend.clone()];
         if let BackendAddress::Member(far) = &replica.backend.address {
             let member = cluster.members.iter().find(|member| member.id == far.node).unwrap();

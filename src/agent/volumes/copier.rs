@@ -1,8 +1,11 @@
-//! The copier is the process `raptor agent task copy`. The agent's sandbox hides the volumes, and a panic
-//! or a large index must not take the agent along.
+//! The copier, which is the process `raptor agent task copy`, reads and writes volumes and repositories.
 //!
-//! It gets one [`CopierJob`], and then sends [`CopierRequest`]s, to which the agent responds one at a time. So the
-//! agent alone decides which store the copier reaches, and how fast. [`crate::process::job`] has the protocol.
+//! It is a separate process because the agent's sandbox hides the volumes, and because a panic or a large index must
+//! not bring down the agent.
+//!
+//! The copier receives one [`CopierJob`], and then sends [`CopierRequest`]s, to which the agent responds one at a
+//! time. So the agent alone decides which repository the copier reaches, and how fast. [`crate::process::job`]
+//! defines the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,14 +36,14 @@ use crate::volumes::memory_limit;
 pub(crate) trait CopyJob: Sized + Send {
     type Output: Serialize + DeserializeOwned + Send;
 
-    /// Wraps the job in its variant.
+    /// The constructor of the [`CopierJob`] variant that wraps this job.
     const VARIANT: fn(Self) -> CopierJob;
 
     /// Does the work in the copier. A job locks its directory, because the copier of an earlier agent may not have
     /// exited yet.
     fn perform(self) -> Result<Self::Output, SnapshotError>;
 
-    /// Runs the job in a copier. Dropping the future terminates the copier, which every job survives.
+    /// Runs the job in a copier. Dropping the future terminates the copier, which is safe at any point of any job.
     ///
     /// # Errors
     ///
@@ -51,14 +54,14 @@ pub(crate) trait CopyJob: Sized + Send {
         handler: &mut dyn CopierHandler,
     ) -> Result<Self::Output, SnapshotError> {
         let output = host.run_copier(Self::VARIANT(self), handler).await?;
-        serde_json::from_value(output).map_err(|error| broken(&error))
+        serde_json::from_value(output).map_err(|error| snapshot_unavailable(&error))
     }
 
-    /// Like [`Self::run`], for a local store that a worker may have forged.
+    /// Runs the job in a copier with limited memory, for a local repository that a worker may have forged.
     async fn run_untrusted(self, host: &dyn Host) -> Result<Self::Output, SnapshotError> {
         let job = CopierJob::Untrusted(Box::new(Self::VARIANT(self)));
         let output = host.run_copier(job, &mut ()).await?;
-        serde_json::from_value(output).map_err(|error| broken(&error))
+        serde_json::from_value(output).map_err(|error| snapshot_unavailable(&error))
     }
 }
 
@@ -108,13 +111,14 @@ fn snapshot_error(error: JobError<SnapshotError>) -> SnapshotError {
     SnapshotError::Unavailable(format!("the copying process {}", cause.trim()))
 }
 
-/// The agent, as the copier sees it.
+/// The copier's connection to the agent, through which it reaches the repository.
 struct Agent;
 
 impl Agent {
+    /// Sends a request with `content` to the agent, and returns the response with its content.
     fn call<T: DeserializeOwned>(call: &CopierRequest, content: &[u8]) -> io::Result<(T, Bytes)> {
         match job::call::<CopierJob, Result<T, AgentError>>(call, content)? {
-            (Ok(answer), content) => Ok((answer, content)),
+            (Ok(response), content) => Ok((response, content)),
             (Err(AgentError::NotFound(_)), _) if matches!(call, CopierRequest::Read(..)) => {
                 Err(io::ErrorKind::NotFound.into())
             }
@@ -137,20 +141,22 @@ impl StoreFiles for Agent {
     }
 }
 
+/// Pauses and resumes the writers of the volumes through a [`PauseGuard`].
 struct GuardedWriters<'a> {
+    /// The longest time for which the writers may be paused.
     limit: Duration,
     scratch: &'a Path,
     guard: Option<PauseGuard>,
 }
 
-fn broken(error: &dyn std::error::Error) -> SnapshotError {
+fn snapshot_unavailable(error: &dyn std::error::Error) -> SnapshotError {
     SnapshotError::Unavailable(raptor_api::error::chain(error))
 }
 
 impl Writers for GuardedWriters<'_> {
     fn pause(&mut self) -> Result<(), SnapshotError> {
-        let (writers, _) =
-            Agent::call(&CopierRequest::FindWriters, &[]).map_err(|error| broken(&error))?;
+        let (writers, _) = Agent::call(&CopierRequest::FindWriters, &[])
+            .map_err(|error| snapshot_unavailable(&error))?;
         if writers != WriterList::default() {
             self.guard = Some(PauseGuard::pause(writers, self.limit, self.scratch)?);
         }
@@ -164,7 +170,8 @@ impl Writers for GuardedWriters<'_> {
     fn resume(&mut self) -> Result<Pause, SnapshotError> {
         let pause =
             self.guard.take().map_or(Ok(Pause::Lasted(Duration::ZERO)), PauseGuard::resume)?;
-        Agent::call::<()>(&CopierRequest::Resumed, &[]).map_err(|error| broken(&error))?;
+        Agent::call::<()>(&CopierRequest::Resumed, &[])
+            .map_err(|error| snapshot_unavailable(&error))?;
         Ok(pause)
     }
 }
@@ -175,7 +182,7 @@ impl CopyJob for TakeJob {
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
         let scratch = self.request.scratch.as_path();
-        let _lock = wait_for_folder(scratch).map_err(|error| broken(&error))?;
+        let _lock = wait_for_folder(scratch).map_err(|error| snapshot_unavailable(&error))?;
 
         let store = Store::new(Agent, &self.password, Some(&scratch.join("cache")));
         let mut writers = GuardedWriters { limit: self.pause_max, scratch, guard: None };
@@ -190,9 +197,9 @@ impl CopyJob for UnpackJob {
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
         if self.privileges == Privileges::Drop {
-            memory_limit::enforce().map_err(|error| broken(&error))?;
+            memory_limit::enforce().map_err(|error| snapshot_unavailable(&error))?;
         }
-        let _lock = wait_for_folder(&self.scratch).map_err(|error| broken(&error))?;
+        let _lock = wait_for_folder(&self.scratch).map_err(|error| snapshot_unavailable(&error))?;
 
         let store = Store::new(Agent, &self.password, Some(&self.scratch.join("cache")));
         let base = self.base.as_deref();
@@ -205,7 +212,7 @@ impl CopyJob for ResumeJob {
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Resume;
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
-        let _lock = wait_for_folder(&self.scratch).map_err(|error| broken(&error))?;
+        let _lock = wait_for_folder(&self.scratch).map_err(|error| snapshot_unavailable(&error))?;
         PauseGuard::pause(WriterList::default(), Duration::ZERO, &self.scratch)?.resume()
     }
 }
@@ -220,12 +227,12 @@ impl CopyJob for CreateJob {
 }
 
 impl CopyJob for RekeyJob {
-    /// The new id of each snapshot, by its old id.
+    /// The new id of each snapshot, keyed by its old id.
     type Output = BTreeMap<String, String>;
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Rekey;
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
-        let _lock = wait_for_folder(&self.folder).map_err(|error| broken(&error))?;
+        let _lock = wait_for_folder(&self.folder).map_err(|error| snapshot_unavailable(&error))?;
         let source = StoreFolder(self.folder);
         let target = StoreFolder(self.new_folder);
         source.copy_with_new_key(&self.password, &self.kept, target, &self.new_password)
@@ -237,7 +244,7 @@ impl CopyJob for PruneJob {
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Prune;
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
-        let _lock = wait_for_folder(&self.folder).map_err(|error| broken(&error))?;
+        let _lock = wait_for_folder(&self.folder).map_err(|error| snapshot_unavailable(&error))?;
         StoreFolder(self.folder).prune(&self.password, &self.kept, self.has_room)
     }
 }
@@ -248,7 +255,7 @@ impl CopyJob for CheckJob {
     const VARIANT: fn(Self) -> CopierJob = CopierJob::Check;
 
     fn perform(self) -> Result<Self::Output, SnapshotError> {
-        let _lock = wait_for_folder(&self.folder).map_err(|error| broken(&error))?;
+        let _lock = wait_for_folder(&self.folder).map_err(|error| snapshot_unavailable(&error))?;
         StoreFolder(self.folder).check(&self.password, &self.kept)
     }
 }
@@ -263,14 +270,14 @@ fn dispatch(job: CopierJob) -> Result<Value, SnapshotError> {
         CopierJob::Prune(job) => perform(job),
         CopierJob::Check(job) => perform(job),
         CopierJob::Untrusted(job) => {
-            memory_limit::enforce().map_err(|error| broken(&error))?;
+            memory_limit::enforce().map_err(|error| snapshot_unavailable(&error))?;
             dispatch(*job)
         }
     }
 }
 
 fn perform(job: impl CopyJob) -> Result<Value, SnapshotError> {
-    serde_json::to_value(job.perform()?).map_err(|error| broken(&error))
+    serde_json::to_value(job.perform()?).map_err(|error| snapshot_unavailable(&error))
 }
 
 /// Performs the job from standard input, reports its result, and exits.

@@ -1,6 +1,8 @@
-//! Automatic failover (decision 42). As an owner, a member renews its lease ([`holder`]), and a [`fence`]
-//! ends its tasks if that fails. As a [`grantor`], it renews the leases of others, or gives their data to the
-//! standby.
+//! Automatic failover of volumes (decision 42).
+//!
+//! The owner of a volume keeps renewing a lease (`holder`), and a [`fence`] kills its tasks if the lease expires. The
+//! owner's standby and witness are the grantors (`grantor`). They renew the lease, or give the data to the standby
+//! once the owner is unreachable.
 
 pub mod fence;
 pub(crate) mod grantor;
@@ -8,7 +10,7 @@ pub(crate) mod holder;
 
 use crate::volumes::VolumeContext;
 
-/// Runs as long as the agent.
+/// Renews this member's leases and watches the owners of other leases, for as long as the agent runs.
 pub(super) async fn run(agent: &VolumeContext) {
     let driver = &agent.driver;
     tokio::join!(

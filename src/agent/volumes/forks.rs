@@ -26,7 +26,7 @@ use crate::volumes::{VolumeContext, write_json};
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The leftovers that the member `me` must check.
+/// Returns the old volumes of `app` on the member `me` that must be compared with the current data.
 pub(super) fn own_leftovers<'a>(
     app: &'a str,
     record: &'a AppRecord,
@@ -37,7 +37,7 @@ pub(super) fn own_leftovers<'a>(
     own
 }
 
-/// What this member remembers on disk about one leftover.
+/// The saved result of comparing one old volume (a [`Leftover`]) with the current data.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct StoredCheck {
     check: ForkCheck,
@@ -68,10 +68,11 @@ impl StoredCheck {
     }
 }
 
+/// The result of saving old volumes as a fork.
 struct SavedFork {
-    /// `None` if the files had no writes that the current data lacks.
+    /// The member that keeps the fork, or `None` if the files had no writes that the current data lacks.
     holder: Option<NodeId>,
-    /// The volumes that are absent or were saved in part.
+    /// The volumes that are absent or were saved only in part, keyed by name, each with the reason.
     left_out: BTreeMap<String, LeftOut>,
 }
 
@@ -89,7 +90,7 @@ pub(super) async fn check_leftovers(
     let mut checks = on_disk.clone();
 
     let members = agent.link.membership().await?.members;
-    let is_reachable = |node: NodeId| members.get(&node).is_some_and(ClusterMember::answers);
+    let is_reachable = |node: NodeId| members.get(&node).is_some_and(ClusterMember::is_reachable);
     let mut unchecked = Vec::new();
     for leftover in own_leftovers(app, record, agent.cluster.me()) {
         if let Some(stored) = checks.get_mut(leftover.key)
@@ -163,18 +164,18 @@ async fn save_fork(
     };
     retry_until(STOP_TIMEOUT, STOP_POLL_INTERVAL, have_stopped).await;
 
-    // The new owner usually has most of the data in its store.
-    let _alone = agent.copies.work.lock(app).await;
+    // The fork goes to the new owner first, whose repository usually has most of the data.
+    let _app_lock = agent.copies.work.lock(app).await;
     let owners: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| volume.node).collect();
     check_complete(&plan.sources(agent).await?.1)?;
-    let (holder, round) = plan.take_anywhere(agent, owners).await?;
-    if round.is_added {
+    let (holder, outcome) = plan.take_anywhere(agent, owners).await?;
+    if outcome.is_added {
         let text = format!("kept the newer writes of {app} on {me} as {name}");
         agent.journal.record(EventKind::Volume, app, text, None);
     }
 
-    check_complete(&round.left_out)?;
-    Ok(SavedFork { holder: round.is_added.then_some(holder), left_out: round.left_out })
+    check_complete(&outcome.left_out)?;
+    Ok(SavedFork { holder: outcome.is_added.then_some(holder), left_out: outcome.left_out })
 }
 
 /// Fails if a volume that exists cannot be part of the fork. A volume that lacks only some paths passes,
@@ -188,7 +189,7 @@ pub(super) fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(),
     }
 }
 
-/// Describes the first fork in `stores` whose app is not among `deployed`.
+/// Returns a fault for the first fork in `stores` whose app is not among `deployed`.
 pub(super) fn fork_of_removed_app(stores: &[StoreReport], deployed: &AppRecords) -> Option<Fault> {
     let stores = stores.iter().filter(|store| !deployed.contains_key(&store.id.app));
     let mut snapshots = stores.flat_map(|store| &store.snapshots);

@@ -1,7 +1,7 @@
-//! The guard pauses the writers of some volumes, and lets them go on in time whatever becomes of the copier
-//! and the agent. It is the process `raptor agent task pause`.
+//! The guard, which is the process `raptor agent task pause`, pauses the writers of volumes during a snapshot. It
+//! resumes them in time even if the copier or the agent hangs or dies.
 //!
-//! Its messages have the format of [`crate::process::job`]. Unlike a job, it must outlive its parent.
+//! Its messages have the format of [`crate::process::job`]. Unlike a job, the guard must outlive its parent.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,20 +26,22 @@ use crate::volumes::{VolumeContext, unavailable};
 
 const HALT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The freezer of control groups v1 never halts a process that is in `execve` and waits for the end of its
-/// other threads, which are frozen. Each `docker exec` and health check has such a moment. So a container
-/// that has not halted after this time runs for [`THAW_TIME`], as in runc. The time doubles, because the
-/// container may also be waiting for a slow disk.
+/// How long a container may take to freeze before it is thawed for [`THAW_TIME`] and frozen again, as in runc.
+///
+/// The freezer of control groups v1 never halts a process that is in `execve` and waits for its other threads, which
+/// are frozen, to exit. Each `docker exec` and health check has such a moment. The timeout doubles with each attempt,
+/// because the container may also be waiting for a slow disk.
 const FIRST_FREEZE_TIMEOUT: Duration = Duration::from_millis(100);
 const THAW_TIME: Duration = Duration::from_millis(20);
 
+/// The containers and process groups that can write to a set of volumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WriterList {
     containers: Vec<String>,
     process_groups: Vec<i32>,
 }
 
-/// All that runs and can write one of `sources`, also containers that are no tasks.
+/// Finds everything that is running and can write to one of `sources`, including containers that are not tasks.
 pub(super) async fn find_writers(
     agent: &VolumeContext,
     sources: &[SourceVolume],
@@ -60,9 +62,12 @@ pub(super) async fn find_writers(
         #[serde(rename = "RW")]
         is_written: bool,
     }
+
     let mut processes = agent.host.running_processes(&agent.home).await?;
     let is_source = |name: &str| sources.iter().any(|source| source.name == name);
-    processes.retain(|(spec, _)| data_guard::volumes(spec).iter().any(|it| is_source(&it.2)));
+    processes
+        .retain(|(spec, _)| data_guard::volumes(spec).iter().any(|volume| is_source(&volume.2)));
+
     let client = DockerClient::new(agent.host.docker_binary());
     let listed = async { client.engine().await?.get::<Vec<Container>>("/containers/json").await };
     let mut containers = match listed.await {
@@ -75,37 +80,45 @@ pub(super) async fn find_writers(
         mount.is_written
             && (is_inside || (mount.source.as_os_str().is_empty() && is_source(&mount.name)))
     };
-    containers.retain(|it| it.state == "running" && it.mounts.iter().flatten().any(writes));
+    containers.retain(|container| {
+        container.state == "running" && container.mounts.iter().flatten().any(writes)
+    });
+
     Ok(WriterList {
         containers: containers.into_iter().map(|container| container.id).collect(),
         process_groups: processes.into_iter().map(|(_, group)| group).collect(),
     })
 }
 
+/// Fails with a conflict if a running container or process can write to one of `sources`.
 pub(super) async fn check_unwritten(
     agent: &VolumeContext,
     sources: &[SourceVolume],
 ) -> Result<(), AgentError> {
     let writers = find_writers(agent, sources).await?;
-    Err(AgentError::Conflict(match (writers.containers.first(), writers.process_groups.first()) {
-        (Some(id), _) => {
-            format!("the container {id:.12} still writes to it; `docker stop` it first")
-        }
-        (None, Some(pid)) => format!("the process {pid} still writes to it; end it first"),
-        (None, None) => return Ok(()),
-    }))
+    if let Some(id) = writers.containers.first() {
+        return Err(AgentError::Conflict(format!(
+            "the container {id:.12} still writes to it; `docker stop` it first"
+        )));
+    }
+    if let Some(pid) = writers.process_groups.first() {
+        return Err(AgentError::Conflict(format!(
+            "the process {pid} still writes to it; end it first"
+        )));
+    }
+    Ok(())
 }
 
-/// The only message on the guard's input. The pause ends with that input, or after `limit`.
+/// The only message on the guard's standard input. The pause lasts until that input is closed, or for `limit`.
 #[derive(Serialize, Deserialize)]
 struct PauseRequest {
     writers: WriterList,
     limit: Duration,
-    /// Lists the writers while they may be paused. The next guard lets them go on if this one is killed.
+    /// The file that lists the writers while they may be paused. If this guard is killed, the next guard resumes them.
     note: PathBuf,
 }
 
-/// Why a pause has failed. It crosses from the guard to the copier, so its causes are text.
+/// The reason why a pause has failed. The guard sends it to the copier, so its causes are text.
 #[derive(Debug, thiserror::Error, Serialize, Deserialize)]
 enum PauseError {
     #[error("the container {container:.12} has no control group")]
@@ -127,102 +140,114 @@ impl From<io::Error> for PauseError {
     }
 }
 
-pub(super) fn note_in(scratch: &Path) -> PathBuf {
+/// Returns the path of the file in `scratch` that lists the writers while they may be paused.
+pub(super) fn pause_note_path(scratch: &Path) -> PathBuf {
     scratch.join("paused.json")
 }
 
-/// The copier's end of a guard.
+/// The copier's handle to a guard process. Dropping the handle resumes the writers.
 pub(crate) struct PauseGuard {
     child: Child,
-    answers: BufReader<ChildStdout>,
-    /// All paused processes, if the guard could list them.
+    responses: BufReader<ChildStdout>,
+    /// The PIDs of all paused processes, or `None` if the guard could not list them.
     pub(crate) processes: Option<BTreeSet<i32>>,
 }
 
 impl PauseGuard {
-    /// Returns when all `writers` are paused.
+    /// Starts a guard, and returns once it has paused all `writers`. The pause lasts at most `limit`.
     pub(crate) fn pause(
         writers: WriterList,
         limit: Duration,
         scratch: &Path,
     ) -> Result<Self, SnapshotError> {
-        let request = PauseRequest { writers, limit, note: note_in(scratch) };
+        let request = PauseRequest { writers, limit, note: pause_note_path(scratch) };
         let start = || {
             let mut command = Command::new(OWN_PROGRAM);
             command.args(["agent", "task", "pause"]).stderr(Stdio::null());
             let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
             let pipes = child.stdin.as_mut().zip(child.stdout.take());
-            let (input, answers) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
+            let (input, responses) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
             write_message(input, &request, &[])?;
-            Ok(Self { child, answers: BufReader::new(answers), processes: None })
+            Ok(Self { child, responses: BufReader::new(responses), processes: None })
         };
-        let mut guard = start().map_err(|error: io::Error| failed(&error.into()))?;
-        guard.processes = guard.answer()?;
+        let mut guard = start().map_err(|error: io::Error| pause_failure(&error.into()))?;
+        guard.processes = guard.read_response()?;
         Ok(guard)
     }
 
+    /// Resumes the writers. Returns how long the pause lasted, or that it had already expired.
     pub(crate) fn resume(mut self) -> Result<Pause, SnapshotError> {
         drop(self.child.stdin.take());
-        self.answer()
+        self.read_response()
     }
 
-    fn answer<T: serde::de::DeserializeOwned>(&mut self) -> Result<T, SnapshotError> {
-        match read_message::<Result<T, PauseError>>(&mut self.answers) {
-            Ok((answer, _)) => answer.map_err(|error| failed(&error)),
-            Err(_) => Err(failed(&PauseError::GuardExited)),
+    fn read_response<T: serde::de::DeserializeOwned>(&mut self) -> Result<T, SnapshotError> {
+        match read_message::<Result<T, PauseError>>(&mut self.responses) {
+            Ok((response, _)) => response.map_err(|error| pause_failure(&error)),
+            Err(_) => Err(pause_failure(&PauseError::GuardExited)),
         }
     }
 }
 
 impl Drop for PauseGuard {
     fn drop(&mut self) {
-        // This closes its input first, which ends the pause.
+        // `wait` first closes the guard's input, which ends the pause.
         let _ = self.child.wait();
     }
 }
 
-fn failed(error: &PauseError) -> SnapshotError {
+fn pause_failure(error: &PauseError) -> SnapshotError {
     SnapshotError::Unavailable(format!("cannot pause its tasks: {error}"))
 }
 
-/// Sends a result to the copier. The copier may be dead, and the writers must resume all the same.
+/// Sends a result to the copier. Errors are ignored, because the writers must resume even if the copier has died.
 fn report<T: Serialize>(result: &Result<T, &PauseError>) {
     let _ = write_message(&mut io::stdout().lock(), result, &[]);
 }
 
-/// Carries out the [`PauseRequest`] on standard input. Sends one message when the writers have paused, and
-/// another when they resume.
+/// Runs the guard: pauses the writers that the request on standard input names, and resumes them when that input is
+/// closed or the time limit expires. Writes one message when the writers have paused, and another when they resume.
+///
+/// # Errors
+///
+/// Fails if the request cannot be read, if the list of paused writers cannot be written or removed, or if a container
+/// cannot be thawed.
 pub fn serve_guard() -> io::Result<()> {
-    // Whoever kills the copier's group must not kill this.
+    // The guard must survive a signal to the copier's process group.
     let _ = rustix::process::setsid();
     let (PauseRequest { writers, limit, note }, _) = read_message(&mut io::stdin().lock())?;
     let (ended, input_end) = std::sync::mpsc::channel();
     std::thread::Builder::new()
         .spawn(move || ended.send(io::stdin().read_line(&mut String::new())))?;
+
+    // An earlier guard may have been killed during its pause.
     if let Some(earlier) =
-        fs::read(&note).ok().and_then(|it| serde_json::from_slice::<Halt>(&it).ok())
+        fs::read(&note).ok().and_then(|json| serde_json::from_slice::<KernelWriters>(&json).ok())
     {
         earlier.resume()?;
     }
+
     let groups = writers.containers.iter().map(|id| {
         Freezer::of_container(id)
             .ok_or_else(|| PauseError::NoControlGroup { container: id.clone() })
     });
-    let halt = match groups.collect() {
-        Ok(containers) => Halt { containers, process_groups: writers.process_groups },
+    let kernel_writers = match groups.collect() {
+        Ok(containers) => KernelWriters { containers, process_groups: writers.process_groups },
         Err(error) => {
             report::<()>(&Err(&error));
             return Ok(());
         }
     };
-    fs::write(&note, serde_json::to_vec(&halt)?)?;
+    fs::write(&note, serde_json::to_vec(&kernel_writers)?)?;
+
     let started = Instant::now();
     let left = || limit.saturating_sub(started.elapsed());
-    let paused = halt.pause(left);
-    report(&paused.as_ref().map(|()| halt.all_processes()));
+    let paused = kernel_writers.pause(left);
+    report(&paused.as_ref().map(|()| kernel_writers.all_processes()));
     let is_in_time = paused.is_ok() && input_end.recv_timeout(left()).is_ok();
-    let has_held = halt.containers.iter().all(Freezer::is_frozen);
-    halt.resume()?;
+    let has_held = kernel_writers.containers.iter().all(Freezer::is_frozen);
+
+    kernel_writers.resume()?;
     let lasted = started.elapsed();
     fs::remove_file(&note)?;
     report(&match (is_in_time, has_held) {
@@ -233,19 +258,20 @@ pub fn serve_guard() -> io::Result<()> {
     Ok(())
 }
 
-/// The writers, as the kernel knows them. No pause waits for the Docker engine.
+/// The writers as the kernel knows them: control groups and process groups. So a pause never waits for Docker.
 #[derive(Serialize, Deserialize)]
-struct Halt {
+struct KernelWriters {
     containers: Vec<Freezer>,
     process_groups: Vec<i32>,
 }
 
-impl Halt {
-    /// `left` is the time that the pause may still take.
+impl KernelWriters {
+    /// Freezes the containers and stops the processes. `left` returns the time that the pause may still take.
     fn pause(&self, left: impl Fn() -> Duration) -> Result<(), PauseError> {
-        // One process may start another before it stops.
+        // The processes are listed repeatedly, because a process may start another before it stops.
         let mut stopped = BTreeSet::new();
-        let (mut attempt_began, mut freeze_timeout) = (Instant::now(), FIRST_FREEZE_TIMEOUT);
+        let mut attempt_began = Instant::now();
+        let mut freeze_timeout = FIRST_FREEZE_TIMEOUT;
         loop {
             let all = self.processes();
             if all.is_subset(&stopped) && self.containers.iter().all(Freezer::is_frozen) {
@@ -254,29 +280,44 @@ impl Halt {
             if left().is_zero() {
                 return Err(PauseError::TooSlow);
             }
+
             if attempt_began.elapsed() >= freeze_timeout {
-                let mut stuck = self.containers.iter().filter(|it| it.may_be_stuck());
-                stuck.try_for_each(|container| container.set_frozen(false))?;
+                for container in &self.containers {
+                    if container.may_be_stuck() {
+                        container.set_frozen(false)?;
+                    }
+                }
                 std::thread::sleep(THAW_TIME);
-                (attempt_began, freeze_timeout) = (Instant::now(), 2 * freeze_timeout);
+                attempt_began = Instant::now();
+                freeze_timeout *= 2;
                 continue;
             }
-            self.containers.iter().try_for_each(|container| container.set_frozen(true))?;
+
+            for container in &self.containers {
+                container.set_frozen(true)?;
+            }
             signal(&all, Signal::STOP);
             std::thread::sleep(HALT_POLL_INTERVAL);
             stopped = all.into_iter().filter(|pid| is_stopped(*pid)).collect();
         }
     }
 
-    /// Lets all go on, also if one fails.
+    /// Resumes all writers, even if a container cannot be thawed. Returns the first error.
     fn resume(&self) -> io::Result<()> {
-        let thaw = |it: &Freezer| it.set_frozen(false).err().filter(|_| !it.is_gone());
-        let errors: Vec<io::Error> = self.containers.iter().filter_map(thaw).collect();
+        let mut first_error = None;
+        for container in &self.containers {
+            if let Err(error) = container.set_frozen(false)
+                && !container.is_gone()
+            {
+                first_error.get_or_insert(error);
+            }
+        }
+
         signal(&self.processes(), Signal::CONT);
-        errors.into_iter().next().map_or(Ok(()), Err)
+        first_error.map_or(Ok(()), Err)
     }
 
-    /// Includes the processes of the containers. Returns `None` if those cannot be listed.
+    /// Returns the PIDs of all writers, including those in containers, or `None` if the latter cannot be listed.
     fn all_processes(&self) -> Option<BTreeSet<i32>> {
         let mut processes = self.processes();
         for container in &self.containers {
@@ -296,7 +337,7 @@ impl Halt {
 
 pub(super) fn signal(pids: &BTreeSet<i32>, signal: Signal) {
     for pid in pids.iter().filter_map(|pid| Pid::from_raw(*pid)) {
-        // It may have ended.
+        // The process may have exited already.
         let _ = kill_process(pid, signal);
     }
 }
@@ -309,12 +350,15 @@ mod tests {
 
     #[test]
     fn container_that_is_stuck_in_the_freezer_of_v1_is_thawed_for_a_moment() {
-        let (v1, v2) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let halt = json!({"containers": [v1.path(), v2.path()], "process_groups": []});
-        let halt: Halt = serde_json::from_value(halt).unwrap();
+        let v1 = tempfile::tempdir().unwrap();
+        let v2 = tempfile::tempdir().unwrap();
+        let kernel_writers = json!({"containers": [v1.path(), v2.path()], "process_groups": []});
+        let kernel_writers: KernelWriters = serde_json::from_value(kernel_writers).unwrap();
         let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
-        let (state, started) = (v1.path().join("freezer.state"), Instant::now());
-        // This plays the kernel. The other container is slow, and halts only after that thaw.
+        let state = v1.path().join("freezer.state");
+        let started = Instant::now();
+
+        // This closure simulates the kernel. The v2 container is slow, and halts only after the v1 container is thawed.
         let left = || {
             assert_ne!(read(&v2.path().join("cgroup.freeze")), "0");
             if read(&state) == "THAWED" {
@@ -323,7 +367,7 @@ mod tests {
             fs::write(&state, "FREEZING").unwrap();
             Duration::from_secs(30).saturating_sub(started.elapsed())
         };
-        halt.pause(left).unwrap();
+        kernel_writers.pause(left).unwrap();
         assert_eq!(read(&state), "FROZEN");
     }
 }

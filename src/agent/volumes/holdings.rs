@@ -14,7 +14,8 @@ use raptor_model::{AppRecords, FieldChange, NodeId};
 
 use crate::volumes::{VolumeContext, blocking};
 
-/// Call this after the stores were published. After a failure, the next upkeep tries again.
+/// Records this member's guests and its snapshots of removed apps. Call this after the repositories were published.
+/// After a failure, the next upkeep tries again.
 pub(super) async fn record(agent: &VolumeContext) {
     if let Err(error) = write_changes(agent).await {
         tracing::debug!(%error, "cannot record what this member holds");
@@ -55,7 +56,7 @@ async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
     agent.cluster.write(WriteRequest { note, changes }).await
 }
 
-/// Updates the data notes for this member's `stores`.
+/// Updates the data notes on disk so that they match this member's repositories, `stores`.
 pub(super) async fn note_snapshots(
     agent: &VolumeContext,
     stores: &[StoreReport],
@@ -65,7 +66,7 @@ pub(super) async fn note_snapshots(
 
     let mut wanted = BTreeSet::new();
     for StoreReport { id, snapshots, notice, .. } in stores {
-        // A store whose catalog cannot be read looks empty.
+        // A repository whose catalog cannot be read looks empty.
         let is_unreadable = snapshots.is_empty() && notice.is_some();
         if is_unreadable || snapshots.iter().any(|snapshot| !snapshot.kind.expires()) {
             wanted.insert(DataNote::KeptSnapshots);
@@ -80,7 +81,7 @@ pub(super) async fn note_snapshots(
     replace_notes(agent, noted, wanted).await
 }
 
-/// Whether all data that the store's owner once had of the app has gone to other members.
+/// Returns whether all of the app's data that the repository's owner once had has gone to other members.
 fn is_of_former_owner(store: &StoreId, apps: &AppRecords) -> bool {
     let Some(record) = apps.get(&store.app) else { return false };
     let histories = || record.ownership.data.histories.values();
@@ -116,7 +117,8 @@ fn changed_snapshots(me: NodeId, apps: &AppRecords, stores: &[StoreReport]) -> V
     changes
 }
 
-/// Returns `None` if a store may only look empty, because its catalog cannot be read.
+/// Summarises the snapshots of `app` in `stores`. Returns `None` if a repository may only look empty, because its
+/// catalog cannot be read.
 fn kept_snapshots(app: &str, stores: &[StoreReport]) -> Option<KeptSnapshots> {
     let mut kept = KeptSnapshots::default();
     for store in stores.iter().filter(|store| store.id.app == app) {

@@ -1,4 +1,4 @@
-//! The volumes of this member: folders for processes, and those of the Docker engine.
+//! Lists, creates, replaces and removes the volumes of this member: directories for processes, and Docker volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -38,17 +38,21 @@ use crate::volumes::VolumeContext;
 
 const NAME_LENGTH_MAX: usize = 128;
 
-/// Most files that are counted for the size of a volume.
+/// The most files that are counted to measure a volume. The size of a volume with more files is unknown.
 const FILES_MAX: usize = 200_000;
 
-/// Less than other members wait for the list, so that they learn that it is the engine which hangs.
+/// How long the Docker engine may take to respond. Other members wait longer for the list of volumes, so that they
+/// learn that it is the engine which hangs.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// After this time the list goes out without sizes, so that large volumes do not make it fail.
+/// How long the volumes may be measured. Afterwards they are listed without sizes, so that large volumes cannot make
+/// the listing fail.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(7);
 
+/// The volumes on this member, together with the app records at the time when this value was created.
 pub(crate) struct OwnVolumes {
     docker_binary: &'static str,
+    /// The directory that contains the volumes of process tasks.
     pub(crate) folder: PathBuf,
     pub(crate) guard: DataGuard,
     pub(crate) me: NodeId,
@@ -84,10 +88,13 @@ impl OwnVolumes {
         }
     }
 
-    /// All folders, the volumes of the engine that `cluster` has made or used, and what apps miss here.
+    /// Lists all directory volumes, the Docker volumes that `cluster` has created or used, and the volumes that apps
+    /// expect on this member but that are missing. A report with an empty name says why a listing has failed.
     pub(crate) async fn list(&self, cluster: ClusterId) -> Vec<VolumeReport> {
-        let (used, mut reports) = (app_volumes(&self.apps), Vec::new());
+        let used = app_volumes(&self.apps);
+        let mut reports = Vec::new();
         let deadline = Instant::now() + MEASURE_TIMEOUT;
+
         let entries = fs::read_dir(&self.folder);
         if let Err(error) = &entries
             && error.kind() != ErrorKind::NotFound
@@ -114,6 +121,7 @@ impl OwnVolumes {
                 ..named
             });
         }
+
         let listed = timeout(ENGINE_TIMEOUT, engine_volumes(self.docker_binary)).await;
         let (engine, volumes, problem) = match listed {
             Ok(Ok((engine, volumes))) => (engine, volumes, None),
@@ -126,11 +134,11 @@ impl OwnVolumes {
         for EngineVolume { name, mountpoint, labels, .. } in volumes {
             let labels = labels.unwrap_or_default();
             identities.insert(name.clone(), identity_of(&labels));
-            // `raptor volume create` names no cluster.
+            // A volume from `raptor volume create` has no cluster label.
             let is_ours = labels.contains_key("raptor.volume")
                 && labels.get("raptor.cluster").is_none_or(|owner| *owner == cluster.to_string());
             if is_ours
-                || used.iter().any(|it| it.name == name)
+                || used.iter().any(|volume| volume.name == name)
                 || !self.guard.notes(&name).is_empty()
             {
                 let named = VolumeReport::named(&name, VolumeDriver::Docker);
@@ -144,9 +152,12 @@ impl OwnVolumes {
                 });
             }
         }
+
         for volume in used.into_iter().filter(|volume| volume.node == Some(self.me)) {
             let driver = VolumeDriver::of(&volume);
-            let found = reports.iter_mut().find(|it| it.name == volume.name && it.driver == driver);
+            let found = reports
+                .iter_mut()
+                .find(|report| report.name == volume.name && report.driver == driver);
             if let Some(report) = found {
                 let key = self.guard.key(driver, &volume.name);
                 let identity = Some(identities.get(&key).map_or("", String::as_str));
@@ -158,7 +169,7 @@ impl OwnVolumes {
                 report.apps.push(volume.app);
                 continue;
             }
-            let unknown = problem.clone().filter(|_| volume.is_container);
+            let unknown = if volume.is_container { problem.clone() } else { None };
             reports.push(VolumeReport {
                 apps: vec![volume.app],
                 is_missing: unknown.is_none(),
@@ -166,6 +177,7 @@ impl OwnVolumes {
                 ..VolumeReport::named(&volume.name, driver)
             });
         }
+
         if problem.is_some() {
             reports.push(VolumeReport {
                 error: problem,
@@ -173,10 +185,10 @@ impl OwnVolumes {
                 ..VolumeReport::named("", VolumeDriver::Docker)
             });
         }
-        timeout_at(deadline, measured(reports.clone())).await.unwrap_or(reports)
+        timeout_at(deadline, with_sizes(reports.clone())).await.unwrap_or(reports)
     }
 
-    /// Leaves a volume that exists as it is.
+    /// Creates a volume unless it exists, and lets the apps that use it start with it. Existing data is not changed.
     pub(crate) async fn create(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
         check_name(name)?;
         let uses = self.uses(driver, name);
@@ -196,18 +208,22 @@ impl OwnVolumes {
             });
             let declared = declared.unwrap_or_default();
             if declared.driver_options.values().any(|value| value.starts_with(SEALED_REFERENCE)) {
-                let why = format!("this member cannot read the options of the volume {name}");
-                return Err(AgentError::Unavailable(why));
+                let reason = format!("this member cannot read the options of the volume {name}");
+                return Err(AgentError::Unavailable(reason));
             }
+
             let mut options = vec!["--label=raptor.volume=true".to_owned()];
             options.extend(
                 declared.labels.iter().map(|(key, value)| format!("--label={key}={value}")),
             );
-            options.extend(declared.driver.map(|driver| format!("--driver={driver}")));
+            if let Some(driver) = declared.driver {
+                options.push(format!("--driver={driver}"));
+            }
             options.extend(
                 declared.driver_options.iter().map(|(key, value)| format!("--opt={key}={value}")),
             );
             let options: Vec<&str> = options.iter().map(String::as_str).collect();
+
             self.guard.note_engine_use().await.map_err(|error| volumes::unavailable(&error))?;
             self.docker(&[&["volume", "create"], options.as_slice(), &["--", name]].concat())
                 .await?;
@@ -215,7 +231,7 @@ impl OwnVolumes {
         self.accept(driver, name).await
     }
 
-    /// Lets the apps that use a volume start with the one that is here.
+    /// Records the identity of the volume `name` with the [`DataGuard`], so that the apps that use it may start.
     async fn accept(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
         let key = self.guard.key(driver, name);
         let uses = self.uses(driver, name);
@@ -242,7 +258,7 @@ impl OwnVolumes {
         Ok(())
     }
 
-    /// Removes a volume with its data. Refused while an app uses it.
+    /// Removes a volume with its data. Fails while an app uses the volume on this member.
     pub(crate) async fn remove(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
         check_name(name)?;
         let uses =
@@ -251,6 +267,7 @@ impl OwnVolumes {
         if !apps.is_empty() {
             return Err(AgentError::Conflict(format!("the volume {name} is used by {apps}")));
         }
+
         match driver {
             VolumeDriver::Folder => match RemoveDirectory(self.folder.join(name)).run().await {
                 Ok(true) => Ok(()),
@@ -265,25 +282,28 @@ impl OwnVolumes {
                 removed.map(drop)
             }
         }?;
+
         for note in self.guard.notes(&self.guard.key(driver, name)) {
-            // One that stays makes a later start ask for `volume create`.
+            // If a note cannot be removed, a later start merely asks for `volume create`.
             let _ = fs::remove_file(note);
         }
         Ok(())
     }
 
-    /// Removes a volume whose files a snapshot has. Returns false if it stays, as one does with a file system
-    /// mounted in it: others may use that.
+    /// Removes a volume whose files have been saved in a snapshot. Returns `false` if the volume stays. It stays, for
+    /// example, if a file system is mounted inside it, because others may use that file system.
     pub(crate) async fn remove_saved(&self, driver: VolumeDriver, name: &str) -> bool {
         let Ok(old) = self.folder_of(driver, name).await else { return false };
-        let above = if driver == VolumeDriver::Docker { 2 } else { 1 };
-        let new = old.ancestors().nth(above).unwrap_or(&old).to_owned();
+        let levels_up = if driver == VolumeDriver::Docker { 2 } else { 1 };
+        let new = old.ancestors().nth(levels_up).unwrap_or(&old).to_owned();
         let mount = FindObstructingMount { old, new }.run().await;
         matches!(mount, Ok(None)) && self.remove(driver, name).await.is_ok()
     }
 
-    /// Exchanges the content of two volumes in one step, and creates `name` if it is missing. Returns false
-    /// if it cannot do that: then no task starts with `name` until its [`restore_marker`] is removed.
+    /// Atomically exchanges the contents of the volumes `name` and `with`, and creates `name` if it is missing.
+    ///
+    /// Returns `false` if an atomic exchange is not possible. No task then starts with `name` until its
+    /// [`restore_marker`] is removed.
     async fn swap(&self, driver: VolumeDriver, name: &str, with: &str) -> Result<bool, AgentError> {
         check_name(name).and(check_name(with))?;
         if driver == VolumeDriver::Docker {
@@ -295,14 +315,17 @@ impl OwnVolumes {
             }
             self.remove_empty_replacement(name).await?;
         }
+
         let marker = restore_marker(name);
         if self.find(driver, name).await?.is_none() {
-            // No task may start on the empty one.
+            // The marker comes first, so that no task starts on the empty volume.
             self.create(driver, &marker).await?;
             self.create(driver, name).await?;
         }
-        let folders = (self.find(driver, name).await?, self.find(driver, with).await?);
-        let is_swapped = match folders {
+
+        let old = self.find(driver, name).await?;
+        let new = self.find(driver, with).await?;
+        let is_swapped = match (old, new) {
             (Some(Content::Folder(old, _)), Some(Content::Folder(new, _))) => {
                 ExchangeDirectories { old, new }
                     .run()
@@ -312,6 +335,7 @@ impl OwnVolumes {
             (_, None) => return Err(AgentError::NotFound(format!("there is no volume {with}"))),
             _ => false,
         };
+
         if !is_swapped {
             self.create(driver, &marker).await?;
         } else if self.find(driver, &marker).await?.is_some() {
@@ -336,17 +360,21 @@ impl OwnVolumes {
         Ok(())
     }
 
-    /// Gives `name` the content of `with`, or only the selected paths of a project directory.
+    /// Gives the volume `name` the content of the volume `with`. With a `selection`, only those paths of a project
+    /// directory are exchanged.
     pub(crate) async fn replace(
         &self,
-        (driver, name): (VolumeDriver, &str),
+        driver: VolumeDriver,
+        name: &str,
         with: &str,
         selection: Option<PathSelection>,
     ) -> Result<(), AgentError> {
         if selection.is_none() && self.swap(driver, name, with).await? {
             return Ok(());
         }
-        let (old, new) = (self.folder_of(driver, name).await?, self.folder_of(driver, with).await?);
+
+        let old = self.folder_of(driver, name).await?;
+        let new = self.folder_of(driver, with).await?;
         let Some(selection) = selection else {
             ReplaceDirectory { old, new }
                 .run()
@@ -361,30 +389,32 @@ impl OwnVolumes {
             .map_err(|error| volumes::unavailable(&error))
     }
 
+    /// Returns the directory with a volume's files. Fails if the volume is missing or only Docker can reach its files.
     pub(crate) async fn folder_of(
         &self,
         driver: VolumeDriver,
         name: &str,
     ) -> Result<PathBuf, AgentError> {
         match self.find(driver, name).await? {
-            Some(Content::Folder(folder, _)) => Ok(folder),
+            Some(Content::Folder(directory, _)) => Ok(directory),
             _ => {
                 Err(AgentError::Conflict(format!("the volume {name} is no folder of this member")))
             }
         }
     }
 
-    /// None if there is no such volume.
+    /// Returns where the files of a volume are, or `None` if there is no such volume.
     pub(crate) async fn find(
         &self,
         driver: VolumeDriver,
         name: &str,
     ) -> Result<Option<Content>, AgentError> {
         if driver == VolumeDriver::Folder {
-            let folder = self.folder.join(name);
-            let identity = directory_identity(&folder);
-            return Ok(folder.exists().then_some(Content::Folder(folder, identity)));
+            let directory = self.folder.join(name);
+            let identity = directory_identity(&directory);
+            return Ok(directory.exists().then_some(Content::Folder(directory, identity)));
         }
+
         let (_, volumes) =
             engine_volumes(self.docker_binary).await.map_err(|error| unavailable(&error))?;
         Ok(volumes.into_iter().find(|volume| volume.name == name).map(|volume| {
@@ -399,7 +429,8 @@ impl OwnVolumes {
         }))
     }
 
-    /// Whether the user of a process task can enter the volumes of `driver` that it owns, mounted or not.
+    /// Returns whether the user of a process task can enter the volumes of `driver` that it owns, even if they are not
+    /// mounted in the task.
     pub(crate) fn are_open_to_tasks(&self, driver: VolumeDriver) -> bool {
         // The mask of an ACL appears as the group's permissions.
         let is_closed = fs::metadata(&self.folder).is_ok_and(|found| found.mode() & 0o011 == 0);
@@ -413,7 +444,7 @@ impl OwnVolumes {
             .map_err(|error| unavailable(&error))
     }
 
-    /// How apps use this volume, on whichever member.
+    /// Returns each app's use of the volume `name`, on any member.
     pub(crate) fn uses(&self, driver: VolumeDriver, name: &str) -> Vec<AppVolume> {
         let mut uses = app_volumes(&self.apps);
         uses.retain(|volume| volume.name == name && VolumeDriver::of(volume) == driver);
@@ -421,18 +452,19 @@ impl OwnVolumes {
     }
 }
 
-/// Where the files of a volume are.
+/// The location of a volume's files.
 pub(crate) enum Content {
-    /// With the identity that the [`DataGuard`] knows it by.
+    /// The files are in a directory on this host. The string is the identity by which the [`DataGuard`] knows it.
     Folder(PathBuf, String),
-    /// Only the engine reaches them.
+    /// Only the Docker engine can reach the files, because the volume has another driver or driver options.
     Elsewhere,
 }
 
-async fn measured(mut reports: Vec<VolumeReport>) -> Vec<VolumeReport> {
-    let folders: Vec<String> = reports.iter().map(|report| report.path.clone()).collect();
-    let has_folders = folders.iter().any(|folder| !folder.is_empty());
-    match MeasureDirectories(folders).run_with_rights(has_folders).await {
+/// Adds each volume's size to its report, if the size can be measured.
+async fn with_sizes(mut reports: Vec<VolumeReport>) -> Vec<VolumeReport> {
+    let directories: Vec<String> = reports.iter().map(|report| report.path.clone()).collect();
+    let has_directories = directories.iter().any(|directory| !directory.is_empty());
+    match MeasureDirectories(directories).run_with_rights(has_directories).await {
         Ok(sizes) => {
             for (report, measurement) in reports.iter_mut().zip(sizes) {
                 report.size_bytes = measurement.size_bytes;
@@ -444,13 +476,15 @@ async fn measured(mut reports: Vec<VolumeReport>) -> Vec<VolumeReport> {
     reports
 }
 
-/// The engine's own id, which the records of the machines that run in it have as their scope.
+/// Returns the Docker engine's own id, or `None` if the engine does not respond. The records of machines that run in
+/// the engine have this id as their scope.
 pub(crate) async fn engine_id(host: &dyn Host) -> Option<String> {
     let client = DockerClient::new(host.docker_binary());
     timeout(ENGINE_TIMEOUT, client.engine_id()).await.ok()?.ok()
 }
 
-/// What identifies the engine, and its volumes. Not the engine's own id: copies of a disk share that.
+/// Returns an identifier of the running Docker engine, and the engine's volumes. The identifier is derived from the
+/// engine's socket, because clones of a disk share the engine's own id.
 async fn engine_volumes(
     docker_binary: &str,
 ) -> Result<(Option<String>, Vec<EngineVolume>), DockerError> {
@@ -469,21 +503,21 @@ pub(crate) struct Measurement {
     is_empty: bool,
 }
 
-fn measure(folder: &Path) -> Measurement {
-    let size_bytes = size(folder);
+fn measure(directory: &Path) -> Measurement {
+    let size_bytes = size(directory);
     // Links, empty files and files that are stored in their inodes have no size, but they are data.
-    let mut entries = walkdir::WalkDir::new(folder).into_iter();
+    let mut entries = walkdir::WalkDir::new(directory).into_iter();
     let is_empty = size_bytes == Some(0)
         && entries.all(|entry| entry.is_ok_and(|entry| entry.file_type().is_dir()));
     Measurement { size_bytes, is_empty }
 }
 
-/// The bytes of all files in a folder, without holes and with hard links counted once. None if they cannot
-/// be read, or are too many to count.
-fn size(folder: &Path) -> Option<u64> {
+/// Returns the total size in bytes of the files in a directory, without holes and with hard links counted once.
+/// Returns `None` if the files cannot be read, or are too many to count.
+fn size(directory: &Path) -> Option<u64> {
     let mut size = 0;
     let mut inodes = BTreeSet::new();
-    for (count, entry) in walkdir::WalkDir::new(folder).into_iter().enumerate() {
+    for (count, entry) in walkdir::WalkDir::new(directory).into_iter().enumerate() {
         let metadata = entry.ok()?.metadata().ok()?;
         if metadata.is_file() && (metadata.nlink() == 1 || inodes.insert(metadata.ino())) {
             size += data_bytes(metadata.len(), metadata.blocks());
@@ -495,14 +529,14 @@ fn size(folder: &Path) -> Option<u64> {
     Some(size)
 }
 
-/// The same names as Docker's.
+/// Checks that `name` is a valid volume name. The rules are the same as Docker's.
 pub(super) fn check_name(name: &str) -> Result<(), AgentError> {
-    let is_sound = (1..=NAME_LENGTH_MAX).contains(&name.len())
+    let is_valid = (1..=NAME_LENGTH_MAX).contains(&name.len())
         && name.as_bytes()[0].is_ascii_alphanumeric()
         && is_plain_name(name);
-    let why =
+    let reason =
         "a volume's name has letters, digits, '_', '.' and '-', and begins with a letter or digit";
-    if is_sound { Ok(()) } else { Err(AgentError::Invalid(why.to_owned())) }
+    if is_valid { Ok(()) } else { Err(AgentError::Invalid(reason.to_owned())) }
 }
 
 fn unavailable(error: &DockerError) -> AgentError {
@@ -530,7 +564,7 @@ impl FileJob for ExchangePaths {
     }
 }
 
-/// Returns one measurement for each directory.
+/// A job that measures the size of each directory, and returns the results in the same order.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MeasureDirectories(Vec<String>);
 
@@ -555,8 +589,8 @@ mod tests {
     async fn swap_exchanges_the_content_and_creates_a_missing_volume() {
         let home = tempfile::tempdir().unwrap();
         let home = raptor_machines::config::Home::new(home.path());
-        let (folder, me) =
-            (home.volumes_folder(), raptor_model::identity::testing::key(1).node_id());
+        let folder = home.volumes_folder();
+        let me = raptor_model::identity::testing::key(1).node_id();
         let own = OwnVolumes {
             docker_binary: "docker",
             folder: folder.clone(),

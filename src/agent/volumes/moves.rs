@@ -1,9 +1,9 @@
-//! Moves volumes to another member, and loses no write. Their owner does it, so that one member decides
-//! whether its tasks start again or the target's do.
+//! Moves volumes to another member without losing a write. The volumes' owner performs the move, so that a single
+//! member decides whether the tasks restart on the owner or start on the target.
 //!
-//! It sends drafts while the tasks run, until one is quick. Then it stops the tasks, sends the rest, and
-//! writes the new generation. After any failure before that write, the coordinator starts the tasks here
-//! again.
+//! The owner sends draft snapshots while the tasks run, until a draft is sent quickly. Then it stops the tasks, sends
+//! the remaining changes, and writes the new generation to the document. After any failure before that write, the
+//! coordinator restarts the tasks on the owner.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use raptor_model::manifest::{is_within, location};
 use raptor_model::snapshot::{LeftOut, Snapshot, StoreId};
 use raptor_model::time::millis;
 use raptor_model::volume_history::DataOrigin;
-use raptor_model::{AppRecord, AppRecords, EventKind, TaskPhase};
+use raptor_model::{AppRecord, EventKind, TaskPhase};
 use raptor_planner::services::Traffic;
 use raptor_planner::services::copies::volume_groups;
 use raptor_planner::services::plan::DataMove;
@@ -41,23 +41,27 @@ use crate::volumes::owner::{SnapshotPlan, computer, standbys};
 use crate::volumes::restore::{is_needed_here, stop_tasks, tasks_with};
 use crate::volumes::session::Session;
 
-/// A round as quick as this leaves little for the time in which the tasks are stopped.
+/// A draft that is sent within this time is the last draft, because little data is left to send while the tasks are
+/// stopped.
 const QUICK_ROUND: Duration = Duration::from_secs(2);
 const ROUNDS_MAX: usize = 5;
 
-/// The tasks start here again if the rest takes longer than this and three times the last round.
+/// How long sending the last changes may take, on top of three times the duration of the last draft. Afterwards the
+/// move fails, and the tasks restart on this member.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Dropping the future ends the move, unless the tasks have begun to stop.
+/// Moves the volumes in `plan` from this member to the target, and records the outcome in the journal. Dropping the
+/// future cancels the move, unless the tasks have begun to stop.
 pub(crate) async fn move_data(agent: VolumeContext, plan: DataMove) -> Result<Moved, AgentError> {
     let (_caller, hang_up) = oneshot::channel::<()>();
     let moving = spawn(async move {
         let _one_move = agent.copies.work.lock(&format!("{}/move", plan.app)).await;
         let moved = run(&agent, &plan, hang_up).await;
+
         let names = if plan.volumes.is_empty() { &plan.services } else { &plan.volumes };
         let volumes = names.iter().map(String::as_str).collect::<Vec<_>>();
         let DataMove { app, source_name, target_name, .. } = &plan;
@@ -70,19 +74,23 @@ pub(crate) async fn move_data(agent: VolumeContext, plan: DataMove) -> Result<Mo
     moving.await.map_err(|error| AgentError::Bug(error.to_string()))?
 }
 
+/// Performs a move. `hang_up` completes when the caller has gone, which cancels the move until the final phase.
 async fn run(
     agent: &VolumeContext,
     plan: &DataMove,
     hang_up: oneshot::Receiver<()>,
 ) -> Result<Moved, AgentError> {
     let (record, volumes) = current(agent, plan).await?;
-    // A worker keeps no store. It reads the drafts from its own store on this member, which has no other data.
+
+    // A worker keeps no repository. It reads the drafts from its own repository on this member, which holds no other
+    // data.
     let is_to_worker = agent.peers.table().worker(plan.target).is_some();
     let holder = if is_to_worker { agent.cluster.me() } else { plan.target };
     let owner = if is_to_worker { plan.target } else { agent.cluster.me() };
     let store = StoreId { app: plan.app.clone(), owner };
-    // As long as it is open, no prune removes the drafts.
-    let session = Session::open(agent, (holder, &store), true).await?;
+    // No prune removes the drafts as long as the session is open.
+    let session = Session::open(agent, holder, &store, true).await?;
+
     // The volumes are deleted here afterwards, so the first round reads every file. An earlier snapshot can lack
     // a write whose timestamps a power cut has lost.
     let mut transfer = Transfer {
@@ -102,8 +110,9 @@ async fn run(
     };
     let moved = async { transfer.hand_over(last_round?).await }.await;
     if moved.is_err() {
-        let (agent, request) = (agent.clone(), transfer.request(RestoreMode::Stage, Vec::new()));
-        // Otherwise the target does it after an hour.
+        let agent = agent.clone();
+        let request = transfer.request(RestoreMode::Stage, Vec::new());
+        // An empty request makes the target discard what it has unpacked. Otherwise it would do so after an hour.
         spawn(
             async move { timeout(DISCARD_TIMEOUT, agent.api.call(request.node, &request)).await },
         );
@@ -111,12 +120,15 @@ async fn run(
     moved.map(|()| transfer.moved)
 }
 
+/// Returns the app's current record, and the volumes that `plan` moves. Fails if the plan no longer fits the record.
 async fn current(
     agent: &VolumeContext,
     plan: &DataMove,
 ) -> Result<(Arc<AppRecord>, Vec<AppVolume>), AgentError> {
     let apps = agent.cluster.staged_apps().await?;
-    let found = apps.get(&plan.app).and_then(|it| Some((it.clone(), plan.current_volumes(it)?)));
+    let found = apps
+        .get(&plan.app)
+        .and_then(|record| Some((record.clone(), plan.current_volumes(record)?)));
     found.ok_or_else(|| {
         AgentError::Conflict(format!(
             "somebody has deployed, moved or removed {} meanwhile",
@@ -125,15 +137,16 @@ async fn current(
     })
 }
 
+/// The state of a move in progress, on the member that the data leaves.
 struct Transfer<'a> {
     agent: &'a VolumeContext,
     plan: &'a DataMove,
-    /// As before the move.
+    /// The app's record from before the move.
     record: Arc<AppRecord>,
     volumes: Vec<AppVolume>,
     store: StoreId,
     session: Session<'a>,
-    /// The last snapshot that the target has got. Those of a move are in no catalog.
+    /// The last snapshot that was sent for the target. The snapshots of a move are in no catalog.
     parent: Option<Snapshot>,
     moved: Moved,
 }
@@ -157,18 +170,20 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    /// Sends the images, the files and most of the data. Returns how long the last round has taken.
+    /// Sends the images, the project files and most of the data while the tasks run. Returns how long the last draft
+    /// has taken.
     async fn send_ahead(&mut self) -> Result<Duration, AgentError> {
         self.fetch_services().await?;
         let mut last = Duration::MAX;
         for _ in 0..ROUNDS_MAX {
-            let (started, alone) =
-                (Instant::now(), self.agent.copies.lock_app(&self.plan.app).await);
+            let started = Instant::now();
+            let app_lock = self.agent.copies.lock_app(&self.plan.app).await;
             let volumes = self.send(Consistency::Draft).await?;
-            drop(alone);
+            drop(app_lock);
             self.unpack(RestoreMode::Stage, volumes).await?;
+
             let before = std::mem::replace(&mut last, started.elapsed());
-            // The tasks write as fast as the link carries.
+            // If the drafts stop getting faster, the tasks write about as fast as the link can carry the data.
             if last <= QUICK_ROUND || last > before / 4 * 3 {
                 break;
             }
@@ -176,12 +191,12 @@ impl Transfer<'_> {
         Ok(last)
     }
 
-    /// All volumes that exist, whatever their size.
+    /// Returns all moving volumes that exist, without a size limit. Fails if a volume is missing or cannot be read.
     async fn sources(&self) -> Result<Vec<SourceVolume>, AgentError> {
         let plan = SnapshotPlan::new(&self.plan.app, &self.record, &self.volumes);
         let (sources, left_out) = plan.sources(self.agent).await?;
-        for (name, why) in left_out {
-            return Err(AgentError::Conflict(match why {
+        for (name, reason) in left_out {
+            return Err(AgentError::Conflict(match reason {
                 LeftOut::NotCreated | LeftOut::TooLarge => continue,
                 LeftOut::Missing => {
                     format!(
@@ -189,18 +204,19 @@ impl Transfer<'_> {
                     )
                 }
                 LeftOut::Unreadable => format!("only root reads {name}, and the agent is not root"),
-                why => format!("cannot move {name}: {why}"),
+                reason => format!("cannot move {name}: {reason}"),
             }));
         }
         Ok(sources.into_iter().map(|source| SourceVolume { size_max: None, ..source }).collect())
     }
 
-    /// Takes a snapshot into the store of the move, and returns what the target must unpack.
+    /// Takes a snapshot into the repository of the move, and returns what the target must unpack.
     async fn send(&mut self, consistency: Consistency) -> Result<Vec<VolumeRestore>, AgentError> {
         let sources = self.sources().await?;
         if consistency == Consistency::Stopped {
             check_unwritten(self.agent, &sources).await?;
         }
+
         let request = SnapshotRequest {
             sources: sources.clone(),
             consistency,
@@ -216,13 +232,15 @@ impl Transfer<'_> {
         let password = self.session.store.password.clone();
         let job = TakeJob { password, request, pause_max: Duration::ZERO };
         let taken = self.session.run(job).await?;
-        if let Some((name, why)) = taken.left_out.first_key_value() {
-            return Err(AgentError::Conflict(format!("cannot move {name}: {why}")));
+        if let Some((name, reason)) = taken.left_out.first_key_value() {
+            return Err(AgentError::Conflict(format!("cannot move {name}: {reason}")));
         }
+
         self.parent = taken.snapshot;
         let Some(snapshot) = &self.parent else { return Ok(Vec::new()) };
         self.moved.sent_bytes += snapshot.sent_bytes;
-        let sent = self.volumes.iter().filter(|it| sources.iter().any(|s| s.name == it.name));
+        let is_sent = |volume: &&AppVolume| sources.iter().any(|source| source.name == volume.name);
+        let sent = self.volumes.iter().filter(is_sent);
         // The target drops every path of a project directory that the request does not name.
         let keys_of = |volume: &AppVolume| -> BTreeSet<String> {
             let moving =
@@ -253,6 +271,7 @@ impl Transfer<'_> {
         }
     }
 
+    /// Asks the target to unpack `volumes`, and merges its response into the result of the move.
     async fn unpack(
         &mut self,
         mode: RestoreMode,
@@ -268,13 +287,18 @@ impl Transfer<'_> {
         Ok(())
     }
 
+    /// Stops the tasks, sends the last changes, and makes the target the owner. `last_round` is how long the last draft
+    /// has taken.
     async fn hand_over(&mut self, last_round: Duration) -> Result<(), AgentError> {
-        let (agent, plan) = (self.agent, self.plan);
-        let (_alone, gate) = self.session.during(close_gate(agent, plan, &self.volumes)).await?;
+        let agent = self.agent;
+        let plan = self.plan;
+        let (_app_lock, gate) = self.session.during(close_gate(agent, plan, &self.volumes)).await?;
         let started = Instant::now();
         current(agent, plan).await?;
         self.session.during(drain_and_stop(agent, &self.volumes)).await?;
-        let (stopped_at, limit) = (Instant::now(), HANDOVER_TIMEOUT + 3 * last_round);
+        let stopped_at = Instant::now();
+
+        let limit = HANDOVER_TIMEOUT + 3 * last_round;
         let rest = async {
             let volumes = self.send(Consistency::Stopped).await?;
             self.unpack(RestoreMode::TakeOver, volumes).await
@@ -282,13 +306,16 @@ impl Transfer<'_> {
         let late = format!("the last changes did not arrive in {} s", limit.as_secs());
         tokio::select! {
             sent = timeout(limit, rest) => sent.unwrap_or(Err(AgentError::Unavailable(late)))?,
-            error = failure_of_target(agent, plan) => return Err(error),
+            error = wait_for_target_failure(agent, plan) => return Err(error),
         }
-        self.give_away().await?;
+
+        self.transfer_ownership().await?;
         drop(gate);
         self.moved.handover_ms = millis(started.elapsed());
+
         if let Err(error) = self.keep_copy(stopped_at).await {
-            let (source, target) = (&plan.source_name, &plan.target_name);
+            let source = &plan.source_name;
+            let target = &plan.target_name;
             self.moved.restored.warnings.push(format!(
                 "until the first snapshot of {target}, a recovery lacks the last writes on {source}: {error}"
             ));
@@ -296,9 +323,12 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    /// Writes the new generations. Returns once no task can start here any more.
-    async fn give_away(&self) -> Result<(), AgentError> {
-        let (agent, plan @ DataMove { app, target, .. }) = (self.agent, self.plan);
+    /// Makes the target the owner by writing the new generations. Returns once no task can start here any more.
+    async fn transfer_ownership(&self) -> Result<(), AgentError> {
+        let agent = self.agent;
+        let plan = self.plan;
+        let DataMove { app, target, .. } = plan;
+
         // Another command may have removed the target since it received the data.
         if !agent.cluster.members().await?.iter().any(|member| member.id == *target) {
             return Err(AgentError::Conflict(format!("{} has left the cluster", plan.target_name)));
@@ -306,7 +336,8 @@ impl Transfer<'_> {
 
         let _no_failover = suspend(agent, app).await?;
         let (record, _) = current(agent, plan).await?;
-        let sent = self.parent.as_ref().map(|it| it.volumes.clone()).unwrap_or_default();
+        let sent =
+            self.parent.as_ref().map(|snapshot| snapshot.volumes.clone()).unwrap_or_default();
         let history = HistoryWriter { app, record: &record };
         let changes = plan.keys.iter().map(|key| {
             let name = data_name(app, key);
@@ -322,12 +353,12 @@ impl Transfer<'_> {
         let note = format!("move data of {app} to {}", plan.target_name);
         let request = WriteRequest { note, changes: changes.collect() };
         let written = agent.cluster.write(request).await;
-        let is_given = |apps: &AppRecords| {
-            let is_kept = |it: &AppRecord, key| it.ownership.volumes.get(key) == Some(&plan.source);
-            !apps.get(app).is_some_and(|it| plan.keys.iter().all(|key| is_kept(it, key)))
-        };
+
         // The view decides, not the result: another write may have changed the owner as well.
-        if !is_given(&agent.cluster.apps()) {
+        let is_still_here = agent.cluster.apps().get(app).is_some_and(|record| {
+            plan.keys.iter().all(|key| record.ownership.volumes.get(key) == Some(&plan.source))
+        });
+        if is_still_here {
             return Err(written
                 .err()
                 .unwrap_or(AgentError::Conflict("the write was undone".into())));
@@ -335,8 +366,8 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    /// Whether `name` is a project directory in which tasks may have written a path that has no owner. The
-    /// target has dropped such a path, so this member has its only files.
+    /// Returns whether `name` is a project directory in which tasks may have written a path that has no owner. The
+    /// target has dropped such a path, so its files exist only on this member.
     async fn has_unrecorded_paths(&self, own: &OwnVolumes, name: &str) -> bool {
         if name != project_volume(&self.plan.app) {
             return false;
@@ -351,26 +382,37 @@ impl Transfer<'_> {
         !written.iter().all(is_recorded)
     }
 
-    /// The target may die before its first snapshot, so another member keeps the state that it began with.
-    /// The files that this snapshot has are deleted here: a later deploy could take them for the app's data.
+    /// Saves a final snapshot of the moved volumes, and then deletes the volumes that it contains from this member.
+    ///
+    /// The snapshot is kept on a member other than the target, because the target may die before its first snapshot.
+    /// The volumes are deleted because a later deploy could mistake them for the app's data.
     async fn keep_copy(&mut self, stopped_at: Instant) -> Result<(), AgentError> {
-        let (agent, plan) = (self.agent, self.plan);
-        let mut copied: Vec<AppVolume> =
-            volume_groups(&plan.app, &self.record).into_iter().flat_map(|it| it.volumes).collect();
-        copied.retain(|it| {
-            self.volumes.contains(it) && !self.moved.restored.shared.contains(&it.name)
+        let agent = self.agent;
+        let plan = self.plan;
+        let mut copied: Vec<AppVolume> = volume_groups(&plan.app, &self.record)
+            .into_iter()
+            .flat_map(|group| group.volumes)
+            .collect();
+        copied.retain(|volume| {
+            self.volumes.contains(volume) && !self.moved.restored.shared.contains(&volume.name)
         });
+
         let snapshot = SnapshotPlan {
             stopped_at: Some(stopped_at),
             ..SnapshotPlan::new(&plan.app, &self.record, &copied)
         };
-        let holders = standbys(agent, &self.record).into_iter().filter(|it| *it != plan.target);
+        let holders = standbys(agent, &self.record).into_iter().filter(|node| *node != plan.target);
         let (_, round) = snapshot.take_anywhere(agent, holders).await?;
+
         let own = OwnVolumes::of(agent);
-        for volume in
-            copied.iter().filter(|it| round.age.is_some() && !round.left_out.contains_key(&it.name))
-        {
-            let (driver, name) = (VolumeDriver::of(volume), &volume.name);
+        for volume in &copied {
+            let is_saved = round.age.is_some() && !round.left_out.contains_key(&volume.name);
+            if !is_saved {
+                continue;
+            }
+
+            let driver = VolumeDriver::of(volume);
+            let name = &volume.name;
             if !is_needed_here(&own, &plan.app, driver, name)
                 && !self.has_unrecorded_paths(&own, name).await
                 && own.remove_saved(driver, name).await
@@ -382,46 +424,56 @@ impl Transfer<'_> {
     }
 }
 
-/// Takes the app's lock and closes its gate, at a moment when no job works on the volumes: a run is never
-/// cut short.
+/// Takes the app's lock and closes its gate, so that no task of the app starts. Fails if a job still uses `volumes`
+/// after [`JOB_TIMEOUT`], because a move never interrupts a job.
 async fn close_gate(
     agent: &VolumeContext,
     plan: &DataMove,
     volumes: &[AppVolume],
 ) -> Result<(OwnedMutexGuard<()>, OwnedRwLockWriteGuard<()>), AgentError> {
     let running_job = || {
-        let (users, own) = (tasks_with(agent, volumes), agent.tasks.own.borrow());
+        let users = tasks_with(agent, volumes);
+        let own = agent.tasks.own.borrow();
         let has_ended = |task: &KnownTask| matches!(task.phase(), Some(TaskPhase::Exited { .. }));
         users.into_iter().find(|id| {
-            own.tasks.get(id).is_some_and(|it| (it.is_job || id.is_one_off()) && !has_ended(it))
+            own.tasks
+                .get(id)
+                .is_some_and(|task| (task.is_job || id.is_one_off()) && !has_ended(task))
         })
     };
     let mut changes = agent.tasks.own.subscribe();
     let wait = async { while running_job().is_some() && changes.changed().await.is_ok() {} };
     let _ = timeout(JOB_TIMEOUT, wait).await;
-    let closed = (agent.copies.lock_app(&plan.app).await, agent.tasks.gates.close(&plan.app).await);
-    running_job().map_or(Ok(closed), |task| {
-        Err(AgentError::Conflict(format!("{task} works on the data; try again when it has ended")))
-    })
+
+    let locks = (agent.copies.lock_app(&plan.app).await, agent.tasks.gates.close(&plan.app).await);
+    if let Some(task) = running_job() {
+        return Err(AgentError::Conflict(format!(
+            "{task} works on the data; try again when it has ended"
+        )));
+    }
+    Ok(locks)
 }
 
-/// Ends when the target fails. A call to it would wait for longer, and the services are down.
-async fn failure_of_target(agent: &VolumeContext, plan: &DataMove) -> AgentError {
+/// Waits until the target becomes unreachable, and returns that as an error. A request to the target would take longer
+/// to time out, and the services are down meanwhile.
+async fn wait_for_target_failure(agent: &VolumeContext, plan: &DataMove) -> AgentError {
     loop {
         sleep(MEMBER_POLL_INTERVAL).await;
         let members = agent.link.membership().await.unwrap_or_default().members;
-        if !members.get(&plan.target).is_some_and(ClusterMember::answers) {
+        if !members.get(&plan.target).is_some_and(ClusterMember::is_reachable) {
             return AgentError::Unavailable(format!("{} does not answer", plan.target_name));
         }
     }
 }
 
-/// Lets open requests end first. The gateways hold the new ones.
+/// Stops the tasks that use `volumes`, after giving their open requests time to finish. The gateways hold new requests
+/// meanwhile.
 pub(super) async fn drain_and_stop(
     agent: &VolumeContext,
     volumes: &[AppVolume],
 ) -> Result<(), AgentError> {
-    let (mut own, mut tasks) = (agent.tasks.own.subscribe(), tasks_with(agent, volumes));
+    let mut own = agent.tasks.own.subscribe();
+    let mut tasks = tasks_with(agent, volumes);
     if tasks.is_empty() {
         return Ok(());
     }
@@ -430,7 +482,7 @@ pub(super) async fn drain_and_stop(
     tasks.retain(|id| ready.get(&id.to_string()) == Some(&true));
     agent.tasks.act(tasks.iter().cloned().map(|task| TaskAction::Drain { task }).collect()).await?;
     let are_drained = |own: &OwnTasks| {
-        tasks.iter().all(|id| own.tasks.get(id).is_none_or(|it| it.traffic == Traffic::Drained))
+        tasks.iter().all(|id| own.tasks.get(id).is_none_or(|task| task.traffic == Traffic::Drained))
     };
     let _ = timeout(STOP_FIRST_REQUEST_TIMEOUT, own.wait_for(are_drained)).await;
     stop_tasks(agent, volumes).await

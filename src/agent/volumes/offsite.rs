@@ -1,6 +1,8 @@
-//! Volumes at backup targets (decision 41). The member that writes backups [`upload`]s the files of the
-//! standbys' stores as they are, so each is a restic repository there, too. A [`catalog`] lists them, because
-//! some targets cannot. A restore reads what it needs from there, and [`download`]s nothing else.
+//! Backups of volumes at backup targets (decision 41).
+//!
+//! The member that writes backups [`upload`]s the files of the standbys' repositories unchanged, so each copy at the
+//! target is a restic repository too. A [`catalog`] lists the files, because some targets cannot list them. A restore
+//! [`download`]s only the files that it needs.
 
 mod catalog;
 pub(crate) mod download;
@@ -23,9 +25,11 @@ use crate::cluster::observations::INITIAL_SYNC_MAX;
 use crate::cluster::view::ClusterView;
 use crate::volumes::VolumeContext;
 
-/// While volumes are due: another member may have to take over. Also the shortest time between two attempts.
+/// How often a member checks whether it must write a due backup, which it may have to take over from another member.
+/// This is also the shortest time between two attempts.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The most errors that the record of a backup lists.
 const ERRORS_MAX: usize = 3;
 
 /// Backs up the volumes when they are due.
@@ -66,12 +70,16 @@ impl Controller for VolumeBackups {
     }
 }
 
+/// Fails unless this member is the one that writes the cluster's backups.
 async fn check_responsible(agent: &VolumeContext) -> Result<(), AgentError> {
     let fleet = agent.cluster.observe().await?;
-    let replaced = || AgentError::Unavailable("another member writes the backups now".to_owned());
-    (backup_member(&fleet) == Some(fleet.me)).then_some(()).ok_or_else(replaced)
+    if backup_member(&fleet) != Some(fleet.me) {
+        return Err(AgentError::Unavailable("another member writes the backups now".to_owned()));
+    }
+    Ok(())
 }
 
+/// Backs up the volumes at once, or forwards the request to the member that writes backups.
 pub(crate) async fn back_up_now(
     agent: &VolumeContext,
     request: &BackUpVolumes,
@@ -87,18 +95,20 @@ pub(crate) async fn back_up_now(
     }
 }
 
-/// Also records the result.
+/// Backs up all volumes to `target`, and records the result in the document.
 async fn back_up(agent: &VolumeContext, target: &str) -> Result<VolumesBackedUp, AgentError> {
     let name = volumes_record(target);
-    let _alone = agent.copies.work.lock(&name).await;
+    let _target_lock = agent.copies.work.lock(&name).await;
     let started = wall_clock();
     let state = Arc::clone(&agent.cluster.document().backups);
-    if state.volume_targets().all(|it| it != target) {
+    if state.volume_targets().all(|name| name != target) {
         return Err(AgentError::Invalid(format!("the backup target {target} takes no volumes")));
     }
+
     let result = upload::all(agent, target).await;
-    // Its successor has the newer result.
+    // If another member has taken over the backups meanwhile, that member has the newer result.
     check_responsible(agent).await?;
+
     let before = state.volumes(target);
     // The clock of the member that wrote the archive may be ahead.
     let tried_at = Some(started).max(state.record(target).at);
@@ -110,12 +120,14 @@ async fn back_up(agent: &VolumeContext, target: &str) -> Result<VolumesBackedUp,
     };
     match &result {
         Ok(VolumesBackedUp { volumes, errors, left, .. }) => {
-            (record.volumes, record.left) = (volumes.clone(), left.clone());
-            record.error = Some(abridged_list(errors, ERRORS_MAX)).filter(|it| !it.is_empty());
+            record.volumes.clone_from(volumes);
+            record.left.clone_from(left);
+            record.error = Some(abridged_list(errors, ERRORS_MAX)).filter(|text| !text.is_empty());
             record.at = if errors.is_empty() { tried_at } else { before.at };
         }
         Err(error) => record.error = Some(error.to_string()),
     }
+
     let request = WriteRequest {
         note: "backup".to_owned(),
         changes: record.changes(&name, &agent.cluster.document().backups.record(&name)),

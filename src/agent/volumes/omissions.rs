@@ -6,10 +6,10 @@ use std::time::Duration;
 use raptor_model::snapshot::{LeftOut, OwnerReport};
 use raptor_model::{NodeId, Timestamp};
 
-/// A former standby counts as too small for this long. Otherwise two small members would take turns.
+/// How long a former standby counts as too small. Without this memory, two small members would take turns.
 const TOO_SMALL_FOR: Duration = Duration::from_secs(6 * 3600);
 
-/// The volumes that the last snapshot for each standby has left out.
+/// The volumes that the last snapshot for each standby has left out, keyed by standby and then by volume name.
 #[derive(Default)]
 pub(crate) struct Omissions(BTreeMap<NodeId, BTreeMap<String, LeftOut>>);
 
@@ -23,14 +23,14 @@ impl Omissions {
         now: Timestamp,
     ) {
         report.too_small.retain(|node, at| *node != standby && now.since(*at) < TOO_SMALL_FOR);
-        if left_out.values().any(|why| matches!(why, LeftOut::DoesNotFit { .. })) {
+        if left_out.values().any(|reason| matches!(reason, LeftOut::DoesNotFit { .. })) {
             report.too_small.insert(standby, now);
         }
 
         // Only the lack of space differs between standbys. For the rest, the latest snapshot is right.
         self.0.retain(|node, _| report.since.contains_key(node));
         for earlier in self.0.values_mut() {
-            earlier.retain(|_, why| matches!(why, LeftOut::DoesNotFit { .. }));
+            earlier.retain(|_, reason| matches!(reason, LeftOut::DoesNotFit { .. }));
         }
         self.0.insert(standby, left_out);
         report.left_out = self.0.values().flat_map(Clone::clone).collect();
@@ -52,8 +52,8 @@ mod tests {
             OwnerReport { since: [(small, now), (large, now)].into(), ..OwnerReport::default() };
         let mut omissions = Omissions::default();
 
-        let why = LeftOut::DoesNotFit { needed_bytes: 2, free_bytes: 1 };
-        omissions.record(&mut report, small, [("media".to_owned(), why)].into(), now);
+        let reason = LeftOut::DoesNotFit { needed_bytes: 2, free_bytes: 1 };
+        omissions.record(&mut report, small, [("media".to_owned(), reason)].into(), now);
         omissions.record(&mut report, large, BTreeMap::new(), now);
         assert!(report.left_out.contains_key("media"));
 

@@ -38,26 +38,29 @@ use crate::volumes::restore::clean_up;
 use crate::volumes::session::{Session, resume_writers};
 use crate::volumes::{VolumeContext, blocking, forks};
 
-/// The first snapshot after a deploy, a restore or the agent's start waits so long, for the tasks to settle.
+/// The delay of the first snapshot after a deploy, a restore or the agent's start, which lets the tasks settle.
 const FIRST_DELAY: Duration = Duration::from_secs(3);
 
-/// The pause after a first failure. It doubles up to the interval.
+/// The delay after the first failed snapshot. It doubles with each failure, up to the snapshot interval.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A single failure is usually a task that has restarted.
-const FAILURES_TOLD: u32 = 2;
+/// How many snapshots in a row must fail before the error is reported. A single failure is usually caused by a task
+/// that has restarted.
+const FAILURES_BEFORE_REPORT: u32 = 2;
 
-/// What one snapshot is made of.
+/// The volumes and settings for one snapshot.
 pub(crate) struct SnapshotPlan<'a> {
     pub(crate) app: &'a str,
     pub(crate) record: &'a AppRecord,
     pub(crate) volumes: &'a [AppVolume],
     pub(crate) kind: SnapshotKind,
+    /// The name of the snapshot, which is empty for a scheduled snapshot.
     pub(crate) name: &'a str,
+    /// The longest time for which the writers of the volumes may be paused.
     pub(crate) pause_max: Duration,
-    /// A fork of which all volumes have one of these contents is dropped.
+    /// Content hashes that are already saved elsewhere. The snapshot is dropped if every volume has one of them.
     pub(crate) known_contents: &'a BTreeSet<String>,
-    /// When the tasks stopped, if they have. The snapshot has the data of that moment.
+    /// When the tasks stopped, or `None` if they may be running. The snapshot has the data of that moment.
     pub(crate) stopped_at: Option<Instant>,
     /// See [`TakeSnapshot::required`].
     pub(crate) required: Option<&'a str>,
@@ -65,26 +68,29 @@ pub(crate) struct SnapshotPlan<'a> {
     pub(crate) requested_at: Timestamp,
 }
 
+/// The result of taking one snapshot into one repository.
 #[derive(Default)]
-pub(crate) struct Round {
+pub(crate) struct SnapshotOutcome {
+    /// The volumes that the snapshot lacks in whole or in part, keyed by name, each with the reason.
     pub(crate) left_out: BTreeMap<String, LeftOut>,
+    /// Whether the repository has gained a snapshot. This is `false` if the data was unchanged, for example.
     pub(crate) is_added: bool,
-    /// How long ago the volumes were as the store has them; none if it got nothing.
+    /// The age of the data that the repository now has, or `None` if this attempt has saved or confirmed nothing.
     pub(crate) age: Option<Duration>,
     pause_ms: u64,
     sent_bytes_per_day: Option<u64>,
 }
 
-impl Round {
-    /// Like [`Self::age`], but `None` if the store lacks some of the data.
+impl SnapshotOutcome {
+    /// Returns [`Self::age`], or `None` if the repository lacks some of the data.
     fn age_of_whole_copy(&self) -> Option<Duration> {
-        let is_whole = self.left_out.values().all(|why| *why == LeftOut::NotCreated);
+        let is_whole = self.left_out.values().all(|reason| *reason == LeftOut::NotCreated);
         if is_whole { self.age } else { None }
     }
 }
 
 impl<'a> SnapshotPlan<'a> {
-    /// A scheduled one, which may not pause.
+    /// Creates the plan for a scheduled snapshot, with no time allowed for a pause.
     pub(crate) fn new(app: &'a str, record: &'a AppRecord, volumes: &'a [AppVolume]) -> Self {
         static NONE: BTreeSet<String> = BTreeSet::new();
         Self {
@@ -101,32 +107,36 @@ impl<'a> SnapshotPlan<'a> {
         }
     }
 
-    /// The size in bytes above which a volume is left out. There is no limit if somebody has asked for the copy.
+    /// Returns the size in bytes above which `volume` is left out, or `None` if somebody has asked for the copy.
     fn size_max(&self, volume: &AppVolume) -> Option<u64> {
         let is_asked = !self.kind.is_of_live_data()
             || self.required == Some(volume.name.as_str())
             || policy(self.record, volume).copies.is_some();
-        (!is_asked).then_some(UNASKED_SIZE_MAX)
+        if is_asked { None } else { Some(UNASKED_SIZE_MAX) }
     }
 
-    /// The volumes that can be copied, and why the others cannot.
+    /// Returns the volumes that can be copied, and the reason why each other volume cannot, keyed by its name.
     pub(crate) async fn sources(
         &self,
         agent: &VolumeContext,
     ) -> Result<(Vec<SourceVolume>, BTreeMap<String, LeftOut>), AgentError> {
         let own = OwnVolumes::of(agent);
-        let (mut sources, mut left_out) = (Vec::new(), BTreeMap::new());
+        let mut sources = Vec::new();
+        let mut left_out = BTreeMap::new();
         for volume in self.volumes {
-            let (driver, name) = (VolumeDriver::of(volume), &volume.name);
+            let driver = VolumeDriver::of(volume);
+            let name = &volume.name;
             let (folder, identity) = match own.find(driver, name).await? {
                 Some(Content::Folder(folder, identity)) => (Some(folder), Some(identity)),
                 _ => (None, None),
             };
-            let (key, is_live) = (own.guard.key(driver, name), self.kind.is_of_live_data());
+            let key = own.guard.key(driver, name);
+            let is_live = self.kind.is_of_live_data();
             let is_lost = is_live
                 && (own.guard.is_lost(&key, (self.app, self.record), identity.as_deref()).await
                     || own.find(driver, &restore_marker(name)).await?.is_some());
-            let why = match folder {
+
+            let reason = match folder {
                 _ if is_lost => LeftOut::Missing,
                 None => LeftOut::NotCreated,
                 Some(folder) if is_live && has_lost_path(folder.clone(), Some(volume)).await => {
@@ -141,23 +151,29 @@ impl<'a> SnapshotPlan<'a> {
                     continue;
                 }
             };
-            left_out.insert(name.clone(), why);
+            left_out.insert(name.clone(), reason);
         }
+
         if let Some(name) = self.required
             && sources.iter().all(|source| source.name != name)
         {
-            let why = left_out.get(name).unwrap_or(&LeftOut::Missing);
-            return Err(AgentError::Conflict(format!("cannot take a snapshot of {name}: {why}")));
+            let reason = left_out.get(name).unwrap_or(&LeftOut::Missing);
+            return Err(AgentError::Conflict(format!(
+                "cannot take a snapshot of {name}: {reason}"
+            )));
         }
         Ok((sources, left_out))
     }
 
+    /// Fails if the volume that the operator has named is among `left_out`.
     fn check_required(&self, left_out: &BTreeMap<String, LeftOut>) -> Result<(), AgentError> {
         if let Some(name) = self.required
-            && let Some(why) = left_out.get(name)
+            && let Some(reason) = left_out.get(name)
         {
-            let why = why.with_remedy();
-            return Err(AgentError::Conflict(format!("cannot take a snapshot of {name}: {why}")));
+            let reason = reason.with_remedy();
+            return Err(AgentError::Conflict(format!(
+                "cannot take a snapshot of {name}: {reason}"
+            )));
         }
         Ok(())
     }
@@ -167,16 +183,18 @@ impl<'a> SnapshotPlan<'a> {
         for SourceVolume { name, folder, .. } in sources {
             let volume = self.volumes.iter().find(|volume| volume.name == *name);
             if self.kind.is_of_live_data() && has_lost_path(folder.clone(), volume).await {
-                let why = LeftOut::PathMissing;
+                let reason = LeftOut::PathMissing;
                 return Err(AgentError::Conflict(format!(
-                    "cannot take a snapshot of {name}: {why}"
+                    "cannot take a snapshot of {name}: {reason}"
                 )));
             }
         }
         Ok(())
     }
 
-    /// A pause needs space for a shadow. Volumes without writers need no pause, so an operator or a restore
+    /// Chooses how the snapshot gets a consistent state of the volumes.
+    ///
+    /// A pause needs free space for a shadow copy. Volumes without writers need no pause, so an operator or a restore
     /// can save a volume that has filled its disk.
     async fn consistency(&self, agent: &VolumeContext, sources: &[SourceVolume]) -> Consistency {
         if self.stopped_at.is_some() || self.kind == SnapshotKind::BeforeRestore {
@@ -193,25 +211,27 @@ impl<'a> SnapshotPlan<'a> {
         Consistency::Pause
     }
 
-    /// Takes the snapshot into the store on `holder`. Needs the app's lock.
+    /// Takes the snapshot into this member's repository on `holder`. The caller must hold the app's lock.
     pub(crate) async fn take(
         &self,
         agent: &VolumeContext,
         holder: NodeId,
-    ) -> Result<Round, AgentError> {
+    ) -> Result<SnapshotOutcome, AgentError> {
         let (sources, mut left_out) = self.sources(agent).await?;
         if sources.is_empty() {
-            return Ok(Round { left_out, ..Round::default() });
+            return Ok(SnapshotOutcome { left_out, ..SnapshotOutcome::default() });
         }
         if !self.kind.is_of_live_data() {
             check_unwritten(agent, &sources).await?;
         }
+
         let store = StoreId { app: self.app.to_owned(), owner: agent.cluster.me() };
-        let mut session = Session::open(agent, (holder, &store), true).await?;
+        let mut session = Session::open(agent, holder, &store, true).await?;
         let consistency = self.consistency(agent, &sources).await;
         let latest = session.store.latest.clone();
-        let is_same = |it: &&Snapshot| {
-            self.kind == SnapshotKind::Scheduled && self.describe(agent, (*it).clone()) == **it
+        let is_same = |snapshot: &&Snapshot| {
+            self.kind == SnapshotKind::Scheduled
+                && self.describe(agent, (*snapshot).clone()) == **snapshot
         };
 
         // A fork reads every file. It often follows a power cut, which can lose the timestamps of the last writes.
@@ -228,31 +248,38 @@ impl<'a> SnapshotPlan<'a> {
             consistency,
             scratch: agent.copies.scratch(self.app),
             parent: parent.map(|snapshot| snapshot.id.clone()),
-            unless_listing: latest.as_ref().filter(is_same).and_then(|it| it.listing.clone()),
+            unless_listing: latest
+                .as_ref()
+                .filter(is_same)
+                .and_then(|snapshot| snapshot.listing.clone()),
             space: session.store.space,
             may_leave_out: self.kind.is_of_live_data() && self.stopped_at.is_none(),
             may_leave_out_slowest,
             host: agent.cluster.own_name().to_string(),
             tag: if self.name.is_empty() { "scheduled" } else { self.name }.to_owned(),
         };
-        let (password, count) = (session.store.password.clone(), sources.len());
-        (session.sources, session.closes_gate) =
-            (sources, self.kind != SnapshotKind::BeforeRestore);
+
+        let password = session.store.password.clone();
+        let count = sources.len();
+        session.sources = sources;
+        session.closes_gate = self.kind != SnapshotKind::BeforeRestore;
         let TakenSnapshot { snapshot, age, left_out: omitted } =
             session.run(TakeJob { password, request, pause_max: self.pause_max }).await?;
         // Only closing the session adds the snapshot, so a failed command leaves none behind.
         self.check_required(&omitted)?;
         self.check_paths_remain(&session.sources).await?;
 
-        let absent = omitted.values().filter(|why| !matches!(why, LeftOut::Incomplete { .. }));
+        let absent =
+            omitted.values().filter(|reason| !matches!(reason, LeftOut::Incomplete { .. }));
         let has_volumes = absent.count() < count;
-        // An error lets the caller try another member's store.
+        // An error lets the caller try another member's repository.
         if !has_volumes
             && self.kind != SnapshotKind::Scheduled
-            && let Some((name, why)) = omitted.iter().find(|(_, why)| **why != LeftOut::TooLarge)
+            && let Some((name, reason)) =
+                omitted.iter().find(|(_, reason)| **reason != LeftOut::TooLarge)
         {
             return Err(AgentError::Unavailable(format!(
-                "cannot take a snapshot of {name}: {why}"
+                "cannot take a snapshot of {name}: {reason}"
             )));
         }
 
@@ -260,7 +287,10 @@ impl<'a> SnapshotPlan<'a> {
         let pause_ms = snapshot.as_ref().map_or(0, |snapshot| snapshot.pause_ms);
         let outcome = match (snapshot, latest) {
             (Some(new), _)
-                if new.volumes.values().all(|it| self.known_contents.contains(&it.content)) =>
+                if new
+                    .volumes
+                    .values()
+                    .all(|volume| self.known_contents.contains(&volume.content)) =>
             {
                 SessionOutcome::Nothing
             }
@@ -272,14 +302,15 @@ impl<'a> SnapshotPlan<'a> {
             (None, Some(latest)) if has_volumes => SessionOutcome::Unchanged { id: latest.id, age },
             (None, _) => SessionOutcome::Nothing,
         };
+
         left_out.extend(omitted);
         let is_added = matches!(outcome, SessionOutcome::Added { .. });
-        let age = (!matches!(outcome, SessionOutcome::Nothing)).then_some(age);
+        let age = if matches!(outcome, SessionOutcome::Nothing) { None } else { Some(age) };
         let sent_bytes_per_day = session.close(outcome).await?;
-        Ok(Round { left_out, is_added, age, pause_ms, sent_bytes_per_day })
+        Ok(SnapshotOutcome { left_out, is_added, age, pause_ms, sent_bytes_per_day })
     }
 
-    /// Adds what the document says about the volumes.
+    /// Adds the metadata that the copier does not know to `snapshot`: the host, and the epoch and type of each volume.
     fn describe(&self, agent: &VolumeContext, mut snapshot: Snapshot) -> Snapshot {
         // The standby would remove a remote worker's host, and its snapshots would never seem unchanged.
         let may_share_host =
@@ -290,20 +321,20 @@ impl<'a> SnapshotPlan<'a> {
         }
         for volume in self.volumes {
             if let Some(taken) = snapshot.volumes.get_mut(&volume.name) {
-                (taken.epoch, taken.is_container) =
-                    (epoch(self.record, volume), volume.is_container);
+                taken.epoch = epoch(self.record, volume);
+                taken.is_container = volume.is_container;
             }
         }
         snapshot
     }
 
-    /// Tries each of `holders` and then this member, and returns the one that has the snapshot. A worker keeps
-    /// no store, so it falls back to the app's other full members instead.
+    /// Takes the snapshot on the first of `holders` that works, or else on this member, and returns the member that has
+    /// it. A worker keeps no repository, so it falls back to the app's other full members instead.
     pub(crate) async fn take_anywhere(
         &self,
         agent: &VolumeContext,
         holders: impl IntoIterator<Item = NodeId>,
-    ) -> Result<(NodeId, Round), AgentError> {
+    ) -> Result<(NodeId, SnapshotOutcome), AgentError> {
         let is_full = |node: &NodeId| agent.peers.table().worker(*node).is_none();
         let mut holders: Vec<NodeId> = holders.into_iter().filter(is_full).collect();
         let mut fallback = agent.cluster.me();
@@ -322,40 +353,48 @@ impl<'a> SnapshotPlan<'a> {
     }
 }
 
-/// Whether snapshots for `holder` have failed repeatedly, for any cause, or a volume is already left out as too
+/// Returns whether snapshots for `holder` have failed repeatedly, for any cause, or a volume is already left out as too
 /// slow. A single slow pause must not separate volumes that belong together, such as a database and its log.
 fn keeps_failing(report: &OwnerReport, holder: NodeId) -> bool {
-    let is_too_slow = |why: &LeftOut| matches!(why, LeftOut::PauseTooShort { .. });
+    let is_too_slow = |reason: &LeftOut| matches!(reason, LeftOut::PauseTooShort { .. });
     report.errors.contains_key(&holder) || report.left_out.values().any(is_too_slow)
 }
 
-/// See [`Snapshot::computer`].
+/// Returns the identifier of this host. See [`Snapshot::computer`].
 pub(super) fn computer() -> Option<String> {
     file_id("/".as_ref())
 }
 
-fn is_unreadable(folder: &std::path::Path) -> bool {
-    !rustix::process::geteuid().is_root() && File::open(folder).is_err()
+fn is_unreadable(directory: &std::path::Path) -> bool {
+    !rustix::process::geteuid().is_root() && File::open(directory).is_err()
 }
 
+/// Returns the standbys for this member's volumes of the app in `record`.
 pub(super) fn standbys(agent: &VolumeContext, record: &AppRecord) -> Vec<NodeId> {
     record.ownership.standbys.get(&agent.cluster.me()).into_iter().flatten().copied().collect()
 }
 
-/// Takes a snapshot that a person or a deploy asks for, on each standby or on the requested holder.
+/// Takes a snapshot that an operator or a deploy has requested, on each standby or on the requested member.
 pub(crate) async fn take_now(
     agent: &VolumeContext,
     TakeSnapshot { app, kind, name, required, holder, .. }: &TakeSnapshot,
 ) -> Result<SnapshotReceipt, AgentError> {
-    let _alone = agent.copies.work.lock(app).await;
+    let _app_lock = agent.copies.work.lock(app).await;
     let apps = agent.cluster.apps();
     let found = apps
         .get(app)
         .and_then(|record| Some((record, volume_group(app, record, agent.cluster.me())?)));
-    let (record, group) = found.filter(|_| kind.is_of_live_data()).ok_or_else(|| {
-        AgentError::Conflict(format!("this member has no volume of {app} that is copied"))
-    })?;
-    let (kind, pause_max) = (*kind, group.pause_max());
+    let (record, group) = match found {
+        Some(found) if kind.is_of_live_data() => found,
+        _ => {
+            return Err(AgentError::Conflict(format!(
+                "this member has no volume of {app} that is copied"
+            )));
+        }
+    };
+
+    let kind = *kind;
+    let pause_max = group.pause_max();
     let plan = SnapshotPlan {
         kind,
         name,
@@ -363,8 +402,9 @@ pub(crate) async fn take_now(
         required: required.as_deref(),
         ..SnapshotPlan::new(app, record, &group.volumes)
     };
+
     let mut rounds = BTreeMap::new();
-    // A second try costs less than a snapshot that lies only beside its data.
+    // Each standby gets two attempts. A second attempt costs less than a snapshot that is only on the data's member.
     let attempts = match holder {
         Some(holder) => vec![*holder],
         None => standbys(agent, record).repeat(2),
@@ -394,8 +434,8 @@ pub(crate) async fn take_now(
         }
     }
     if receipt.holders.is_empty() {
-        let why = format!("no volume of {app} can be copied; `raptor status` says why");
-        return Err(AgentError::Conflict(why));
+        let reason = format!("no volume of {app} can be copied; `raptor status` says why");
+        return Err(AgentError::Conflict(reason));
     }
     Ok(receipt)
 }
@@ -456,30 +496,62 @@ impl Controller for SnapshotScheduler {
             self.schedules.entry(app.clone()).or_insert_with(start);
         }
 
+        // Removed apps need no scratch directories.
         for app in apps_with_scratch(agent).into_iter().filter(|app| !apps.contains_key(app)) {
             let scratch = agent.copies.scratch(&app);
             resume_writers(agent, &app).await;
-            // What stays is removed the next time.
+            // If the removal fails, the next reconciliation tries again.
             let _ = blocking(move || fs::remove_dir_all(scratch)).await;
         }
         Ok(Requeue::OnChange)
     }
 }
 
-/// The epoch of each volume, the interval, and whether the app has been ready.
-type Basis = (Vec<(String, u64)>, Duration, bool);
+/// The facts on which an app's snapshot schedule is based. When one of them changes, a snapshot is due soon.
+#[derive(PartialEq)]
+struct ScheduleBasis {
+    /// The name and the epoch of each volume.
+    epochs: Vec<(String, u64)>,
+    interval: Duration,
+    has_been_ready: bool,
+}
 
+/// The next attempt at a snapshot.
+#[derive(Clone, Copy)]
+struct NextAttempt {
+    due_at: Instant,
+    /// How many attempts in a row have failed.
+    failures: u32,
+}
+
+impl NextAttempt {
+    /// Returns an attempt that is due at `due_at` and follows no failure.
+    fn at(due_at: Instant) -> Self {
+        Self { due_at, failures: 0 }
+    }
+
+    /// Returns the attempt after a failure that followed `failures` earlier failures. The delay grows up to
+    /// `delay_max`.
+    fn retry(failures: u32, delay_max: Duration) -> Self {
+        Self {
+            due_at: Instant::now() + backoff(RETRY_INTERVAL, delay_max, failures),
+            failures: failures + 1,
+        }
+    }
+}
+
+/// Takes the scheduled snapshots of one app's volumes on this member, and saves the forks of its old volumes.
 struct Schedule {
     agent: VolumeContext,
     app: String,
     report: OwnerReport,
     omissions: Omissions,
-    /// By standby, when its next snapshot is due, and how many in a row have failed.
-    due: BTreeMap<NodeId, (Instant, u32)>,
-    /// When one of these changes, a snapshot is due soon.
-    basis: Option<Basis>,
-    /// The same as in `due`, while a fork cannot be saved.
-    fork_due: (Instant, u32),
+    /// The next snapshot for each standby.
+    due: BTreeMap<NodeId, NextAttempt>,
+    /// The facts from which `due` was computed, or `None` if it must be computed again.
+    basis: Option<ScheduleBasis>,
+    /// The next attempt to save a fork, which is delayed after a failure.
+    fork_due: NextAttempt,
 }
 
 impl Schedule {
@@ -491,7 +563,7 @@ impl Schedule {
             omissions: Omissions::default(),
             due: BTreeMap::new(),
             basis: None,
-            fork_due: (Instant::now(), 0),
+            fork_due: NextAttempt::at(Instant::now()),
         }
     }
 
@@ -506,12 +578,15 @@ impl Schedule {
             self.plan(&record, group.as_ref());
             let has_fork = self.save_forks(&record).await;
             self.publish();
-            let next = self.due.iter().map(|(node, (at, _))| (*at, *node)).min();
+
+            let next = self.due.iter().map(|(node, attempt)| (attempt.due_at, *node)).min();
             let app = self.app.clone();
             let is_restored = async {
                 while restored.changed().await.is_ok() && *restored.borrow_and_update() != app {}
             };
-            if let Some((group, (_, standby))) = group.zip(next.filter(|it| it.0 <= Instant::now()))
+            if let Some((due_at, standby)) = next
+                && due_at <= Instant::now()
+                && let Some(group) = group
             {
                 let is_standby = |apps: &AppRecords| {
                     apps.get(&app).is_some_and(|record| standbys(&agent, record).contains(&standby))
@@ -523,37 +598,53 @@ impl Schedule {
                 }
                 continue;
             }
-            let wake =
-                next.map(|it| it.0).into_iter().chain(has_fork.then_some(self.fork_due.0)).min();
-            let news = async {
+
+            let mut wake = next.map(|(due_at, _)| due_at);
+            if has_fork {
+                let fork_due_at = self.fork_due.due_at;
+                wake = Some(wake.map_or(fork_due_at, |due_at| due_at.min(fork_due_at)));
+            }
+            let change = async {
                 tokio::select! {
                     () = view.apps_changed(&apps) => {}
                     () = is_restored => self.basis = None,
                 }
             };
-            let _ =
-                timeout_at(wake.unwrap_or(Instant::now() + Duration::from_secs(3600)), news).await;
+            let _ = timeout_at(wake.unwrap_or(Instant::now() + Duration::from_secs(3600)), change)
+                .await;
         }
     }
 
+    /// Schedules a snapshot for each new standby, and forgets former standbys. `group` is `None` if this member has no
+    /// volumes of the app that are copied.
     fn plan(&mut self, record: &AppRecord, group: Option<&VolumeGroup>) {
-        let standbys = group.map(|_| standbys(&self.agent, record)).unwrap_or_default();
+        let standbys = if group.is_some() { standbys(&self.agent, record) } else { Vec::new() };
         self.due.retain(|node, _| standbys.contains(node));
         self.report.errors.retain(|node, _| standbys.contains(node));
         self.report.copied_at.retain(|node, _| standbys.contains(node));
         self.report.since.retain(|node, _| standbys.contains(node));
+
         let Some(group) = group else { return };
-        let epochs = group.volumes.iter().map(|it| (it.name.clone(), epoch(record, it))).collect();
-        let basis = Some((epochs, group.interval(), record.observed.last_good.is_some()));
+        let basis = Some(ScheduleBasis {
+            epochs: group
+                .volumes
+                .iter()
+                .map(|volume| (volume.name.clone(), epoch(record, volume)))
+                .collect(),
+            interval: group.interval(),
+            has_been_ready: record.observed.last_good.is_some(),
+        });
         if self.basis != basis {
-            (self.basis, self.due) = (basis, BTreeMap::new());
+            self.basis = basis;
+            self.due.clear();
         }
-        // A database that is half set up would not start from its copy.
+
+        // An app that has never been ready waits longer, because a half-initialised database cannot start from a copy.
         let delay =
             if record.observed.last_good.is_some() { FIRST_DELAY } else { group.interval() };
         for standby in standbys {
             self.report.since.entry(standby).or_insert_with(wall_clock);
-            self.due.entry(standby).or_insert_with(|| (Instant::now() + delay, 0));
+            self.due.entry(standby).or_insert_with(|| NextAttempt::at(Instant::now() + delay));
         }
     }
 
@@ -563,6 +654,7 @@ impl Schedule {
         });
     }
 
+    /// Takes a scheduled snapshot for `standby`, updates the report, and schedules the next snapshot.
     async fn copy(&mut self, record: &AppRecord, group: &VolumeGroup, standby: NodeId) {
         let copies = &self.agent.copies;
         let _turn = (copies.copiers.acquire().await, copies.work.lock(&self.app).await);
@@ -572,16 +664,17 @@ impl Schedule {
         };
 
         // The snapshot of a recovered volume may take minutes. `status` must not advise another recovery meanwhile.
-        if self.report.left_out.values().any(|why| *why == LeftOut::Missing)
+        if self.report.left_out.values().any(|reason| *reason == LeftOut::Missing)
             && let Ok((_, left_out)) = plan.sources(&self.agent).await
         {
             self.report
                 .left_out
-                .retain(|name, why| *why != LeftOut::Missing || left_out.contains_key(name));
+                .retain(|name, reason| *reason != LeftOut::Missing || left_out.contains_key(name));
             self.publish();
         }
 
-        let (started, interval) = (Instant::now(), group.interval());
+        let started = Instant::now();
+        let interval = group.interval();
         let due = match plan.take(&self.agent, standby).await {
             Ok(round) => {
                 let report = &mut self.report;
@@ -589,12 +682,13 @@ impl Schedule {
                 if let Some(age) = round.age_of_whole_copy() {
                     report.copied_at.insert(standby, wall_clock().before(age));
                 }
-                (report.pause_ms, report.sent_bytes_per_day) =
-                    (round.pause_ms, round.sent_bytes_per_day);
+                report.pause_ms = round.pause_ms;
+                report.sent_bytes_per_day = round.sent_bytes_per_day;
                 self.omissions.record(report, standby, round.left_out, wall_clock());
-                // `status` should soon tell that a volume is there again.
-                let is_awaited = |why: &LeftOut| {
-                    matches!(why, LeftOut::NotCreated | LeftOut::Missing | LeftOut::PathMissing)
+
+                // A missing volume is looked for more often, so that `status` soon shows when it is back.
+                let is_awaited = |reason: &LeftOut| {
+                    matches!(reason, LeftOut::NotCreated | LeftOut::Missing | LeftOut::PathMissing)
                 };
                 let wait = if report.left_out.values().any(is_awaited) {
                     interval.min(6 * RETRY_INTERVAL)
@@ -602,47 +696,50 @@ impl Schedule {
                     interval
                 };
                 // A slow link gets a rest between two uploads.
-                ((started + wait).max(Instant::now() + wait / 10), 0)
+                NextAttempt::at((started + wait).max(Instant::now() + wait / 10))
             }
             Err(error) => {
                 tracing::warn!(app = self.app, %error, "a snapshot has failed");
                 if let Ok((_, left_out)) = plan.sources(&self.agent).await {
-                    self.report.left_out.retain(|_, why| *why == LeftOut::TooLarge);
+                    self.report.left_out.retain(|_, reason| *reason == LeftOut::TooLarge);
                     self.report.left_out.extend(left_out);
                 }
-                let failures = self.due.get(&standby).map_or(0, |due| due.1);
-                if failures + 1 >= FAILURES_TOLD {
+
+                let failures = self.due.get(&standby).map_or(0, |attempt| attempt.failures);
+                if failures + 1 >= FAILURES_BEFORE_REPORT {
                     self.report.errors.insert(standby, error.to_string());
                 }
-                (Instant::now() + backoff(RETRY_INTERVAL, interval, failures), failures + 1)
+                NextAttempt::retry(failures, interval)
             }
         };
         self.due.insert(standby, due);
     }
 
-    /// Returns true if one is still to be saved.
+    /// Checks this member's old volumes of the app if that is due, and saves a fork if they have newer writes. Returns
+    /// `true` if the check has failed or was postponed, and must be tried again.
     async fn save_forks(&mut self, record: &AppRecord) -> bool {
         let has_leftovers =
             !forks::own_leftovers(&self.app, record, self.agent.cluster.me()).is_empty();
         if !has_leftovers {
             self.report.fork_error = None;
         }
-        if !has_leftovers || Instant::now() < self.fork_due.0 {
+        if !has_leftovers || Instant::now() < self.fork_due.due_at {
             return has_leftovers;
         }
 
-        let checked = forks::check_leftovers(&self.agent, &self.app, record).await;
-        let error = checked.map(|checks| self.report.fork_checks = checks).err();
-        let failures = self.fork_due.1;
-        self.fork_due = match &error {
-            Some(_) => (
-                Instant::now() + backoff(RETRY_INTERVAL, 60 * RETRY_INTERVAL, failures),
-                failures + 1,
-            ),
-            None => (Instant::now(), 0),
-        };
-        self.report.fork_error = error.as_ref().map(ToString::to_string);
-        error.is_some()
+        match forks::check_leftovers(&self.agent, &self.app, record).await {
+            Ok(checks) => {
+                self.report.fork_checks = checks;
+                self.report.fork_error = None;
+                self.fork_due = NextAttempt::at(Instant::now());
+                false
+            }
+            Err(error) => {
+                self.report.fork_error = Some(error.to_string());
+                self.fork_due = NextAttempt::retry(self.fork_due.failures, 60 * RETRY_INTERVAL);
+                true
+            }
+        }
     }
 }
 
@@ -675,15 +772,15 @@ mod tests {
         let record = AppRecord::default();
         let plan =
             SnapshotPlan { required: Some("media"), ..SnapshotPlan::new("shop", &record, &[]) };
-        let why = LeftOut::DoesNotFit { needed_bytes: 2, free_bytes: 1 };
+        let reason = LeftOut::DoesNotFit { needed_bytes: 2, free_bytes: 1 };
 
-        assert!(plan.check_required(&[("other".to_owned(), why.clone())].into()).is_ok());
-        assert!(plan.check_required(&[("media".to_owned(), why)].into()).is_err());
+        assert!(plan.check_required(&[("other".to_owned(), reason.clone())].into()).is_ok());
+        assert!(plan.check_required(&[("media".to_owned(), reason)].into()).is_err());
     }
 
     #[test]
     fn snapshot_that_lacks_data_does_not_reset_the_age_of_the_copy() {
-        let mut round = Round { age: Some(Duration::ZERO), ..Round::default() };
+        let mut round = SnapshotOutcome { age: Some(Duration::ZERO), ..SnapshotOutcome::default() };
         round.left_out.insert("unused".to_owned(), LeftOut::NotCreated);
         assert_eq!(round.age_of_whole_copy(), round.age);
 

@@ -22,6 +22,7 @@ use crate::volumes::unavailable;
 const PATHS_SHOWN_MAX: usize = 5;
 const PATH_LENGTH_MAX: usize = 100;
 
+/// Returns whether `volume` is a project directory, whose keys are relative paths.
 fn has_paths(volume: &VolumeRestore) -> bool {
     volume.keys.iter().any(|key| key.starts_with('.'))
 }
@@ -64,7 +65,7 @@ pub(super) async fn join_parts(
         prune(own, &source, selection.clone()).await?;
 
         first.keys.extend(selection.taken.iter().cloned());
-        own.replace((VolumeDriver::Folder, &destination), &source, Some(selection)).await?;
+        own.replace(VolumeDriver::Folder, &destination, &source, Some(selection)).await?;
     }
     Ok(RestoreSnapshots { volumes, ..request.clone() })
 }
@@ -109,7 +110,7 @@ pub(super) async fn select_paths(
 
     let pruned = prune(own, &staged(volume), selection.clone()).await?;
     if !pruned.dropped.is_empty() {
-        let paths = list(&pruned.dropped);
+        let paths = format_paths(&pruned.dropped);
         warnings.push(format!("these paths in the snapshot of {name} were not used: {paths}"));
     }
 
@@ -133,7 +134,8 @@ pub(super) async fn select_paths(
         return Ok(Some(selection));
     }
 
-    let lost = format!("{name} was missing or incomplete, and lacks {}", list(&selection.kept));
+    let lost =
+        format!("{name} was missing or incomplete, and lacks {}", format_paths(&selection.kept));
     if !is_restore {
         return Err(AgentError::Conflict(format!("{lost}; restore that data first")));
     }
@@ -151,6 +153,7 @@ fn stationary_paths(own: &OwnVolumes, app: &str, name: &str) -> BTreeSet<String>
     paths
 }
 
+/// Returns which paths of a project directory are taken from the snapshot `volume`, and which keep their files.
 fn requested_paths(
     own: &OwnVolumes,
     request: &RestoreSnapshots,
@@ -177,12 +180,12 @@ fn requested_paths(
     PathSelection { taken, kept }
 }
 
-fn list(paths: &BTreeSet<String>) -> String {
+fn format_paths(paths: &BTreeSet<String>) -> String {
     let quoted = paths.iter().map(|path| hint_argument(printable_prefix(path, PATH_LENGTH_MAX)));
     abridged_list(quoted, PATHS_SHOWN_MAX)
 }
 
-/// Deletes everything but the selected paths from an unpacked snapshot.
+/// A job that deletes everything but the selected paths from an unpacked snapshot.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PruneProject {
     root: PathBuf,

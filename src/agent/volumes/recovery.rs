@@ -1,5 +1,7 @@
-//! Recovers the volumes of a dead member. Any full member does it: it lets the new owner unpack the
-//! copies, and then writes the new generation, which the services follow.
+//! Recovers the volumes of a dead member from their copies.
+//!
+//! Any full member can perform a recovery. It asks the new owner to unpack the copies, and then writes the new
+//! generation to the document. The services then follow their data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,18 +33,20 @@ use crate::volumes::offsite::download;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Lists the stores of all full members. Workers keep none.
+/// Lists the repositories of all full members, and names the members that did not respond. Workers keep none.
 pub(crate) async fn list_all(agent: &VolumeContext) -> Result<SnapshotList, AgentError> {
     let mut members = agent.cluster.members().await?;
     members.retain(|member| !member.role.is_worker());
-    let answers = members.iter().map(|member| async {
-        let asking = timeout(LIST_TIMEOUT, agent.api.call(member.id, &ListOwnSnapshots));
-        let answers = matches!(member.status, Status::Alive | Status::Suspect);
-        if answers { asking.await.ok()?.ok() } else { None }
+    let requests = members.iter().map(|member| async {
+        let request = timeout(LIST_TIMEOUT, agent.api.call(member.id, &ListOwnSnapshots));
+        let is_reachable = matches!(member.status, Status::Alive | Status::Suspect);
+        if is_reachable { request.await.ok()?.ok() } else { None }
     });
-    let (answers, mut list) = (join_all(answers).await, SnapshotList::default());
-    for (member, answer) in members.iter().zip(answers) {
-        match answer {
+    let responses = join_all(requests).await;
+
+    let mut list = SnapshotList::default();
+    for (member, response) in members.iter().zip(responses) {
+        match response {
             Some(stores) => list.stores.extend(stores),
             None => list.silent.push(member.name.clone()),
         }
@@ -50,6 +54,7 @@ pub(crate) async fn list_all(agent: &VolumeContext) -> Result<SnapshotList, Agen
     Ok(list)
 }
 
+/// Plans the recovery of a volume, and performs it unless the request is a dry run.
 pub(crate) async fn recover(
     agent: &VolumeContext,
     request: &RecoverVolume,
@@ -62,16 +67,17 @@ pub(crate) async fn recover(
     commit(agent, prepared, restored).await
 }
 
-/// A plan, and what it is based on.
+/// The plan for a recovery, together with the state of the cluster on which it is based.
 pub(crate) struct PreparedRecovery {
     pub(crate) plan: RecoveryPlan,
-    /// That of the previous owner.
+    /// The tenure of the previous owner when the plan was made. The recovery fails if that tenure changes.
     pub(crate) tenure: Tenure,
     seen: FleetObservation,
     /// See [`RecoverVolume::operator`].
     operator: Option<String>,
 }
 
+/// Finds the copies of the requested volume and plans its recovery, without changing anything.
 pub(super) async fn prepare(
     agent: &VolumeContext,
     request: &RecoverVolume,
@@ -83,75 +89,90 @@ pub(super) async fn prepare(
             "this is a worker; run `raptor volume recover` on a full member".to_owned(),
         ));
     }
+
     let apps = agent.cluster.apps_with_removed();
     if let Some(target) = &request.from {
         list.stores = download::list(agent, target).await?.stores;
         accept_later_owners(&apps, &mut list.stores);
     }
-    let answering = seen.members.iter().filter(|(_, member)| {
+
+    let reachable = seen.members.iter().filter(|(_, member)| {
         matches!(member.status, Status::Alive | Status::Suspect)
             && !list.silent.contains(&member.name)
     });
-    let members: Vec<MemberAttributes> = answering
-        .map(|(id, it)| MemberAttributes {
+    let members: Vec<MemberAttributes> = reachable
+        .map(|(id, member)| MemberAttributes {
             id: *id,
-            name: it.name.clone(),
-            role: it.role,
-            labels: it.labels.clone(),
+            name: member.name.clone(),
+            role: member.role,
+            labels: member.labels.clone(),
         })
         .collect();
-    let plan = plan(agent, request, (&apps, &members), &list.stores).await?;
+
+    let plan = choose_plan(agent, request, &apps, &members, &list.stores).await?;
     let tenure = tenure(&apps[&plan.app], plan.previous_owner);
     Ok(PreparedRecovery { plan, tenure, seen, operator: request.operator.clone() })
 }
 
-/// Writes the new generations. Until then, nothing of a recovery counts.
+/// Completes a recovery by writing the new generations to the document. The new owner counts only after this write.
 pub(super) async fn commit(
     agent: &VolumeContext,
     PreparedRecovery { plan, tenure, seen, operator }: PreparedRecovery,
     restored: Restored,
 ) -> Result<Recovery, AgentError> {
-    let (app, owner) = (&plan.app, &plan.owner_name);
+    let app = &plan.app;
+    let owner = &plan.owner_name;
     let mut names: Vec<&str> = plan.volumes.iter().map(|volume| volume.name.as_str()).collect();
     names.dedup();
-    let copies = plan.volumes.iter().filter(|it| !restored.shared.contains(&it.name));
-    let oldest = copies.filter_map(|it| Some(it.copy.as_ref()?.2.current_at)).min();
+    let copies = plan.volumes.iter().filter(|volume| !restored.shared.contains(&volume.name));
+    let oldest = copies.filter_map(|volume| Some(volume.copy.as_ref()?.2.current_at)).min();
     let age = oldest
         .map(|at| format!(", with the data of {} UTC", at.date_and_time()))
         .unwrap_or_default();
     let excluded = if plan.fits_placement { "" } else { ", which the app's placement excludes" };
     let note = format!("recovered {} on {owner}{excluded}{age}", names.join(", "));
+
     let changes =
-        generations((&plan, tenure, &restored), &*agent.cluster.staged_apps().await?, &seen)?;
+        ownership_changes(&plan, tenure, &restored, &*agent.cluster.staged_apps().await?, &seen)?;
     if !changes.is_empty() {
         let request = WriteRequest { note: note.clone(), changes };
         agent.cluster.write(request).await?;
     }
+
     let event = NewEvent::new(String::new(), EventKind::Volume, app.clone(), note);
     agent.journal.record_event(NewEvent { operator, ..event });
     Ok(Recovery { plan, restored })
 }
 
-/// `members` are those that answer. An owner among them may have lost the volume, or its lease.
-async fn plan(
+/// Chooses the new owner and the copies for a recovery. `members` are the reachable members. An owner among them may
+/// have lost the volume, or its lease may have expired.
+async fn choose_plan(
     agent: &VolumeContext,
     RecoverVolume { volume: name, target, from, .. }: &RecoverVolume,
-    (apps, members): (&AppRecords, &[MemberAttributes]),
+    apps: &AppRecords,
+    members: &[MemberAttributes],
     stores: &[StoreReport],
 ) -> Result<RecoveryPlan, AgentError> {
     let mut is_missing_by_app = BTreeMap::<String, bool>::new();
     let mut resumption = None;
-    for AppVolume { app, node, .. } in app_volumes(apps).iter().filter(|it| it.name == *name) {
+    for AppVolume { app, node, .. } in
+        app_volumes(apps).iter().filter(|volume| volume.name == *name)
+    {
         let Some(owner) = members.iter().find(|member| Some(member.id) == *node) else { continue };
         let own = timeout(LIST_TIMEOUT, agent.api.call(owner.id, &ListOwnVolumes)).await;
-        *is_missing_by_app.entry(app.clone()).or_default() |=
-            own.into_iter().flatten().flatten().any(|it| it.name == *name && it.is_missing);
+        *is_missing_by_app.entry(app.clone()).or_default() |= own
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|volume| volume.name == *name && volume.is_missing);
+
         let report = timeout(LIST_TIMEOUT, agent.link.next_report(owner.id, 0))
             .await
             .ok()
             .and_then(Result::ok);
-        if report.is_some_and(|it| it.copies.leases.get(app).is_some_and(|lease| lease.is_expired))
-            && from.is_none()
+        if report.is_some_and(|report| {
+            report.copies.leases.get(app).is_some_and(|lease| lease.is_expired)
+        }) && from.is_none()
             && target.is_none_or(|node| node == owner.id)
         {
             resumption = Some(plan_resumption((app, &apps[app]), owner));
@@ -192,7 +213,7 @@ async fn plan(
     )))
 }
 
-/// A runtime plug-in that the services of `plan` need, and that their new member does not report.
+/// Returns a runtime plug-in that the services of `plan` need, but that their new member does not report.
 async fn missing_plugin(
     agent: &VolumeContext,
     apps: &AppRecords,
@@ -202,7 +223,9 @@ async fn missing_plugin(
     let mut needed = BTreeSet::new();
     for name in &plan.services {
         let service = record.current_specs().find_map(|spec| spec.services.get(name));
-        needed.extend(service.and_then(|service| service.plugin.clone()));
+        if let Some(plugin) = service.and_then(|service| service.plugin.clone()) {
+            needed.insert(plugin);
+        }
     }
 
     if !needed.is_empty()
@@ -213,6 +236,8 @@ async fn missing_plugin(
     needed.pop_first()
 }
 
+/// Asks the new owner to unpack the copies in `plan`, and to create the volumes that have no copy. `from` names a
+/// backup target, or is `None` if the copies are on members.
 pub(super) async fn unpack(
     agent: &VolumeContext,
     plan: &RecoveryPlan,
@@ -221,9 +246,11 @@ pub(super) async fn unpack(
     if plan.is_resumption {
         return Ok(Restored::default());
     }
+
     let mut volumes: Vec<VolumeRestore> = Vec::new();
     for volume in plan.volumes.iter().filter(|volume| volume.in_use.is_none()) {
-        let (name, is_container) = (volume.name.clone(), volume.is_container);
+        let name = volume.name.clone();
+        let is_container = volume.is_container;
         let Some((store, holder, snapshot)) = volume.copy.clone() else {
             let driver = if is_container { VolumeDriver::Docker } else { VolumeDriver::Folder };
             agent
@@ -232,7 +259,9 @@ pub(super) async fn unpack(
                 .await?;
             continue;
         };
-        let (source, keys) = (name.clone(), volume.keys.clone());
+
+        let source = name.clone();
+        let keys = volume.keys.clone();
         let Snapshot { id: snapshot, computer, .. } = snapshot;
         volumes.push(VolumeRestore {
             name,
@@ -246,38 +275,50 @@ pub(super) async fn unpack(
             computer,
         });
     }
+
     let is_in_place = plan.owner == plan.previous_owner;
     let mode = if is_in_place { RestoreMode::Replace } else { RestoreMode::TakeOver };
     let request = RestoreSnapshots { node: plan.owner, app: plan.app.clone(), volumes, mode, from };
     agent.api.call_member(plan.owner, &request).await
 }
 
-/// The changes that make the new owner count.
-fn generations(
-    (plan, planned_in, restored): (&RecoveryPlan, Tenure, &Restored),
+/// Returns the changes to the document that give the recovered volumes to their new owner.
+///
+/// # Errors
+///
+/// Fails if a volume's owner has changed, or if the previous owner's tenure is no longer `planned_in`.
+fn ownership_changes(
+    plan: &RecoveryPlan,
+    planned_in: Tenure,
+    restored: &Restored,
     apps: &AppRecords,
     seen: &FleetObservation,
 ) -> Result<Vec<FieldChange>, AgentError> {
-    let (app, mut changes) = (plan.app.as_str(), Vec::new());
+    let app = plan.app.as_str();
     let is_lost = |key: &&String| {
-        apps.get(app).is_some_and(|it| it.ownership.volumes.get(*key) == Some(&plan.previous_owner))
+        apps.get(app)
+            .is_some_and(|record| record.ownership.volumes.get(*key) == Some(&plan.previous_owner))
     };
-    let are_all_lost = plan.volumes.iter().flat_map(|it| &it.keys).all(|key| is_lost(&key));
-    // The owner may have come back, and a person may have let it go on.
+    let are_all_lost = plan.volumes.iter().flat_map(|volume| &volume.keys).all(|key| is_lost(&key));
+    // The owner may have come back, and an operator may have allowed it to continue.
     let is_unchanged = |app: &AppRecord| tenure(app, plan.previous_owner) == planned_in;
     let Some(record) = apps.get(app).filter(|app| are_all_lost && is_unchanged(app)) else {
-        let why = format!("somebody else has recovered or removed {app} meanwhile");
-        return Err(AgentError::Conflict(why));
+        let reason = format!("somebody else has recovered or removed {app} meanwhile");
+        return Err(AgentError::Conflict(reason));
     };
+
     // An exclusive service has a key of its own.
     let is_exclusive = |name: &&String| {
-        record.current_specs().any(|spec| spec.services.get(*name).is_some_and(|it| it.exclusive))
+        record
+            .current_specs()
+            .any(|spec| spec.services.get(*name).is_some_and(|service| service.exclusive))
     };
     let exclusive = plan.services.iter().filter(is_exclusive).filter(is_lost);
 
     let history = HistoryWriter { app, record };
     let same_volume = |key: &str| DataOrigin::SameVolume { parent: history.current_id(key) };
     let changes_owner = plan.owner != plan.previous_owner;
+    let mut changes = Vec::new();
     for volume in &plan.volumes {
         let keeps_files = plan.is_resumption || restored.shared.contains(&volume.name);
         for key in &volume.keys {

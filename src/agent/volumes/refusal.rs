@@ -13,14 +13,15 @@ use tokio::time::timeout;
 
 use crate::volumes::VolumeContext;
 
-/// How long a member refuses data. The refusal expires, so that a killed command leaves nothing behind.
+/// How long a leaving member rejects new data. The refusal expires, so that a killed command leaves nothing behind.
 pub(crate) const REFUSAL_TIME: Duration = Duration::from_secs(60);
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Handles [`RefuseData`].
+/// Makes the leaving member `node` reject new data for [`REFUSAL_TIME`], and confirms that it has none.
 ///
 /// # Errors
+///
 /// Returns a conflict if services have data on `node`. Also fails if `node` is alive, but does not confirm.
 pub(crate) async fn refuse_data(agent: &VolumeContext, node: NodeId) -> Result<(), AgentError> {
     // This comes first, because the tasks of an owner must still be able to restart.
@@ -43,7 +44,8 @@ pub(crate) async fn refuse_data(agent: &VolumeContext, node: NodeId) -> Result<(
     check_has_no_data(agent, node).await
 }
 
-/// A failed request is no consent. Only an unreachable member is left to the removal plan.
+/// Fails with `cause` if `node` is alive, because a failed request does not confirm that the member has no data. The
+/// removal plan decides only about unreachable members.
 async fn check_is_unreachable(
     agent: &VolumeContext,
     node: NodeId,
@@ -59,16 +61,18 @@ async fn check_is_unreachable(
     }
 }
 
-/// Fails while this member refuses data.
+/// Fails while this member rejects new data because it is being removed.
 pub(super) fn check_accepts_data(agent: &VolumeContext) -> Result<(), AgentError> {
     if agent.tasks.gates.end_of_refusal().is_some() {
-        let why =
+        let reason =
             "the target is being removed from the cluster; if it stays, try again in a minute";
-        return Err(AgentError::Conflict(why.to_owned()));
+        return Err(AgentError::Conflict(reason.to_owned()));
     }
     Ok(())
 }
 
+/// Fails with a conflict if `node` owns data of an app, or if it is this member and runs a task that writes to a
+/// volume.
 async fn check_has_no_data(agent: &VolumeContext, node: NodeId) -> Result<(), AgentError> {
     let apps = agent.cluster.apps_with_removed();
     let mut data = apps

@@ -1,8 +1,8 @@
-//! Puts snapshots into the volumes of this member.
+//! Restores snapshots into the volumes of this member.
 //!
-//! Each is unpacked beside its volume while the tasks run. Then these stop, what is there is saved, and the
-//! folders are exchanged. If the agent dies at any point, a volume has its old data or the new. If only some
-//! paths of a project directory are replaced, they are exchanged one after the other.
+//! Each snapshot is unpacked into a staged volume beside the real volume while the tasks run. Then the tasks stop, the
+//! present data is saved, and the directories are exchanged. If the agent dies at any point, a volume has either its
+//! old data or the new. If only some paths of a project directory are replaced, they are exchanged one by one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -49,26 +49,34 @@ use crate::volumes::{VolumeContext, unavailable, write_json};
 /// Longer than any usual `stop_grace_period`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// After a boot, the Docker engine may answer later than the agent starts.
+/// How often the removal of abandoned staged volumes is attempted. After a boot, the Docker engine may start later
+/// than the agent.
 const CLEAN_UP_TRIES: usize = 30;
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The services of a move are down meanwhile, and a move in the other direction may wait for its source.
+/// How long the last step of a move waits for the app's lock. This is short, because the services are down meanwhile,
+/// and a move in the opposite direction may hold the lock while it waits for this move's source.
 const HANDOVER_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a move has unpacked is removed if its source says no more for so long.
+/// How long the staged volumes of a move are kept after the last request from the move's source.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The staged volumes of an app have these snapshots, whole and untouched.
+/// The snapshots that an app's staged volumes contain, complete and unmodified, and when they were unpacked.
 pub(crate) struct Staged {
     volumes: Vec<VolumeRestore>,
     at: Instant,
 }
 
 impl Staged {
+    /// Returns the id of the snapshot that was last unpacked for `volume` from the same repository, if there is one.
     fn snapshot_of(&self, volume: &VolumeRestore) -> Option<String> {
-        let place = |it: &VolumeRestore| (staged(it), it.is_container, it.store.clone(), it.holder);
-        self.volumes.iter().find(|it| place(it) == place(volume)).map(|it| it.snapshot.clone())
+        let earlier = self.volumes.iter().find(|earlier| {
+            staged(earlier) == staged(volume)
+                && earlier.is_container == volume.is_container
+                && earlier.store == volume.store
+                && earlier.holder == volume.holder
+        })?;
+        Some(earlier.snapshot.clone())
     }
 }
 
@@ -76,22 +84,27 @@ fn driver(volume: &VolumeRestore) -> VolumeDriver {
     if volume.is_container { VolumeDriver::Docker } else { VolumeDriver::Folder }
 }
 
-/// The volume into which a snapshot is unpacked.
+/// Returns the name of the temporary volume into which the snapshot for `volume` is unpacked.
 pub(super) fn staged(volume: &VolumeRestore) -> String {
     format!("{}.raptor-unpacking", volume.name)
 }
 
-/// Lists the staged volumes of an app, so that the next agent finds them if this one is killed.
-fn staged_list(agent: &VolumeContext, app: &str) -> PathBuf {
+/// Returns the path of the file that lists an app's staged volumes, so that the next agent finds them after a crash.
+fn staged_list_path(agent: &VolumeContext, app: &str) -> PathBuf {
     agent.copies.scratch(app).join("staged.json")
 }
 
-async fn note_staged(agent: &VolumeContext, request: &RestoreSnapshots) -> Result<(), AgentError> {
-    let volumes: Vec<_> = request.volumes.iter().map(|it| (driver(it), staged(it))).collect();
-    write_json(staged_list(agent, &request.app), volumes).await
+async fn write_staged_list(
+    agent: &VolumeContext,
+    request: &RestoreSnapshots,
+) -> Result<(), AgentError> {
+    let volumes: Vec<_> =
+        request.volumes.iter().map(|volume| (driver(volume), staged(volume))).collect();
+    write_json(staged_list_path(agent, &request.app), volumes).await
 }
 
-/// Needs the app's lock. Returns false if one stays; `volume ls` lists that.
+/// Removes the staged volumes that the file `list` names, and then that file. The caller must hold the app's lock.
+/// Returns `false` if something could not be removed. `volume ls` shows such a volume.
 async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
     let json = async_fs::read(list).await.unwrap_or_default();
     let volumes: Vec<(VolumeDriver, String)> = serde_json::from_slice(&json).unwrap_or_default();
@@ -103,14 +116,14 @@ async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
     are_gone && async_fs::remove_file(list).await.is_ok()
 }
 
-/// Removes what a restore has left when the last agent was killed, or a move when its source was.
+/// Removes the staged volumes of `app` that were left behind when the previous agent or the source of a move died.
 pub(super) async fn clean_up(agent: VolumeContext, app: String) {
-    let list = staged_list(&agent, &app);
+    let list = staged_list_path(&agent, &app);
     let attempt = || async {
         if !list.exists() {
             return Ok(());
         }
-        let _alone = agent.copies.work.lock(&app).await;
+        let _app_lock = agent.copies.work.lock(&app).await;
         if lock(&agent.copies.staged).contains_key(&app) {
             return Ok(());
         }
@@ -121,27 +134,34 @@ pub(super) async fn clean_up(agent: VolumeContext, app: String) {
     let _ = attempt.retry(delays).await;
 }
 
+/// Unpacks the snapshots in `request` on this member. Unless the request only stages them for a move, they then
+/// replace the data of their volumes.
 pub(crate) async fn restore(
     agent: &VolumeContext,
     request: &RestoreSnapshots,
 ) -> Result<Restored, AgentError> {
-    let (copies, app) = (&agent.copies, &request.app);
+    let copies = &agent.copies;
+    let app = &request.app;
+    // The app's name becomes part of a path, so it must be valid.
     TaskId::new(app, "a", 1, 1).map_err(|_| AgentError::Invalid(format!("{app:?} is no app")))?;
+
     let ends_move = request.mode == RestoreMode::TakeOver && lock(&copies.staged).contains_key(app);
     let limit = if ends_move { HANDOVER_LOCK_TIMEOUT } else { Duration::MAX };
-    let _alone = timeout(limit, copies.lock_app(app)).await.map_err(|_| {
+    let _app_lock = timeout(limit, copies.lock_app(app)).await.map_err(|_| {
         AgentError::Unavailable(format!("it is busy with another move or snapshot of {app}"))
     })?;
+
     let own = OwnVolumes::of(agent);
     let earlier = lock(&copies.staged).remove(app);
     let restored = restore_with(agent, &own, request, earlier).await;
     if !lock(&copies.staged).contains_key(app) {
-        remove_staged(&own, &staged_list(agent, app)).await;
+        remove_staged(&own, &staged_list_path(agent, app)).await;
     }
     copies.restored.send_replace(app.clone());
     restored
 }
 
+/// Performs a restore under the app's lock. `earlier` is what the previous request of the same move has unpacked.
 async fn restore_with(
     agent: &VolumeContext,
     own: &OwnVolumes,
@@ -149,15 +169,19 @@ async fn restore_with(
     earlier: Option<Staged>,
 ) -> Result<Restored, AgentError> {
     check_accepts_data(agent)?;
-    check(agent, own, request).await?;
-    let (app, shared) = (&request.app, shared_volumes(agent, own, request).await?);
-    let volumes = request.volumes.iter().filter(|it| !shared.contains(&it.name)).cloned().collect();
+    check_request(agent, own, request).await?;
+
+    let app = &request.app;
+    let shared = shared_volumes(agent, own, request).await?;
+    let volumes =
+        request.volumes.iter().filter(|volume| !shared.contains(&volume.name)).cloned().collect();
     let request =
         &RestoreSnapshots { volumes, app: app.clone(), from: request.from.clone(), ..*request };
     let earlier = earlier.filter(|earlier| {
         earlier.volumes.len() == request.volumes.len()
-            && request.volumes.iter().all(|it| earlier.snapshot_of(it).is_some())
+            && request.volumes.iter().all(|volume| earlier.snapshot_of(volume).is_some())
     });
+
     let mut restored = Restored { shared, ..Restored::default() };
     let unpacked = with_distinct_names(request);
     if let Err(error) = stage(agent, own, &unpacked, earlier.as_ref(), &mut restored).await {
@@ -186,18 +210,18 @@ async fn stage(
     restored: &mut Restored,
 ) -> Result<(), AgentError> {
     if earlier.is_none() {
-        remove_staged(own, &staged_list(agent, &request.app)).await;
+        remove_staged(own, &staged_list_path(agent, &request.app)).await;
         if request.mode == RestoreMode::Stage {
             remove_unused(agent, own, request, restored).await?;
         }
-        note_staged(agent, request).await?;
+        write_staged_list(agent, request).await?;
     }
 
     for volume in &request.volumes {
         let base = earlier.and_then(|earlier| earlier.snapshot_of(volume));
-        let mut unpacked = unpack(agent, own, (request, volume), base.clone()).await;
+        let mut unpacked = unpack(agent, own, request, volume, base.clone()).await;
         if unpacked.is_err() && base.is_some() {
-            unpacked = unpack(agent, own, (request, volume), None).await;
+            unpacked = unpack(agent, own, request, volume, None).await;
         }
         restored.warnings.extend(unpacked?);
     }
@@ -235,14 +259,16 @@ async fn explain_full_disk(
     error
 }
 
-/// The source of a move may die.
+/// Waits for [`STAGE_TIMEOUT`], and then removes the app's staged volumes unless the move has used them again. The
+/// source of a move may die without asking for that.
 async fn expire(agent: VolumeContext, app: String) {
     sleep(STAGE_TIMEOUT).await;
     lock(&agent.copies.staged).retain(|_, staged| staged.at.elapsed() < STAGE_TIMEOUT);
     clean_up(agent, app).await;
 }
 
-/// Also true for a project folder with a path that only an earlier revision writes: a rollback needs it.
+/// Returns whether an app needs the volume `name` on this member. That includes a project directory with a path that
+/// only an earlier revision of `app` writes, because a rollback needs that path.
 pub(super) fn is_needed_here(
     own: &OwnVolumes,
     app: &str,
@@ -251,37 +277,41 @@ pub(super) fn is_needed_here(
 ) -> bool {
     let data = own.apps.get(app).map(|record| app_data(app, record)).unwrap_or_default();
     data.contains(&(own.me, name.to_owned()))
-        || own.uses(driver, name).iter().any(|it| it.node == Some(own.me))
+        || own.uses(driver, name).iter().any(|volume| volume.node == Some(own.me))
 }
 
-/// Saves and removes the volumes that a move would replace and no app uses, so that this does not happen
-/// while the services are stopped. One that is as an earlier owner has handed it over needs no snapshot.
+/// Saves and removes the volumes that a move would replace and that no app uses, so that this work does not happen
+/// while the services are stopped. A volume that is unchanged since an earlier move or recovery needs no snapshot.
 async fn remove_unused(
     agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
     restored: &mut Restored,
 ) -> Result<(), AgentError> {
-    let (app, mut unused) = (&request.app, Vec::new());
+    let app = &request.app;
+    let mut unused = Vec::new();
     for volume in &request.volumes {
-        let (driver, name) = (driver(volume), &volume.name);
+        let driver = driver(volume);
+        let name = &volume.name;
         if !is_needed_here(own, app, driver, name)
             && matches!(own.find(driver, name).await?, Some(Content::Folder(..)))
         {
             unused.push(volume.clone());
         }
     }
+
     let known = own.apps.get(app).map(|app| superseded_contents(app)).unwrap_or_default();
     let unsaved = save(agent, own, request, &unused, &known, restored).await?;
     unused.retain(|volume| !unsaved.contains_key(&volume.name));
     for volume in &unused {
-        // What stays is saved again.
+        // A volume that cannot be removed is saved again before it is replaced.
         own.remove_saved(driver(volume), &volume.name).await;
     }
     Ok(())
 }
 
-async fn check(
+/// Fails if a volume in `request` has an invalid name, or if restoring it would conflict with its present use.
+async fn check_request(
     agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
@@ -300,10 +330,11 @@ async fn check(
         }
 
         let record = own.apps.get(&request.app);
-        let is_own =
-            |key: &String| record.is_some_and(|it| it.ownership.volumes.get(key) == Some(&own.me));
+        let is_own = |key: &String| {
+            record.is_some_and(|record| record.ownership.volumes.get(key) == Some(&own.me))
+        };
         let uses = own.uses(driver(volume), name);
-        let owners: Vec<_> = uses.iter().filter_map(|it| it.node).collect();
+        let owners: Vec<_> = uses.iter().filter_map(|used| used.node).collect();
         let conflict = match request.mode {
             RestoreMode::Replace if !owners.is_empty() && !owners.contains(&own.me) => {
                 "is on another member"
@@ -319,14 +350,17 @@ async fn check(
     Ok(())
 }
 
-/// Members on one computer use one engine. Its volume is newer than any copy.
+/// Returns the names of the Docker volumes that need no restore, because their snapshot was taken on this host. Members
+/// on one host share a Docker engine, and the engine's volume is newer than any copy.
 async fn shared_volumes(
     agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
 ) -> Result<BTreeSet<String>, AgentError> {
     let mut shared = BTreeSet::new();
-    for volume in request.volumes.iter().filter(|it| it.is_container && it.computer.is_some()) {
+    for volume in
+        request.volumes.iter().filter(|volume| volume.is_container && volume.computer.is_some())
+    {
         let name = volume.name.clone();
         if matches!(request.mode, RestoreMode::TakeOver | RestoreMode::Stage)
             && volume.computer == computer()
@@ -343,14 +377,18 @@ async fn shared_volumes(
     Ok(shared)
 }
 
-/// `base` is the snapshot that the staged volume has. Returns warnings.
+/// Unpacks the snapshot for `volume` into its staged volume, and returns warnings. `base` is the id of the snapshot
+/// that the staged volume already contains, or `None` to start from an empty volume.
 async fn unpack(
     agent: &VolumeContext,
     own: &OwnVolumes,
-    (request, volume): (&RestoreSnapshots, &VolumeRestore),
+    request: &RestoreSnapshots,
+    volume: &VolumeRestore,
     mut base: Option<String>,
 ) -> Result<Vec<String>, AgentError> {
-    let (driver, staged) = (driver(volume), staged(volume));
+    let driver = driver(volume);
+    let staged = staged(volume);
+
     // A task could have planted links in the staged volume, through which root would write.
     if own.are_open_to_tasks(driver) {
         base = None;
@@ -363,6 +401,7 @@ async fn unpack(
     }
     let folder = own.folder_of(driver, &staged).await?;
     check_replaceable(own, volume, &folder).await?;
+
     let author = volume.store.owner;
     let is_trusted = author == agent.cluster.me() || agent.peers.table().is_trusted_author(author);
     let job = |password: &str, new_ids: &BTreeMap<String, String>| UnpackJob {
@@ -374,28 +413,33 @@ async fn unpack(
         folder,
         privileges: if is_trusted { Privileges::Keep } else { Privileges::Drop },
     };
+
     if let Some(target) = &request.from {
         let mut store = BackedUpStore::open(agent, target, volume).await?;
         let job = job(store.password(), &BTreeMap::new());
         return job.run(&*agent.host, &mut store).await.map_err(|error| unavailable(&error));
     }
-    let mut session = Session::open(agent, (volume.holder, &volume.store), false).await?;
+
+    let mut session = Session::open(agent, volume.holder, &volume.store, false).await?;
     let warnings = session.run(job(&session.store.password, &session.store.new_ids)).await?;
-    // Otherwise it ends by itself.
+    // If this fails, the session expires by itself.
     let _ = session.close(SessionOutcome::Nothing).await;
     Ok(warnings)
 }
 
-/// Refuses before any task stops.
+/// Fails if a mount point keeps `volume` from being exchanged with the directory `new`. Call this before any task
+/// stops.
 async fn check_replaceable(
     own: &OwnVolumes,
     volume: &VolumeRestore,
     new: &Path,
 ) -> Result<(), AgentError> {
-    let (driver, name) = (driver(volume), &volume.name);
+    let driver = driver(volume);
+    let name = &volume.name;
     if own.find(driver, name).await?.is_none() {
         return Ok(());
     }
+
     let work = FindObstructingMount { old: own.folder_of(driver, name).await?, new: new.into() };
     let found: Option<PathBuf> = work.run().await.map_err(|error| unavailable(&error))?;
     found.map_or(Ok(()), |point| {
@@ -413,12 +457,12 @@ async fn replace(
     request: &RestoreSnapshots,
     restored: &mut Restored,
 ) -> Result<(), AgentError> {
-    // The unpacking may have taken hours.
+    // The request is checked again, because the unpacking may have taken hours.
     let own = OwnVolumes::of(agent);
-    check(agent, &own, request).await?;
+    check_request(agent, &own, request).await?;
     let uses_of = |volume: &VolumeRestore| {
         let mut uses = own.uses(driver(volume), &volume.name);
-        uses.retain(|it| it.node == Some(own.me));
+        uses.retain(|used| used.node == Some(own.me));
         uses
     };
     let uses: Vec<AppVolume> = request.volumes.iter().flat_map(uses_of).collect();
@@ -429,17 +473,18 @@ async fn replace(
     }
 
     let mut closed = Vec::new();
-    for app in uses.iter().map(|it| &it.app).collect::<BTreeSet<_>>() {
+    for app in uses.iter().map(|used| &used.app).collect::<BTreeSet<_>>() {
         closed.push(agent.tasks.gates.close(app).await);
     }
     drain_and_stop(agent, &uses).await?;
     let unsaved = save(agent, &own, request, &request.volumes, &BTreeSet::new(), restored).await?;
+
     for (volume, selection) in request.volumes.iter().zip(selections) {
         // A recovery leaves a volume alone that another app uses here.
         let is_shared = request.mode == RestoreMode::TakeOver && !uses_of(volume).is_empty();
         if !is_shared || volume.keys.iter().all(|key| key.starts_with('.')) {
             let mut new = staged(volume);
-            if let Some(why) = unsaved.get(&volume.name) {
+            if let Some(reason) = unsaved.get(&volume.name) {
                 new = restage_permanently(&own, volume).await?;
                 // A full disk must not block the restore.
                 if let Err(error) = record_kept_volume(agent, &request.app, &new).await {
@@ -448,13 +493,13 @@ async fn replace(
 
                 let text = format!(
                     "the previous data of {} is kept as the volume {new}, because it cannot be saved as a \
-                     snapshot: {why}",
+                     snapshot: {reason}",
                     volume.name
                 );
                 agent.journal.record(EventKind::Volume, &request.app, text.clone(), None);
                 restored.warnings.push(text);
             }
-            own.replace((driver(volume), &volume.name), &new, selection).await?;
+            own.replace(driver(volume), &volume.name, &new, selection).await?;
         }
     }
     Ok(())
@@ -483,28 +528,33 @@ async fn restage_permanently(
     if own.find(driver(volume), &name).await?.is_some() {
         return Err(AgentError::Conflict(format!("the volume {name} exists already; try again")));
     }
-    own.replace((driver(volume), &name), &staged(volume), None).await?;
+    own.replace(driver(volume), &name, &staged(volume), None).await?;
     Ok(name)
 }
 
-/// This member's tasks of the services that use these volumes.
+/// Returns this member's tasks of the services that use the volumes in `uses`.
 pub(super) fn tasks_with(agent: &VolumeContext, uses: &[AppVolume]) -> Vec<TaskId> {
     let is_user = |id: &&TaskId| {
         let service = owning_service(id.service());
-        uses.iter().any(|it| it.app == id.app() && it.services.iter().any(|name| name == service))
+        uses.iter().any(|volume| {
+            volume.app == id.app() && volume.services.iter().any(|name| name == service)
+        })
     };
     agent.tasks.own.borrow().tasks.keys().filter(is_user).cloned().collect()
 }
 
-/// The coordinator orders new ones at once, which wait at the gate.
+/// Stops this member's tasks that use the volumes in `uses`, and waits until they are gone. The coordinator orders new
+/// tasks at once, which wait at the app's closed gate.
 pub(super) async fn stop_tasks(
     agent: &VolumeContext,
     uses: &[AppVolume],
 ) -> Result<(), AgentError> {
-    let (mut own, tasks) = (agent.tasks.own.subscribe(), tasks_with(agent, uses));
+    let mut own = agent.tasks.own.subscribe();
+    let tasks = tasks_with(agent, uses);
     if tasks.is_empty() {
         return Ok(());
     }
+
     let stop = async {
         agent
             .tasks
@@ -517,9 +567,11 @@ pub(super) async fn stop_tasks(
     timeout(STOP_TIMEOUT, stop).await.unwrap_or_else(late)
 }
 
+/// The result of saving volumes that are about to be replaced.
 #[derive(Default)]
 struct Saved {
-    /// The name of the snapshot; none if there was nothing, only known contents, or an error.
+    /// The name of the snapshot, or `None` if there was nothing to save, the contents were already saved, or the
+    /// snapshot has failed.
     name: Option<DataName>,
     /// The volumes whose files must be kept because no snapshot has all of them, each with the reason.
     unsaved: BTreeMap<String, String>,
@@ -543,7 +595,7 @@ async fn save(
     let needing_fork = match own.apps.get(app) {
         Some(record) if request.mode != RestoreMode::Replace => {
             let members = agent.link.membership().await?.members;
-            let is_reachable = |node| members.get(&node).is_some_and(ClusterMember::answers);
+            let is_reachable = |node| members.get(&node).is_some_and(ClusterMember::is_reachable);
             volumes_needing_fork(app, record, own.me, is_reachable)
         }
         _ => BTreeSet::new(),
@@ -603,6 +655,7 @@ async fn take_snapshot(
     };
     let checked_name =
         DataName::try_from(name.clone()).map_err(|error| AgentError::Bug(error.to_string()))?;
+
     let volume = |volume: &VolumeRestore| AppVolume {
         app: app.to_owned(),
         services: Vec::new(),
@@ -613,35 +666,38 @@ async fn take_snapshot(
         node: Some(own.me),
         placed_by: BTreeSet::new(),
     };
-    let (record, volumes): (_, Vec<_>) =
-        (own.apps.get(app).cloned().unwrap_or_default(), volumes.iter().map(volume).collect());
+    let record = own.apps.get(app).cloned().unwrap_or_default();
+    let volumes: Vec<_> = volumes.iter().map(volume).collect();
     let plan = SnapshotPlan {
         kind,
         name: &name,
         known_contents,
         ..SnapshotPlan::new(app, &record, &volumes)
     };
-    let unsaved = |why: &str| {
-        AgentError::Unavailable(format!("nothing is replaced, because it cannot be saved: {why}"))
+
+    let unsaved = |reason: &str| {
+        AgentError::Unavailable(format!(
+            "nothing is replaced, because it cannot be saved: {reason}"
+        ))
     };
     let (sources, left_out) = plan.sources(agent).await?;
-    if left_out.values().any(|why| *why != LeftOut::NotCreated) {
+    if left_out.values().any(|reason| *reason != LeftOut::NotCreated) {
         return Err(unsaved("only root reads the volumes of Docker"));
     }
 
     let mut saved = Saved::default();
     match plan.take_anywhere(agent, standbys(agent, &record)).await {
-        Ok((_, mut round)) => {
+        Ok((_, mut outcome)) => {
             if kind == SnapshotKind::Fork {
-                check_complete(&round.left_out)
+                check_complete(&outcome.left_out)
                     .map_err(|error| unsaved_fork(&volumes, &me, &error))?;
             }
 
-            round.left_out.retain(|_, why| *why != LeftOut::NotCreated);
-            saved
-                .unsaved
-                .extend(round.left_out.into_iter().map(|(name, why)| (name, why.to_string())));
-            saved.name = round.is_added.then_some(checked_name);
+            outcome.left_out.retain(|_, reason| *reason != LeftOut::NotCreated);
+            saved.unsaved.extend(
+                outcome.left_out.into_iter().map(|(name, reason)| (name, reason.to_string())),
+            );
+            saved.name = outcome.is_added.then_some(checked_name);
         }
         Err(error) if kind == SnapshotKind::Fork && !sources.is_empty() => {
             return Err(unsaved_fork(&volumes, &me, &error));
@@ -656,6 +712,7 @@ async fn take_snapshot(
     Ok(saved)
 }
 
+/// Returns the error that tells the operator what to do about old `volumes` that cannot be saved as a fork.
 fn unsaved_fork(volumes: &[AppVolume], member: &Name, cause: &AgentError) -> AgentError {
     let commands: Vec<String> = volumes
         .iter()

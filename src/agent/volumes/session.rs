@@ -1,4 +1,4 @@
-//! Runs a copier against a store of any member, and answers its calls.
+//! A session with a repository on any member. It runs copiers against the repository, and serves their requests.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -22,54 +22,62 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::host::copier::{Answer, CopierHandler, CopierRequest, ResumeJob};
 use crate::volumes::copier::CopyJob;
-use crate::volumes::guard::{find_writers, note_in};
+use crate::volumes::guard::{find_writers, pause_note_path};
 use crate::volumes::{VolumeContext, unavailable};
 
-/// Well within the time after which the store ends a silent session.
+/// How often a session is renewed. This is well within the time after which an idle session expires.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// For one file, and for the end of a prune or a check. A dead member ends the session much earlier.
+/// How long a request may take that transfers a file, or waits for a prune or a check. If the member dies, the renewal
+/// of the session fails much earlier.
 const WORK_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The pieces in which `volumes.max_rate` lets a file go.
-const PACE_SIZE: usize = 32 * 1024;
+/// The size in bytes of the chunks in which a file is sent when `volumes.max_rate` applies.
+const RATE_LIMIT_CHUNK_SIZE: usize = 32 * 1024;
 
+/// An open session with a repository. Nothing is deleted from the repository while the session is open.
 pub(crate) struct Session<'a> {
     agent: &'a VolumeContext,
+    /// The member that keeps the repository.
     pub(crate) holder: NodeId,
     holder_name: String,
     app: String,
     pub(crate) store: StoreSession,
-    /// Bytes per second; 0: no limit.
+    /// The upload limit in bytes per second, or 0 for no limit.
     max_rate: u64,
-    /// The volumes whose writers pause.
+    /// The volumes whose writers are paused for a snapshot.
     pub(crate) sources: Vec<SourceVolume>,
-    /// False if the caller has closed it already.
+    /// Whether the session closes the app's gate during a pause. This is `false` if the caller has closed it already.
     pub(crate) closes_gate: bool,
     closed_gate: Option<OwnedRwLockWriteGuard<()>>,
     is_closed: bool,
 }
 
-/// A session that stays open keeps checks and prunes from its store for minutes.
+/// Closes the session in the background. A session that stayed open would block checks and prunes for minutes.
 impl Drop for Session<'_> {
     fn drop(&mut self) {
-        let (api, session) = (self.agent.api.client(self.holder), self.store.id.clone());
-        if let Some(runtime) = Handle::try_current().ok().filter(|_| !self.is_closed) {
+        let api = self.agent.api.client(self.holder);
+        let session = self.store.id.clone();
+        if !self.is_closed
+            && let Ok(runtime) = Handle::try_current()
+        {
             let request = CloseStore { session, outcome: SessionOutcome::Nothing };
-            runtime.spawn(async move { drop(timeout(ANSWER_TIMEOUT, api.call(&request)).await) });
+            runtime.spawn(async move { drop(timeout(RESPONSE_TIMEOUT, api.call(&request)).await) });
         }
     }
 }
 
-/// An error of another member does not say which one that is.
-async fn ask<T>(
-    (name, limit): (&str, Duration),
+/// Waits at most `limit` for the response to a `call` to the member `name`. Adds the name to errors, because a member's
+/// own errors do not say which member it is.
+async fn await_response<T>(
+    name: &str,
+    limit: Duration,
     call: impl Future<Output = Result<T, ClientError>>,
 ) -> Result<T, AgentError> {
     match timeout(limit, call).await {
-        Ok(Ok(answer)) => Ok(answer),
+        Ok(Ok(response)) => Ok(response),
         Ok(Err(ClientError::Refused(AgentError::NotFound(what)))) => {
             Err(AgentError::NotFound(what))
         }
@@ -81,22 +89,25 @@ async fn ask<T>(
 }
 
 impl<'a> Session<'a> {
+    /// Opens the repository `store` on the member `holder`. With `may_create`, a missing repository is created.
     pub(crate) async fn open(
         agent: &'a VolumeContext,
-        (holder, store): (NodeId, &StoreId),
+        holder: NodeId,
+        store: &StoreId,
         may_create: bool,
     ) -> Result<Self, AgentError> {
         let seen = agent.cluster.observe().await?;
         let member = seen.members.get(&holder);
-        let holder_name = member.map_or_else(|| holder.short(), |it| it.name.to_string());
-        if !member.is_some_and(|it| matches!(it.status, Status::Alive | Status::Suspect)) {
+        let holder_name = member.map_or_else(|| holder.short(), |member| member.name.to_string());
+        if !member.is_some_and(|member| matches!(member.status, Status::Alive | Status::Suspect)) {
             return Err(AgentError::Unavailable(format!("{holder_name} does not answer")));
         }
-        let (api, request) =
-            (agent.api.client(holder), OpenStore { store: store.clone(), may_create });
+
+        let api = agent.api.client(holder);
+        let request = OpenStore { store: store.clone(), may_create };
         let max_rate = of_document(&seen.config, &["volumes"]).volumes.max_rate;
         Ok(Self {
-            store: ask((&holder_name, WORK_TIMEOUT), api.call(&request)).await?,
+            store: await_response(&holder_name, WORK_TIMEOUT, api.call(&request)).await?,
             agent,
             holder,
             holder_name,
@@ -109,7 +120,7 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Keeps the session open during `work`, and ends that if the store's member does not answer.
+    /// Runs `work` while keeping the session open. Cancels `work` and fails if the session cannot be renewed.
     pub(crate) fn during<T, F>(
         &self,
         work: F,
@@ -126,20 +137,25 @@ impl<'a> Session<'a> {
         }
     }
 
+    /// Returns a future that keeps renewing the session, and completes with the error when a renewal fails.
     fn keep_open(&self) -> impl Future<Output = AgentError> + use<> {
-        let (api, name) = (self.agent.api.client(self.holder), self.holder_name.clone());
-        let request = ListStoreFiles { session: self.store.id.clone(), kind: word(FileKind::Key) };
+        let api = self.agent.api.client(self.holder);
+        let name = self.holder_name.clone();
+        let request =
+            ListStoreFiles { session: self.store.id.clone(), kind: kind_name(FileKind::Key) };
         async move {
             loop {
                 sleep(RENEWAL_INTERVAL).await;
-                if let Err(error) = ask((&name, 2 * ANSWER_TIMEOUT), api.call(&request)).await {
+                if let Err(error) =
+                    await_response(&name, 2 * RESPONSE_TIMEOUT, api.call(&request)).await
+                {
                     return error;
                 }
             }
         }
     }
 
-    /// Runs `job`, and ends the session if that fails.
+    /// Runs `job` in a copier against this repository. If the job fails, resumes the writers and closes the session.
     pub(crate) async fn run<J: CopyJob>(&mut self, job: J) -> Result<J::Output, AgentError> {
         let renewal = self.keep_open();
         let result = tokio::select! {
@@ -147,51 +163,66 @@ impl<'a> Session<'a> {
             error = renewal => Err(SnapshotError::Unavailable(error.to_string())),
         };
         self.closed_gate = None;
-        let Err(error) = result else { return result.map_err(|error| unavailable(&error)) };
+        let error = match result {
+            Ok(output) => return Ok(output),
+            Err(error) => error,
+        };
+
         resume_writers(self.agent, &self.app).await;
-        let is_damaged = matches!(error, SnapshotError::Damaged(_));
-        // Otherwise it ends by itself.
-        let _ = self
-            .close(if is_damaged { SessionOutcome::FoundDamage } else { SessionOutcome::Nothing })
-            .await;
+        let outcome = match error {
+            SnapshotError::Damaged(_) => SessionOutcome::FoundDamage,
+            _ => SessionOutcome::Nothing,
+        };
+        // If this fails, the session expires by itself.
+        let _ = self.close(outcome).await;
         Err(unavailable(&error))
     }
 
-    /// Returns the bytes that the store gets in a day.
+    /// Closes the session with `outcome`. Returns an estimate of the bytes that the repository receives per day, or
+    /// `None` if there is no estimate yet.
     pub(crate) async fn close(
         &mut self,
         outcome: SessionOutcome,
     ) -> Result<Option<u64>, AgentError> {
         self.is_closed = true;
-        let (api, session) = (self.agent.api.client(self.holder), self.store.id.clone());
-        ask((&self.holder_name, ANSWER_TIMEOUT), api.call(&CloseStore { session, outcome })).await
+        let api = self.agent.api.client(self.holder);
+        let request = CloseStore { session: self.store.id.clone(), outcome };
+        await_response(&self.holder_name, RESPONSE_TIMEOUT, api.call(&request)).await
     }
 
+    /// Returns the id and the size in bytes of each file of `kind` in the repository.
     pub(crate) async fn list(&self, kind: FileKind) -> Result<Vec<(String, u32)>, AgentError> {
-        let request = ListStoreFiles { session: self.store.id.clone(), kind: word(kind) };
-        ask((&self.holder_name, WORK_TIMEOUT), self.agent.api.client(self.holder).call(&request))
-            .await
+        let request = ListStoreFiles { session: self.store.id.clone(), kind: kind_name(kind) };
+        await_response(
+            &self.holder_name,
+            WORK_TIMEOUT,
+            self.agent.api.client(self.holder).call(&request),
+        )
+        .await
     }
 
     pub(crate) async fn read(&self, kind: FileKind, id: String) -> Result<Vec<u8>, AgentError> {
-        let (api, request) = (self.agent.api.client(self.holder), self.file(kind, id));
-        ask((&self.holder_name, WORK_TIMEOUT), api.download(&request)).await
+        let api = self.agent.api.client(self.holder);
+        let request = self.file(kind, id);
+        await_response(&self.holder_name, WORK_TIMEOUT, api.download(&request)).await
     }
 
     fn file(&self, kind: FileKind, id: String) -> GetStoreFile {
-        GetStoreFile { session: self.store.id.clone(), kind: word(kind), id }
+        GetStoreFile { session: self.store.id.clone(), kind: kind_name(kind), id }
     }
 
-    /// All uploads of this member share the rate.
-    fn paced(&self, content: Bytes) -> Body {
-        let (rate, agent) = (self.max_rate, self.agent.clone());
+    /// Returns a request body that sends `content` within the rate limit, which all uploads of this member share.
+    fn rate_limited_body(&self, content: Bytes) -> Body {
+        let rate = self.max_rate;
+        let agent = self.agent.clone();
         if rate == 0 {
             return content.into();
         }
-        let starts = futures_util::stream::iter((0..content.len()).step_by(PACE_SIZE));
+
+        let starts = futures_util::stream::iter((0..content.len()).step_by(RATE_LIMIT_CHUNK_SIZE));
         Body::wrap_stream(starts.then(move |start| {
-            let piece = content.slice(start..content.len().min(start + PACE_SIZE));
-            let turn = agent.copies.turn_to_send(piece.len(), rate);
+            let piece = content.slice(start..content.len().min(start + RATE_LIMIT_CHUNK_SIZE));
+            let turn = agent.copies.reserve_bandwidth(piece.len(), rate);
             async move {
                 sleep_until(turn).await;
                 Ok::<_, Infallible>(piece)
@@ -200,7 +231,8 @@ impl<'a> Session<'a> {
     }
 }
 
-fn word(kind: FileKind) -> String {
+/// Returns the name of `kind` as the API spells it.
+fn kind_name(kind: FileKind) -> String {
     json!(kind).as_str().unwrap_or_default().to_owned()
 }
 
@@ -208,8 +240,7 @@ fn word(kind: FileKind) -> String {
 impl CopierHandler for Session<'_> {
     async fn answer(&mut self, call: CopierRequest, content: Bytes) -> Answer {
         self.closed_gate = None;
-        let (api, holder) =
-            (self.agent.api.client(self.holder), (&*self.holder_name, WORK_TIMEOUT));
+        let api = self.agent.api.client(self.holder);
         let value = match call {
             CopierRequest::List(kind) => json!(self.list(kind).await?),
             CopierRequest::Read(kind, id) => {
@@ -217,10 +248,12 @@ impl CopierHandler for Session<'_> {
             }
             CopierRequest::Write(kind, id) => {
                 let request = PutStoreFile(self.file(kind, id));
-                json!(ask(holder, api.upload(&request, self.paced(content))).await?)
+                let upload = api.upload(&request, self.rate_limited_body(content));
+                json!(await_response(&self.holder_name, WORK_TIMEOUT, upload).await?)
             }
             CopierRequest::FindWriters => {
-                // A slow engine must not keep the gate closed for long.
+                // The first call shows that the engine responds, so that a slow engine keeps the gate closed only
+                // briefly.
                 find_writers(self.agent, &self.sources).await?;
                 if self.closes_gate {
                     self.closed_gate = Some(self.agent.tasks.gates.close(&self.app).await);
@@ -233,10 +266,10 @@ impl CopierHandler for Session<'_> {
     }
 }
 
-/// Lets the tasks of an app go on, if a guard was killed while they were paused.
+/// Resumes the tasks of `app` if a guard was killed while they were paused.
 pub(super) async fn resume_writers(agent: &VolumeContext, app: &str) {
     let scratch = agent.copies.scratch(app);
-    if note_in(&scratch).exists()
+    if pause_note_path(&scratch).exists()
         && let Err(error) = (ResumeJob { scratch }).run(&*agent.host, &mut ()).await
     {
         tracing::warn!(app, %error, "tasks may still be paused");

@@ -1,8 +1,8 @@
-//! The stores that this member keeps. Each is a folder `APP.OWNER` with a restic repository, its password,
-//! and a catalog.
+//! The snapshot repositories that this member keeps. Each has a directory `APP.OWNER` with the restic repository, its
+//! password, and a catalog.
 //!
-//! Only the snapshots in the catalog count, so a draft or an interrupted upload is never offered. Nothing is
-//! deleted from a repository while a session is open, and a session that has ended cannot add to the catalog.
+//! Only the snapshots in the catalog count, so a draft or an interrupted upload is never offered. Nothing is deleted
+//! from a repository while a session is open, and a session that has expired cannot add to the catalog.
 
 mod isolation;
 pub(crate) mod rekey;
@@ -51,33 +51,39 @@ use crate::volumes::stores::isolation::{WorkerUpkeep, author_role};
 use crate::volumes::stores::shares::Shares;
 use crate::volumes::{VolumeContext, blocking, holdings, unavailable, worker_access};
 
+/// How long a session stays open without a request.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Limits for what one owner can make this member remember.
+/// The most sessions that one caller may have with one repository. Like the next two limits, it bounds what an owner
+/// can make this member remember.
 const SESSIONS_MAX: usize = 16;
 const SNAPSHOTS_MAX: usize = 500;
+/// The limit in bytes for the JSON description of one snapshot.
 const SNAPSHOT_SIZE_MAX: usize = 64 * 1024;
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(60);
 const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long sessions may keep a store from its upkeep before `status` reports that.
+/// How long sessions may block the upkeep of a repository before `status` reports that.
 const BUSY_WARNING_AFTER: Duration = Duration::from_secs(6 * 3600);
 
 /// How long a requested check waits for the open sessions to finish.
 const CHECK_WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// A prune reads all trees, so it waits until it is worth that.
+/// The number of expired snapshots at which a repository is pruned at once. A prune reads all trees, so it is not worth
+/// running for every snapshot.
 const EXPIRED_MIN: usize = 6;
+/// How long after the last prune a repository with fewer expired snapshots is pruned.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// However often owners ask for a check, or one fails.
+/// The shortest time between two automatic checks of a repository, however often owners report damage or a check fails.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(600);
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
+/// The list of a repository's valid snapshots, and the state of its upkeep. It is saved as `catalog.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Catalog {
@@ -85,23 +91,24 @@ struct Catalog {
     forked_until: ForkedUntil,
     /// See [`StoreSession::new_ids`].
     new_ids: BTreeMap<String, String>,
-    /// How many have left it since the last prune.
+    /// How many snapshots have left the catalog since the last prune. Damaged and forgotten snapshots count several
+    /// times, so that a prune follows at once.
     expired: usize,
     pruned_at: Timestamp,
     checked_at: Timestamp,
     is_check_wanted: bool,
-    /// It is shown for a day.
+    /// The latest message for the operator about this repository. It is shown for a day.
     notice: Option<Notice>,
-    /// When each snapshot of the last day arrived, and its bytes.
+    /// The time and the size in bytes of each upload during the last day.
     traffic: Vec<(Timestamp, u64)>,
 }
 
-/// Something that the operator should know about a store.
+/// A message for the operator about a repository.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Notice {
     at: Timestamp,
     text: String,
-    /// Whether a successful change of the store's key removes this notice.
+    /// Whether a successful change of the repository's key removes this notice.
     #[serde(default)]
     is_rekey_failure: bool,
 }
@@ -112,26 +119,30 @@ impl Notice {
     }
 }
 
+/// A session that a member has opened with one of this member's repositories.
 #[derive(Clone)]
 struct OpenSession {
     store: StoreId,
     caller: Caller,
-    /// A worker may read its snapshots on members to which it may no longer send any.
+    /// Whether the session may only read. A worker may read its snapshots on members to which it may no longer upload.
     is_read_only: bool,
     opened_at: Instant,
     used_at: Instant,
     received_bytes: u64,
 }
 
+/// The snapshot repositories on this member, and the sessions that use them.
 pub(crate) struct Stores {
     folder: PathBuf,
-    /// By the id of a store: for a change of its catalog, and for a prune or a check.
+    /// One lock per repository id, held while its catalog changes. The lock with the empty name orders the reports.
     catalog_locks: NamedLocks,
+    /// One lock per repository id, held during a prune, a check or a key change, and while a session is being opened.
     upkeep_locks: NamedLocks,
     /// See [`Self::transfer_turn`].
     transfer_locks: NamedLocks,
+    /// The open sessions, keyed by their random ids.
     sessions: Mutex<BTreeMap<String, OpenSession>>,
-    /// Since when every attempt at upkeep has found each store in use.
+    /// For each repository whose upkeep is blocked by sessions, the time of the first blocked attempt.
     busy_since: Mutex<BTreeMap<StoreId, Instant>>,
     shares: Mutex<Shares>,
     changed: Notify,
@@ -159,7 +170,7 @@ impl Stores {
     fn ids(&self) -> io::Result<BTreeSet<StoreId>> {
         let mut ids = BTreeSet::new();
         let entries = match fs::read_dir(&self.folder) {
-            // A dangling link leads to a disk that is not mounted, and that may have stores.
+            // A dangling link leads to a disk that is not mounted, which may have repositories.
             Err(error) if error.kind() == io::ErrorKind::NotFound && !self.folder.is_symlink() => {
                 return Ok(ids);
             }
@@ -186,19 +197,23 @@ impl Stores {
         blocking(move || fs::read_to_string(path)).await
     }
 
-    /// The change is on disk when this returns.
+    /// Applies `change` to a repository's catalog, and returns once the result is on disk. Nothing is written if
+    /// `change` fails.
     async fn change<T>(
         &self,
         store: &StoreId,
         change: impl FnOnce(&mut Catalog) -> Result<T, AgentError>,
     ) -> Result<T, AgentError> {
-        let alone = self.catalog_locks.lock(&store.to_string()).await;
+        let exclusive_lock = self.catalog_locks.lock(&store.to_string()).await;
         let before = self.catalog(store).await?;
-        let (mut catalog, path) = (before.clone(), self.path(store, "catalog.json"));
+        let mut catalog = before.clone();
+        let path = self.path(store, "catalog.json");
         let result = change(&mut catalog)?;
+
         if catalog != before {
             let write = move || {
-                let _alone = alone;
+                // The lock must be held until the write has finished, even if this future is dropped.
+                let _exclusive_lock = exclusive_lock;
                 write_atomic(&path, &serde_json::to_vec(&catalog)?).map_err(io::Error::other)
             };
             blocking(write).await?;
@@ -206,6 +221,8 @@ impl Stores {
         Ok(result)
     }
 
+    /// Lists all repositories with their snapshots. A repository whose catalog cannot be read has no snapshots, and
+    /// the error as its notice.
     pub(crate) async fn list(&self, me: NodeId) -> Result<Vec<StoreReport>, AgentError> {
         let ids = self.ids().map_err(|error| {
             let folder = self.folder.display();
@@ -232,7 +249,7 @@ impl Stores {
         }
     }
 
-    /// Updates the report of the stores and their data notes. Only the notes can fail.
+    /// Updates this member's report of its repositories, and their data notes. Fails only if the notes cannot be saved.
     async fn try_publish(&self, agent: &VolumeContext) -> Result<(), AgentError> {
         let _in_order = self.catalog_locks.lock("").await;
         let listed = self.list(agent.cluster.me()).await;
@@ -248,20 +265,7 @@ impl Stores {
             if is_complete { holdings::note_snapshots(agent, &stores).await } else { Ok(()) };
 
         for StoreReport { snapshots, .. } in &mut stores {
-            let (mut covered, mut told, mut has_kept) = (BTreeSet::new(), Vec::new(), false);
-            for snapshot in snapshots.drain(..).rev() {
-                let is_live = snapshot.kind.is_of_live_data();
-                let is_latest = is_live && snapshot.volumes.keys().any(|it| !covered.contains(it));
-                covered.extend(
-                    snapshot.volumes.keys().filter(|_| is_live && !snapshot.is_damaged).cloned(),
-                );
-                let is_first_kept = !snapshot.kind.expires() && !replace(&mut has_kept, true);
-                let is_problem = snapshot.is_damaged || snapshot.kind == SnapshotKind::Fork;
-                if is_latest || is_first_kept || is_problem {
-                    told.insert(0, snapshot);
-                }
-            }
-            *snapshots = told;
+            *snapshots = snapshots_to_report(std::mem::take(snapshots));
         }
         let is_short = is_short_of_room(&self.folder);
         agent.tasks.copies.send_if_modified(|report| {
@@ -269,12 +273,15 @@ impl Stores {
             let is_new = was_complete != is_complete
                 || report.stores != stores
                 || report.is_short_of_room != is_short;
-            (report.stores, report.is_short_of_room) = (stores, is_short);
+            report.stores = stores;
+            report.is_short_of_room = is_short;
             is_new
         });
         noted
     }
 
+    /// Opens a session with a repository, after waiting for any upkeep. With `may_create`, a missing or broken
+    /// repository is created anew.
     pub(crate) async fn open(
         &self,
         agent: &VolumeContext,
@@ -289,7 +296,9 @@ impl Stores {
                 lock(&self.shares).invalidate(&store);
             }
         }
-        let (catalog, password) = (self.catalog(&store).await?, self.password(&store).await?);
+
+        let catalog = self.catalog(&store).await?;
+        let password = self.password(&store).await?;
         let whole = catalog.snapshots.into_iter().filter(|snapshot| !snapshot.is_damaged);
         let latest = whole.max_by_key(|snapshot| snapshot.kind.is_of_live_data());
         let space = if may_create {
@@ -297,10 +306,12 @@ impl Stores {
         } else {
             None
         };
+
         if !self.has_free_session(&store, agent.caller) {
             return Err(AgentError::Unavailable("too many sessions use the store".to_owned()));
         }
-        let (id, caller) = (random_text()?, agent.caller);
+        let id = random_text()?;
+        let caller = agent.caller;
         let is_read_only = matches!(caller, Caller::Worker(_)) && !may_create;
         let now = Instant::now();
         let session = OpenSession {
@@ -315,10 +326,12 @@ impl Stores {
         Ok(StoreSession { id, password, latest, space, new_ids: catalog.new_ids })
     }
 
-    /// Makes way for a new store if this one has lost its catalog or its password. Returns a notice then.
+    /// Renames a repository that has lost its catalog or its password, so that a new repository can take its place.
+    /// Returns a notice for the operator in that case.
     async fn set_aside_if_broken(&self, store: &StoreId) -> Result<Option<String>, AgentError> {
         let name = format!("broken.{}.{store}", wall_clock().as_millis());
-        let (place, aside) = (self.path(store, ""), self.folder.join(name));
+        let place = self.path(store, "");
+        let aside = self.folder.join(name);
         blocking(move || {
             let read = |name: &str| match fs::read(place.join(name)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -328,6 +341,7 @@ impl Stores {
             if !place.exists() || (has_catalog && !read("password")?.is_empty()) {
                 return Ok(None);
             }
+
             fs::rename(place, &aside)?;
             Ok(Some(format!(
                 "the earlier ones have lost their catalog or key; see {}",
@@ -337,6 +351,7 @@ impl Stores {
         .await
     }
 
+    /// Creates an empty repository. It is built under a temporary name, so a crash leaves no partial repository.
     async fn create(
         &self,
         agent: &VolumeContext,
@@ -344,14 +359,16 @@ impl Stores {
         password: String,
         notice: Option<String>,
     ) -> Result<(), AgentError> {
-        let (new, place) = (self.folder.join(format!(".new-{store}")), self.path(store, ""));
+        let new = self.folder.join(format!(".new-{store}"));
+        let place = self.path(store, "");
         let folder = new.clone();
         let now = wall_clock();
         let notice = notice.map(|text| Notice::new(now, text));
         let catalog = Catalog { pruned_at: now, checked_at: now, notice, ..Catalog::default() };
         let job = CreateJob { password: password.clone(), folder: new.join("repository") };
+
         blocking(move || {
-            // An agent that died may have left one.
+            // An agent that died may have left a partial directory.
             let _ = fs::remove_dir_all(&folder);
             let catalog = serde_json::to_vec(&catalog)?;
             create_folder(&folder)
@@ -361,6 +378,7 @@ impl Stores {
         })
         .await?;
         job.run(&*agent.host, &mut ()).await.map_err(|error| unavailable(&error))?;
+
         blocking(move || {
             fs::rename(&new, place)?;
             new.ancestors().skip(1).take(2).try_for_each(sync_folder).map_err(io::Error::other)
@@ -368,7 +386,7 @@ impl Stores {
         .await
     }
 
-    /// Returns the caller of each open session.
+    /// Removes all expired sessions, and returns the caller of each session that is open with `store`.
     fn users_of(&self, store: &StoreId) -> Vec<Caller> {
         let mut sessions = lock(&self.sessions);
         sessions.retain(|_, session| session.used_at.elapsed() < SESSION_TIMEOUT);
@@ -376,11 +394,13 @@ impl Stores {
         open.map(|session| session.caller).collect()
     }
 
-    /// A worker's sessions count separately, so that it cannot lock out a restore or a backup.
+    /// Returns whether `caller` may open another session. The sessions of each caller count separately, so that a
+    /// worker cannot lock out a restore or a backup.
     fn has_free_session(&self, store: &StoreId, caller: Caller) -> bool {
         self.users_of(store).into_iter().filter(|user| *user == caller).count() < SESSIONS_MAX
     }
 
+    /// Marks a session as used now, and returns it. Fails if it is not open, or belongs to another caller.
     fn renew(&self, agent: &VolumeContext, session: &str) -> Result<OpenSession, AgentError> {
         let mut sessions = lock(&self.sessions);
         let open = sessions.get_mut(session).filter(|open| open.caller == agent.caller);
@@ -416,7 +436,7 @@ impl Stores {
         self.files(agent, session)
     }
 
-    /// Lets a worker transfer one file per store at a time, because each file is held in memory. The turn
+    /// Lets a worker transfer one file per repository at a time, because each file is held in memory. The turn
     /// lasts until the guard is dropped. Other callers do not wait, and get no guard.
     pub(crate) async fn transfer_turn(
         &self,
@@ -436,7 +456,8 @@ impl Stores {
         }
     }
 
-    /// Returns the bytes that the store gets in a day.
+    /// Closes a session, and records its `outcome` in the catalog. Returns an estimate of the bytes that the repository
+    /// receives per day, or `None` if there is no estimate yet.
     pub(crate) async fn close(
         &self,
         agent: &VolumeContext,
@@ -466,6 +487,7 @@ impl Stores {
         closed
     }
 
+    /// Removes the snapshot `id` from a repository's catalog. The next prune deletes its data.
     pub(crate) async fn forget(
         &self,
         agent: &VolumeContext,
@@ -478,12 +500,12 @@ impl Stores {
         Ok(())
     }
 
-    /// None while a session is open.
+    /// Locks a repository for upkeep, or returns `None` while a session is open. No session opens under the lock.
     async fn exclusive(&self, store: &StoreId) -> Option<OwnedMutexGuard<()>> {
-        let alone = self.upkeep_locks.lock(&store.to_string()).await;
+        let exclusive_lock = self.upkeep_locks.lock(&store.to_string()).await;
         if self.users_of(store).is_empty() {
             lock(&self.busy_since).remove(store);
-            return Some(alone);
+            return Some(exclusive_lock);
         }
 
         lock(&self.busy_since).entry(store.clone()).or_insert_with(Instant::now);
@@ -504,6 +526,8 @@ impl Stores {
         )))
     }
 
+    /// Checks a repository once its sessions have closed, and returns its paths and its damaged snapshots. With
+    /// `only_locates`, the check is skipped.
     pub(crate) async fn check_now(
         &self,
         agent: &VolumeContext,
@@ -511,9 +535,9 @@ impl Stores {
         only_locates: bool,
     ) -> Result<StoreCheck, AgentError> {
         if !only_locates {
-            let _alone = loop {
-                if let Some(alone) = self.exclusive(store).await {
-                    break alone;
+            let _exclusive_lock = loop {
+                if let Some(exclusive_lock) = self.exclusive(store).await {
+                    break exclusive_lock;
                 }
                 self.check_not_held(store, CHECK_WAIT_MAX)?;
                 sleep(SESSION_POLL_INTERVAL).await;
@@ -523,6 +547,7 @@ impl Stores {
             self.changed.notify_one();
             checked?;
         }
+
         let mut snapshots = self.catalog(store).await?.snapshots;
         snapshots.retain(|snapshot| snapshot.is_damaged);
         Ok(StoreCheck {
@@ -532,33 +557,43 @@ impl Stores {
         })
     }
 
+    /// Verifies the data of a repository, and marks or removes its damaged snapshots. The caller must have exclusive
+    /// use of the repository.
     async fn check(&self, agent: &VolumeContext, store: &StoreId) -> Result<(), AgentError> {
         let begin = |catalog: &mut Catalog| {
-            (catalog.checked_at, catalog.is_check_wanted) = (wall_clock(), true);
+            catalog.checked_at = wall_clock();
+            catalog.is_check_wanted = true;
             Ok(catalog.ids())
         };
-        let (kept, folder) = (self.change(store, begin).await?, self.path(store, "repository"));
+        let kept = self.change(store, begin).await?;
+        let folder = self.path(store, "repository");
         let job = CheckJob { password: self.password(store).await?, folder, kept };
         let damaged = self.run_job(agent, store, job).await.map_err(|error| unavailable(&error))?;
+
         let notice = format!("a check has found {} damaged snapshots", damaged.len());
         if !damaged.is_empty() {
             agent.journal.record(EventKind::Volume, &store.app, notice.clone(), None);
         }
+
         self.change(store, |catalog| {
             catalog.snapshots.retain_mut(|snapshot| {
-                let Some(rest) = damaged.get(&snapshot.id) else { return true };
+                let Some(remainder) = damaged.get(&snapshot.id) else { return true };
+                // A damaged snapshot stays only if the check could save a part of it under a new id.
+                let Some(new_id) = remainder else { return false };
                 snapshot.is_damaged = true;
-                rest.as_ref().map(|id| snapshot.id.clone_from(id)).is_some()
+                snapshot.id.clone_from(new_id);
+                true
             });
             catalog.expired += damaged.len() * EXPIRED_MIN;
-            catalog.notice = (!damaged.is_empty()).then(|| Notice::new(wall_clock(), notice));
+            catalog.notice =
+                if damaged.is_empty() { None } else { Some(Notice::new(wall_clock(), notice)) };
             catalog.is_check_wanted = false;
             Ok(())
         })
         .await
     }
 
-    /// Turns the snapshots whose writes the current data lacks into forks. Returns [`Retention::needed`].
+    /// Turns the snapshots whose writes the current data lacks into forks, and returns [`Retention::needed`].
     /// Both follow from one reading of the document, so that no fork expires before it is recognised.
     async fn review(
         &self,
@@ -611,33 +646,43 @@ impl Stores {
         Ok(needed)
     }
 
-    /// Lets snapshots expire, and prunes or checks the store if that is due.
-    async fn keep_up(&self, agent: &VolumeContext, store: &StoreId) -> Result<(), AgentError> {
+    /// Expires old snapshots, and then removes, checks or prunes the repository if that is due.
+    async fn perform_upkeep(
+        &self,
+        agent: &VolumeContext,
+        store: &StoreId,
+    ) -> Result<(), AgentError> {
         let needed = self.review(agent, store).await?;
-        let Some(_alone) = self.exclusive(store).await else {
+        let Some(_exclusive_lock) = self.exclusive(store).await else {
             return self.check_not_held(store, BUSY_WARNING_AFTER);
         };
-        let (now, folder) = (wall_clock(), self.path(store, "repository"));
+
+        let now = wall_clock();
+        let folder = self.path(store, "repository");
         let is_short_of_room = is_short_of_room(&folder);
         let retention = Retention { now, needed };
         let catalog = self.change(store, |catalog| Ok(catalog.expire(&retention).clone())).await?;
         let since_check = now.since(catalog.checked_at);
         let since_prune = now.since(catalog.pruned_at);
+
         if catalog.snapshots.is_empty()
             && retention.needed.is_empty()
             && since_prune > SESSION_TIMEOUT
         {
-            let (place, old) = (self.path(store, ""), self.folder.join(format!(".new-{store}")));
+            let place = self.path(store, "");
+            let old = self.folder.join(format!(".new-{store}"));
             let remove = move || fs::rename(place, &old).and_then(|()| fs::remove_dir_all(old));
             let removed = blocking(remove).await;
             lock(&self.shares).invalidate(store);
             return removed;
         }
+
         if since_check > CHECK_INTERVAL
             || (catalog.is_check_wanted && since_check > CHECK_INTERVAL_MIN)
         {
             return self.check(agent, store).await;
         }
+
         let needs_space = is_short_of_room || lock(&self.shares).has_overflowed(store);
         // Without a snapshot, a prune would delete what an interrupted first upload continues from.
         let is_worth_it = catalog.expired >= EXPIRED_MIN
@@ -646,11 +691,14 @@ impl Stores {
         if !is_worth_it {
             return Ok(());
         }
-        let (password, kept) = (self.password(store).await?, catalog.ids());
+
+        let password = self.password(store).await?;
+        let kept = catalog.ids();
         let job = PruneJob { password, folder, kept, has_room: !is_short_of_room };
         let pruned = self.run_job(agent, store, job).await.map_err(|error| unavailable(&error));
         self.change(store, |after| {
-            (after.expired, after.pruned_at) = (after.expired.saturating_sub(catalog.expired), now);
+            after.expired = after.expired.saturating_sub(catalog.expired);
+            after.pruned_at = now;
             after.is_check_wanted |= pruned.is_err();
             Ok(())
         })
@@ -659,12 +707,42 @@ impl Stores {
     }
 }
 
+/// Selects the snapshots that this member reports to the coordinator: the latest copy of each volume, the newest
+/// snapshot that never expires, and all forks and damaged snapshots. Input and result are ordered oldest first.
+fn snapshots_to_report(snapshots: Vec<Snapshot>) -> Vec<Snapshot> {
+    let mut covered_volumes = BTreeSet::new();
+    let mut has_kept = false;
+    let mut reported = Vec::new();
+
+    for snapshot in snapshots.into_iter().rev() {
+        let is_live = snapshot.kind.is_of_live_data();
+        let is_latest =
+            is_live && snapshot.volumes.keys().any(|name| !covered_volumes.contains(name));
+        if is_live && !snapshot.is_damaged {
+            covered_volumes.extend(snapshot.volumes.keys().cloned());
+        }
+
+        let is_kept = !snapshot.kind.expires();
+        let is_newest_kept = is_kept && !has_kept;
+        has_kept |= is_kept;
+
+        let is_problem = snapshot.is_damaged || snapshot.kind == SnapshotKind::Fork;
+        if is_latest || is_newest_kept || is_problem {
+            reported.push(snapshot);
+        }
+    }
+
+    reported.reverse();
+    reported
+}
+
 impl Catalog {
     fn ids(&self) -> BTreeSet<String> {
         self.snapshots.iter().map(|snapshot| snapshot.id.clone()).collect()
     }
 
-    /// Gives each snapshot its id in a copy of the store. Requests that are under way still use the old ids.
+    /// Gives each snapshot the id that it has in a re-encrypted copy of the repository. The old ids are remembered,
+    /// because requests in progress still use them.
     fn change_ids(&mut self, new_ids: &BTreeMap<String, String>) -> Result<(), AgentError> {
         for snapshot in &mut self.snapshots {
             let missing =
@@ -690,11 +768,12 @@ impl Catalog {
             )));
         }
 
-        // Whoever deletes a snapshot wants its data gone, or its room back.
+        // This triggers a prune, because whoever deletes a snapshot wants its data gone, or its space back.
         self.expired += EXPIRED_MIN;
         Ok(())
     }
 
+    /// Records the outcome of a session, and returns the result of [`Self::update_daily_traffic`].
     fn close(
         &mut self,
         outcome: SessionOutcome,
@@ -704,31 +783,37 @@ impl Catalog {
             SessionOutcome::Nothing => {}
             SessionOutcome::FoundDamage if self.is_check_wanted => {}
             SessionOutcome::FoundDamage => {
-                (self.is_check_wanted, self.checked_at) = (true, now.before(DAY));
+                self.is_check_wanted = true;
+                self.checked_at = now.before(DAY);
                 self.notice = Some(Notice::new(
                     now,
                     "some data cannot be read, so a check follows".to_owned(),
                 ));
             }
             SessionOutcome::Unchanged { id, age } => {
-                let same = self.snapshots.iter_mut().find(|it| it.id == id && !it.is_damaged);
-                same.ok_or_else(|| AgentError::Conflict("its snapshot is gone".to_owned()))?
-                    .current_at = now.before(age);
+                let same = self
+                    .snapshots
+                    .iter_mut()
+                    .find(|snapshot| snapshot.id == id && !snapshot.is_damaged);
+                let same =
+                    same.ok_or_else(|| AgentError::Conflict("its snapshot is gone".to_owned()))?;
+                same.current_at = now.before(age);
                 self.traffic.push((now, 0));
             }
             SessionOutcome::Added { snapshot, age } => {
-                let is_sound = is_plain_name(&snapshot.id)
+                let is_valid = is_plain_name(&snapshot.id)
                     && is_plain_name(&snapshot.name)
                     && serde_json::to_vec(&snapshot)
                         .is_ok_and(|json| json.len() < SNAPSHOT_SIZE_MAX);
-                if !is_sound {
+                if !is_valid {
                     return Err(AgentError::Invalid("the snapshot is malformed".to_owned()));
                 }
                 if self.snapshots.len() >= SNAPSHOTS_MAX {
-                    let why =
+                    let reason =
                         "the store takes no more snapshots; `raptor volume forget` deletes one";
-                    return Err(AgentError::Invalid(why.to_owned()));
+                    return Err(AgentError::Invalid(reason.to_owned()));
                 }
+
                 let at = now.before(age);
                 self.traffic.push((now, snapshot.sent_bytes));
                 self.snapshots.push(Snapshot {
@@ -739,14 +824,21 @@ impl Catalog {
                 });
             }
         }
-        let recent =
-            self.traffic.iter().rev().take(SNAPSHOTS_MAX).filter(|it| now.since(it.0) < DAY);
-        self.traffic = recent.copied().collect::<Vec<_>>().into_iter().rev().collect();
-        // The first one was sent before the time that the others cover.
-        let Some(((first, _), later)) = self.traffic.split_first() else { return Ok(None) };
+        Ok(self.update_daily_traffic(now))
+    }
+
+    /// Forgets uploads that are older than a day, and estimates from the others how many bytes arrive per day. Returns
+    /// `None` if they cover no time.
+    fn update_daily_traffic(&mut self, now: Timestamp) -> Option<u64> {
+        let excess = self.traffic.len().saturating_sub(SNAPSHOTS_MAX);
+        self.traffic.drain(..excess);
+        self.traffic.retain(|(at, _)| now.since(*at) < DAY);
+
+        // The bytes of the first upload do not count, because they were sent before the period that is measured.
+        let ((first_at, _), later) = self.traffic.split_first()?;
         let bytes: u128 = later.iter().map(|(_, bytes)| u128::from(*bytes)).sum();
-        let per_day = (bytes * DAY.as_millis()).checked_div(millis(now.since(*first)).into());
-        Ok(per_day.and_then(|bytes| bytes.try_into().ok()))
+        let per_day = (bytes * DAY.as_millis()).checked_div(millis(now.since(*first_at)).into())?;
+        per_day.try_into().ok()
     }
 
     fn expire(&mut self, retention: &Retention) -> &Self {
@@ -764,24 +856,25 @@ fn random_text() -> Result<String, AgentError> {
     Ok(HEXLOWER.encode(&random::<32>().map_err(|error| unavailable(&error))?))
 }
 
-/// Keeps up one store. A failure becomes the store's notice, and its entry in `failures`.
-async fn keep_up_or_note(agent: VolumeContext, store: StoreId, failures: UpkeepFailures) {
+/// Performs the upkeep of one repository. A failure becomes the repository's notice, and its entry in `failures`.
+async fn perform_upkeep_and_report(agent: VolumeContext, store: StoreId, failures: UpkeepFailures) {
     let stores = &agent.copies.stores;
-    if let Err(error) = stores.keep_up(&agent, &store).await {
+    if let Err(error) = stores.perform_upkeep(&agent, &store).await {
         tracing::warn!(%store, %error, "a store of snapshots cannot be kept up");
         lock(&failures).insert(store.clone(), error.to_string());
         let notice = Some(Notice::new(wall_clock(), error.to_string()));
-        // The report tells if the catalog is at fault.
+        // If the catalog cannot be changed because it is unreadable, the report of the repositories says so.
         let _ = stores.change(&store, |catalog| Ok(replace(&mut catalog.notice, notice))).await;
     } else {
         lock(&failures).remove(&store);
     }
 }
 
-/// Why the last upkeep of each store has failed. The upkeep of a worker's store may outlast a run.
+/// The error of each repository whose last upkeep has failed. It is shared, because the upkeep of a worker's repository
+/// may continue in the background.
 type UpkeepFailures = Arc<Mutex<BTreeMap<StoreId, String>>>;
 
-/// Checks and prunes all stores.
+/// The controller that expires snapshots, and checks and prunes all repositories on this member.
 pub(crate) struct StoreUpkeep {
     agent: VolumeContext,
     worker_upkeep: WorkerUpkeep,
@@ -824,7 +917,8 @@ impl Controller for StoreUpkeep {
                 continue;
             }
 
-            let upkeep = keep_up_or_note(agent.clone(), store.clone(), Arc::clone(&self.failures));
+            let upkeep =
+                perform_upkeep_and_report(agent.clone(), store.clone(), Arc::clone(&self.failures));
             if author_role(agent, store).is_worker() {
                 self.worker_upkeep.take_turn(store.owner, upkeep).await;
             } else {

@@ -1,4 +1,4 @@
-//! Answers the survey before a deploy: which of an app's data is on this member, and who else uses it.
+//! The survey before a deploy, which finds out which of an app's data is on each member, and what else uses that data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -31,28 +31,33 @@ use crate::tasks::project_folder::written_paths;
 use crate::tasks::takeover::read_notes;
 use crate::volumes::VolumeContext;
 
-/// How long a member may take if a decision depends on its answer, and if none does.
+/// How long a member may take to respond if the deploy depends on the survey.
 const NEEDED_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a member may take to respond if no decision depends on the survey.
 const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time limit for the engine, and for a look at the files.
+/// The timeout for the requests to the Docker engine, and for each script that inspects files.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Most bytes that a script prints for one path.
+/// The most bytes that a script prints for one path.
 const LINE_LENGTH_MAX: usize = 100;
 
-/// The scripts print one line for `$path`. A program looks at the files, because the agent's sandbox hides
-/// `/home`, `/tmp` and `/dev`. What cannot be read counts as data.
+/// A script that prints `missing`, `empty` or `data` for `$path`. A path that cannot be read counts as data.
+///
+/// A separate process inspects the files, because the agent's sandbox hides `/home`, `/tmp` and `/dev`.
 const STATE_SCRIPT: &str = r#"case $(stat -L -c there -- "$path" 2>&1) in
     *": No such file or directory"*) echo missing ;;
     *) if [ -z "$(find "$path/." -mindepth 1 -maxdepth 1 2>&1 | head -n 1)" ]
        then echo empty; else echo data; fi ;;
 esac"#;
+/// A script that prints the device and inode numbers of `$path`, or an empty line.
 const ID_SCRIPT: &str = r#"stat -L -c %d:%i -- "$path" || echo"#;
+/// A script that prints the SHA-256 of the first 4 MiB of the file `$path`, or an empty line.
 const DIGEST_SCRIPT: &str = r#"[ -f "$path" ] && head -c 4194304 -- "$path" | sha256sum || echo"#;
 
-/// Lists the firewall's rules. Fails if an installed tool fails, because the other tool may not see its rules.
-/// For example, the agent's sandbox does not permit the legacy `iptables`. A kernel may lack IPv6.
+/// A script that lists the firewall's rules. It fails if an installed tool fails, because the other tool may not see
+/// the same rules. For example, the agent's sandbox does not permit the legacy `iptables`. A failure of `ip6tables` is
+/// ignored, because a kernel may lack IPv6.
 const FIREWALL_SCRIPT: &str = "PATH=$PATH:/usr/sbin:/sbin; exec 2>/dev/null; status=1
 if command -v iptables >/dev/null; then iptables -w -S || exit; status=0; fi
 ip6tables -w -S
@@ -61,6 +66,7 @@ exit $status";
 const FIREWALL_TIMEOUT: Duration = Duration::from_secs(4);
 const FIREWALL_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// Sends `survey` to all members, and returns an entry for each, including those that did not respond.
 pub(crate) async fn ask_all(
     agent: VolumeContext,
     survey: Survey,
@@ -68,10 +74,11 @@ pub(crate) async fn ask_all(
     let members = agent.cluster.members().await?;
     let limit = if survey.is_needed { NEEDED_TIMEOUT } else { OPTIONAL_TIMEOUT };
     let request = SurveyMember(survey);
-    Ok(join_all(members.into_iter().map(|member| ask(&agent, member, &request, limit))).await)
+    Ok(join_all(members.into_iter().map(|member| survey_member(&agent, member, &request, limit)))
+        .await)
 }
 
-async fn ask(
+async fn survey_member(
     agent: &VolumeContext,
     member: Member,
     request: &SurveyMember,
@@ -80,7 +87,7 @@ async fn ask(
     let mut inventory = None;
     if matches!(member.status, Status::Alive | Status::Suspect) {
         match timeout(limit, agent.api.call(member.id, request)).await {
-            Ok(Ok(answer)) => inventory = Some(answer),
+            Ok(Ok(response)) => inventory = Some(response),
             Ok(Err(error)) => tracing::warn!(member = %member.name, %error, "its data is unknown"),
             Err(_) => {}
         }
@@ -96,6 +103,7 @@ async fn ask(
     }
 }
 
+/// Responds to a survey with the app's data on this member, and the containers and Compose projects that use it.
 pub(crate) async fn answer(
     agent: VolumeContext,
     SurveyMember(survey): SurveyMember,
@@ -125,14 +133,14 @@ pub(crate) async fn answer(
     if survey.asks_engines {
         let cluster = agent.cluster.id();
         let earlier = note.filter(|note| note.was_accepted).map(|note| note.takeover);
-        let asking =
-            ask_engine(&*agent.host, &survey, cluster, earlier.as_ref(), guard, &mut inventory);
-        let answer = timeout(STEP_TIMEOUT, asking).await;
-        inventory.engine = match answer {
+        let request =
+            survey_engine(&*agent.host, &survey, cluster, earlier.as_ref(), guard, &mut inventory);
+        let response = timeout(STEP_TIMEOUT, request).await;
+        inventory.engine = match response {
             Ok(Ok(())) => EngineState::Answered,
-            Ok(Err(Failure::Docker(DockerError::System(SystemError::ProgramMissing {
-                ..
-            })))) => EngineState::NotInstalled,
+            Ok(Err(EngineSurveyError::Docker(DockerError::System(
+                SystemError::ProgramMissing { .. },
+            )))) => EngineState::NotInstalled,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "the engine's volumes and containers are unknown");
                 EngineState::Unknown
@@ -140,6 +148,7 @@ pub(crate) async fn answer(
             Err(_) => EngineState::Unknown,
         };
     }
+
     if !inventory.projects.is_empty() {
         inventory.firewall = read_firewall().await;
     }
@@ -157,24 +166,28 @@ async fn read_firewall() -> HostFirewall {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum EngineSurveyError {
     #[error(transparent)]
     Docker(#[from] DockerError),
     #[error(transparent)]
     Files(#[from] AgentError),
 }
 
+/// Returns the state of each path and directory volume in `survey` that exists, keyed as in the survey. `volumes`
+/// is the directory that contains this member's volumes.
 async fn find_paths(
     host: &dyn Host,
     volumes: &Path,
     survey: &Survey,
 ) -> Result<BTreeMap<String, Found>, AgentError> {
-    let (project, mut data) = (volumes.join(project_volume(&survey.app)), survey.data.clone());
+    let project = volumes.join(project_volume(&survey.app));
+    let mut data = survey.data.clone();
     if survey.is_needed {
         let written = written_paths(project.clone()).await;
         let written = written.map_err(|error| AgentError::Unavailable(error.to_string()))?;
         data.extend(written.into_iter().map(|path| (path, DataKind::ProjectPath)));
     }
+
     let mut paths = BTreeMap::new();
     for (key, kind) in &data {
         let path = match kind {
@@ -185,6 +198,7 @@ async fn find_paths(
         };
         paths.insert(key.clone(), path.display().to_string());
     }
+
     let found = host.inspect_paths(paths.values().cloned().collect()).await?;
     Ok(paths.into_iter().filter_map(|(key, path)| Some((key, *found.get(&path)?))).collect())
 }
@@ -194,7 +208,7 @@ pub(crate) async fn inspect_paths(
     paths: BTreeSet<String>,
 ) -> Result<BTreeMap<String, Found>, AgentError> {
     let mut found = BTreeMap::new();
-    for (path, state) in look(STATE_SCRIPT, paths).await? {
+    for (path, state) in run_for_each_path(STATE_SCRIPT, paths).await? {
         if state != "missing" {
             found.insert(path, if state == "empty" { Found::Empty } else { Found::Data });
         }
@@ -202,37 +216,40 @@ pub(crate) async fn inspect_paths(
     Ok(found)
 }
 
-/// The line that `script` prints for each path.
-async fn look(
+/// Runs a shell script for each of `paths`, and returns the line that it prints, keyed by path.
+async fn run_for_each_path(
     script: &str,
     paths: BTreeSet<String>,
 ) -> Result<BTreeMap<String, String>, AgentError> {
     if paths.is_empty() {
         return Ok(BTreeMap::new());
     }
+
     let script = format!("export LC_ALL=C; exec 2>/dev/null; for path; do {script}; done");
     let mut argv = ["/bin/sh", "-c", script.as_str(), "sh"].map(str::to_owned).to_vec();
     argv.extend(paths.iter().cloned());
     let ran =
         program::output(&argv, Stdio::null(), STEP_TIMEOUT, paths.len() * LINE_LENGTH_MAX).await;
-    let why = match ran {
+    let reason = match ran {
         Ok(ProgramOutput { status: 0, text }) if text.lines().count() == paths.len() => {
             return Ok(paths.into_iter().zip(text.lines().map(str::to_owned)).collect());
         }
         Ok(ProgramOutput { status, text }) => format!("status {status}: {text}"),
         Err(error) => error.to_string(),
     };
-    Err(AgentError::Unavailable(format!("cannot look at the machine's files: {why}")))
+    Err(AgentError::Unavailable(format!("cannot look at the machine's files: {reason}")))
 }
 
-async fn ask_engine(
+/// Adds the Docker volumes in `survey` to `inventory`, together with the containers and Compose projects that raptor
+/// has not created. `earlier` is the app's last completed takeover.
+async fn survey_engine(
     host: &dyn Host,
     survey: &Survey,
     cluster: ClusterId,
     earlier: Option<&Takeover>,
     guard: &DataGuard,
     inventory: &mut Inventory,
-) -> Result<(), Failure> {
+) -> Result<(), EngineSurveyError> {
     let client = DockerClient::new(host.docker_binary());
     let profile = async { client.engine().await?.profile().await };
     match profile.await {
@@ -258,6 +275,7 @@ async fn ask_engine(
             }
         }
     }
+
     let foreign = foreign_containers::list(engine, cluster).await?;
     for ForeignContainer { container, .. } in &foreign {
         if survey.data.keys().any(|key| container.writes(key)) {
@@ -268,43 +286,58 @@ async fn ask_engine(
     Ok(())
 }
 
+/// Returns the Compose projects that may be this app: those with the same name or project directory, and the project
+/// of the `earlier` takeover.
 async fn find_projects(
     survey: &Survey,
     engine: &Engine,
     earlier: Option<&Takeover>,
     mut foreign: Vec<ForeignContainer>,
-) -> Result<Vec<ComposeProject>, Failure> {
-    foreign.retain(|it| it.is_service);
-    foreign.sort_by(|one, other| one.container.name.cmp(&other.container.name));
-    let mut folders: BTreeSet<String> = foreign.iter().map(|it| it.folder.clone()).collect();
-    folders.extend(earlier.map(|takeover| takeover.folder.clone()));
-    let (ids, boot) = (look(ID_SCRIPT, folders).await?, boot_id());
+) -> Result<Vec<ComposeProject>, EngineSurveyError> {
+    foreign.retain(|container| container.is_service);
+    foreign.sort_by(|left, right| left.container.name.cmp(&right.container.name));
+    let mut directories: BTreeSet<String> =
+        foreign.iter().map(|container| container.folder.clone()).collect();
+    if let Some(takeover) = earlier {
+        directories.insert(takeover.folder.clone());
+    }
+    let ids = run_for_each_path(ID_SCRIPT, directories).await?;
+    let boot = boot_id();
+
     let project = |name: &str, folder: &str| {
         let id = ids.get(folder).filter(|id| !id.is_empty());
-        let is_earlier = earlier.is_some_and(|it| it.project == name && it.folder == folder);
+        let is_earlier =
+            earlier.is_some_and(|takeover| takeover.project == name && takeover.folder == folder);
         let project = ComposeProject {
             name: name.to_owned(),
             folder: folder.to_owned(),
             is_same_folder: id.is_some_and(|id| survey.folder_id == Some(format!("{boot}:{id}"))),
-            // A person who has deleted the folder begins anew.
+            // A user who has deleted the project directory starts afresh.
             was_taken_over: is_earlier && id.is_some(),
             ..ComposeProject::default()
         };
         ((name.to_owned(), folder.to_owned()), project)
     };
+
     let mut projects = BTreeMap::new();
-    let remembered = earlier.map(|takeover| project(&takeover.project, &takeover.folder));
-    projects.extend(remembered.filter(|(_, project)| project.was_taken_over));
-    foreign.retain(|it| {
-        let (_, its) = project(&it.project, &it.folder);
-        its.name == survey.app || its.is_same_folder || its.was_taken_over
+    if let Some(takeover) = earlier {
+        let (key, remembered) = project(&takeover.project, &takeover.folder);
+        if remembered.was_taken_over {
+            projects.insert(key, remembered);
+        }
+    }
+
+    foreign.retain(|container| {
+        let (_, candidate) = project(&container.project, &container.folder);
+        candidate.name == survey.app || candidate.is_same_folder || candidate.was_taken_over
     });
-    let files: BTreeSet<String> = foreign.iter().map(|it| it.file.clone()).collect();
-    let digests = look(DIGEST_SCRIPT, files).await?;
+    let files: BTreeSet<String> = foreign.iter().map(|container| container.file.clone()).collect();
+    let digests = run_for_each_path(DIGEST_SCRIPT, files).await?;
     for ForeignContainer { mut container, project: name, folder, file, .. } in foreign {
-        // The list has only the image's id once its tag has moved.
+        // The container is inspected, because the list shows only the image's id once the image's tag has moved.
         let details = foreign_containers::inspect(engine, &container.id).await?;
         details["Config"]["Image"].as_str().unwrap_or_default().clone_into(&mut container.image);
+
         let (key, new) = project(&name, &folder);
         let known: &mut ComposeProject = projects.entry(key).or_insert(new);
         let digest = digests.get(&file).and_then(|line| line.split_whitespace().next());
@@ -369,9 +402,9 @@ mod tests {
         fs::write(file.path(), "text").unwrap();
         let name = file.path().display().to_string();
         let paths: BTreeSet<String> = [name.clone(), "/no/such/path".to_owned()].into();
-        let ids = look(ID_SCRIPT, paths.clone()).await.unwrap();
+        let ids = run_for_each_path(ID_SCRIPT, paths.clone()).await.unwrap();
         assert_eq!(Some(format!("{}:{}", boot_id(), ids[&name])), file_id(file.path()));
-        let digests = look(DIGEST_SCRIPT, paths).await.unwrap();
+        let digests = run_for_each_path(DIGEST_SCRIPT, paths).await.unwrap();
         assert!(digests[&name].starts_with(&sha256(&b"text"[..]).unwrap()));
         assert_eq!((ids["/no/such/path"].as_str(), digests["/no/such/path"].as_str()), ("", ""));
     }

@@ -1,4 +1,4 @@
-//! What a worker may do with the stores of this member (decision 46).
+//! Restricts what a worker may do with the repositories on this member (decision 46).
 
 use std::time::Duration;
 
@@ -17,14 +17,15 @@ pub(super) fn check_open(
     writes: bool,
 ) -> Result<(), AgentError> {
     if agent.peers.table().worker(agent.cluster.me()).is_some() {
-        let why = "a worker keeps no snapshots, so it needs a reachable full member as its standby";
-        return Err(AgentError::Forbidden(why.to_owned()));
+        let reason =
+            "a worker keeps no snapshots, so it needs a reachable full member as its standby";
+        return Err(AgentError::Forbidden(reason.to_owned()));
     }
 
     check_worker(agent, store, |upload| if writes { upload.check_access() } else { Ok(()) })
 }
 
-/// Checks and corrects what a worker reports at the end of a session. `known` is the store's catalog.
+/// Checks and corrects what a worker reports at the end of a session. `known` are the snapshots in the catalog.
 pub(super) fn check_outcome(
     agent: &VolumeContext,
     store: &StoreId,

@@ -1,4 +1,4 @@
-//! What the coordinator reports about engines, disks, images and members.
+//! Tests of the problems that the coordinator reports about engines, disks, images and members.
 
 use std::sync::atomic::Ordering;
 
@@ -72,7 +72,11 @@ async fn spare_image_of_a_service_with_data_is_checked_again_and_missed() {
         pass(seconds).await;
         let problems = report(&cluster).problems;
         assert_eq!(problems.len(), expected, "{problems:?}");
-        assert!(problems.iter().all(|it| it.kind == ProblemKind::Image && it.is_warning()));
+        assert!(
+            problems
+                .iter()
+                .all(|problem| problem.kind == ProblemKind::Image && problem.is_warning())
+        );
     }
 }
 
@@ -85,7 +89,7 @@ async fn member_that_stops_reporting_is_unknown() {
     pass(80).await;
     let problems = report(&cluster).problems;
     assert!(
-        problems.iter().any(|it| it.message.contains("tasks on m1 is unknown")),
+        problems.iter().any(|problem| problem.message.contains("tasks on m1 is unknown")),
         "{problems:?}"
     );
 }
@@ -104,7 +108,11 @@ async fn gateway_that_stays_silent_is_named_and_a_slow_one_is_not() {
         // The fake members never get a spare image.
         problems.retain(|problem| problem.kind != ProblemKind::Image);
         assert_eq!(problems.len(), expected, "{problems:?}");
-        assert!(problems.iter().all(|it| it.message.contains("gateway of m1") && !it.is_warning()));
+        assert!(
+            problems
+                .iter()
+                .all(|problem| problem.message.contains("gateway of m1") && !problem.is_warning())
+        );
     }
 }
 
@@ -125,7 +133,9 @@ async fn server_without_ports_in_its_file_that_stops_listening_is_a_warning() {
         problems.retain(|problem| problem.kind == ProblemKind::Service);
         assert_eq!(problems.len(), expected, "{problems:?}");
         assert!(
-            problems.iter().all(|it| it.is_warning() && it.message.contains("listens on none"))
+            problems
+                .iter()
+                .all(|problem| problem.is_warning() && problem.message.contains("listens on none"))
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The second member is a worker.
+//! Tests of scheduling on workers, in a cluster whose second member is a worker.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -74,7 +74,8 @@ async fn worker_that_reports_tasks_of_others_attracts_none() {
     let anywhere = Placement { workers: Some(Selector::default()), ..Placement::default() };
     for placement in [Placement::default(), anywhere] {
         let cluster = with_worker().await;
-        let (honest, worker) = (&cluster.members[0], &cluster.members[1]);
+        let honest = &cluster.members[0];
+        let worker = &cluster.members[1];
         cluster.deploy("blog", on_worker("one"));
         pass(30).await;
         cluster.deploy("shop", ServiceSpec { placement, ..web("one") });

@@ -1,7 +1,7 @@
-//! The fence kills the tasks of a lease when that expires, whatever has become of the agent and of Docker. It
-//! is the process `raptor agent task fence`.
+//! The fence, which is the process `raptor agent task fence`, kills the tasks of a lease when the lease expires. It
+//! works even if the agent or Docker has hung or died.
 //!
-//! It removes the lease's file first. Without that, neither Docker nor a supervisor can start them again.
+//! The fence removes the lease file first. Without that file, neither Docker nor a supervisor can restart the tasks.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -31,14 +31,16 @@ use crate::volumes::guard::signal;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Whoever asks whether a fence runs has its lock for a moment.
+/// How often a new fence tries to lock the lease file. A process that checks whether a fence is running holds that
+/// lock for a moment.
 const LOCK_TRIES: usize = 20;
 const LOCK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A container whose start had begun before the expiry may appear so much later.
+/// How long the fence keeps killing tasks after the expiry. A container whose start began before the expiry may
+/// appear this much later.
 const LINGER: Duration = Duration::from_secs(120);
 
-/// `tasks` is the folder of the process runtime.
+/// Starts a fence process for the lease file at `lease`. `tasks` is the directory of the process runtime.
 pub(crate) fn start_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
     let mut command = if is_systemd_unit() {
         let unit = format!("raptor-fence-{}.service", value_id().map_err(io::Error::other)?);
@@ -77,16 +79,24 @@ impl Termination {
     }
 }
 
-/// Ends without a kill if somebody else removes the file, or another fence has it. After `SIGTERM`, it exits
-/// as soon as its tasks have exited.
+/// Runs the fence: waits until the lease in the file `lease` expires, and then kills the tasks that depend on it.
+/// `tasks` is the directory of the process runtime.
+///
+/// Returns without killing anything if another process removes the lease file, or if another fence has locked it.
+/// After `SIGTERM`, returns as soon as the tasks have exited.
+///
+/// # Errors
+///
+/// Fails if the handler for `SIGTERM` cannot be installed, or if the metadata of the lease file cannot be read.
 pub fn serve_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
-    // Whoever kills the agent's group must not kill this.
+    // The fence must survive a signal to the agent's process group.
     let _ = rustix::process::setsid();
     let mut termination = Termination::catch()?;
     let Some(file) = lease_file::open(lease) else { return Ok(()) };
     if !(0..LOCK_TRIES).any(|_| file.try_lock().inspect_err(|_| sleep(LOCK_INTERVAL)).is_ok()) {
         return Ok(());
     }
+
     while uptime() < lease_file::expiry(&file) {
         if file.metadata()?.nlink() == 0 {
             return Ok(());
@@ -96,7 +106,8 @@ pub fn serve_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
         }
         termination.sleep(POLL_INTERVAL);
     }
-    // The tasks must end all the same.
+
+    // The tasks must be killed even if the file cannot be removed.
     let _ = fs::remove_file(lease);
     let end = uptime() + LINGER;
     signal(&fenced_processes(lease, tasks), Signal::KILL);
@@ -111,20 +122,22 @@ pub fn serve_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The processes of containers that mount the lease's file, and those of process tasks that name it.
+/// Returns the PIDs that a lease covers: those of containers that mount the lease file, and those of process tasks
+/// that name it.
 fn fenced_processes(lease: &Path, tasks: &Path) -> BTreeSet<i32> {
     let is_contained = |pid: &i32| {
         let mounts = fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default();
         has_marker(&String::from_utf8_lossy(&mounts), lease.file_name().unwrap_or_default())
     };
     process::all()
-        .map(|it| it.pid)
+        .map(|process| process.pid)
         .filter(is_contained)
         .chain(leased_processes(tasks, lease))
         .collect()
 }
 
-/// The fourth and fifth field of a line are the mounted file and its place (`proc_pid_mountinfo(5)`).
+/// Returns whether `mountinfo` shows a lease file called `name` mounted at [`LEASE_MARKER`]. The fourth and fifth
+/// fields of a line are the mounted file and its mount point (`proc_pid_mountinfo(5)`).
 fn has_marker(mountinfo: &str, name: &OsStr) -> bool {
     mountinfo.lines().any(|line| {
         let mut fields = line.split(' ').skip(3);

@@ -1,4 +1,4 @@
-//! Renews the leases of owners as their standby or witness, and carries out the failover of a silent one.
+//! Renews the leases of owners as their standby or witness, and performs the failover of an unreachable owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -34,30 +34,32 @@ use crate::volumes::recovery::{commit, prepare, unpack};
 use crate::volumes::{VolumeContext, write_json};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a file gets the time of the last request. Each time is a write to the disk.
+/// How often the time of the last renewal is saved as the modification time of the lease's file. Each save is a write
+/// to the disk.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The pause after a first failover that has failed, and the longest.
+/// The delay after the first failed attempt at a failover. It grows up to [`RETRY_INTERVAL_MAX`].
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
 
-/// The leases that this member grants. Each is a file `APP.OWNER`.
+/// The leases that this member grants to owners. Each lease is saved in a file named `APP.OWNER`.
 pub(crate) struct GrantedLeases {
-    folder: PathBuf,
-    /// None until the files are read.
+    directory: PathBuf,
+    /// The lease of each app and owner, or `None` until the files have been read.
     leases: Mutex<Option<BTreeMap<StoreId, GrantedLease>>>,
     changed: Notify,
 }
 
 #[derive(Clone, Copy)]
 struct GrantedLease {
-    /// What the disk has; none until it has taken one.
+    /// The record that is on disk, or `None` if no record has been written successfully yet.
     record: Option<GrantorRecord>,
-    /// When it was granted last, or when this agent has read it.
+    /// When the lease was last granted, or when this agent read it from disk.
     granted_at: Instant,
-    /// About the same, but it outlives the agent as the time of the file. It only tells how fresh a copy is.
+    /// Roughly the same time as `granted_at`, but saved as the file's modification time so that it survives a restart.
+    /// It is only used to judge how fresh a copy is.
     heard_at: Timestamp,
 }
 
@@ -69,17 +71,17 @@ impl GrantedLease {
 
 impl GrantedLeases {
     pub(crate) fn new(home: &Home) -> Self {
-        let folder = home.services_folder().join("granted-leases");
-        Self { folder, leases: Mutex::default(), changed: Notify::new() }
+        let directory = home.services_folder().join("granted-leases");
+        Self { directory, leases: Mutex::default(), changed: Notify::new() }
     }
 
     fn read(&self) -> BTreeMap<StoreId, GrantedLease> {
         let read = |file: fs::DirEntry| {
             let record = serde_json::from_slice(&fs::read(file.path()).ok()?).ok();
-            let heard_at = file.metadata().and_then(|it| it.modified()).ok()?.into();
+            let heard_at = file.metadata().and_then(|metadata| metadata.modified()).ok()?.into();
             Some((file.file_name().to_str()?.parse().ok()?, GrantedLease::new(record, heard_at)))
         };
-        fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(read).collect()
+        fs::read_dir(&self.directory).into_iter().flatten().flatten().filter_map(read).collect()
     }
 
     async fn all(&self) -> BTreeMap<StoreId, GrantedLease> {
@@ -87,10 +89,11 @@ impl GrantedLeases {
     }
 
     async fn write(&self, id: &StoreId, record: GrantorRecord) -> Result<(), AgentError> {
-        write_json(self.folder.join(id.to_string()), record).await
+        write_json(self.directory.join(id.to_string()), record).await
     }
 
-    /// Stores what `change` makes of a record and the time without requests. False if that is nothing.
+    /// Replaces the record of the lease `id` with the result of `change`, and saves it. `change` gets the record and
+    /// the time since the last renewal. Returns `false` if there is no record, or if `change` returns `None`.
     async fn change(
         &self,
         id: &StoreId,
@@ -100,10 +103,11 @@ impl GrantedLeases {
         let Some(lease) = leases.get_or_insert_with(|| self.read()).get_mut(id) else {
             return Ok(false);
         };
-        let Some(record) = lease.record.and_then(|it| change(it, lease.granted_at.elapsed()))
+        let Some(record) = lease.record.and_then(|old| change(old, lease.granted_at.elapsed()))
         else {
             return Ok(false);
         };
+
         if lease.record != Some(record) {
             self.write(id, record).await?;
             lease.record = Some(record);
@@ -111,6 +115,7 @@ impl GrantedLeases {
         Ok(true)
     }
 
+    /// Handles an owner's request to renew or release its lease, and returns the resulting state of the lease.
     pub(crate) async fn answer(
         &self,
         agent: &VolumeContext,
@@ -129,23 +134,27 @@ impl GrantedLeases {
                 ));
             }
         }
+
         let apps = agent.cluster.apps();
         let app =
             apps.get(&id.app).ok_or_else(|| AgentError::NotFound(format!("no app {}", id.app)))?;
         let mut leases = self.leases.lock().await;
         let entry = leases.get_or_insert_with(|| self.read()).entry(id.clone());
         let known = entry.or_insert_with(|| GrantedLease::new(None, wall_clock()));
-        let record = GrantorRecord::after(known.record, lease, action);
-        let Some(mut record) = record.filter(|_| lease.terms.tenure >= tenure(app, id.owner))
-        else {
+        let Some(mut record) = GrantorRecord::after(known.record, lease, action) else {
             return Ok(LeaseState::Revoked);
         };
+        if lease.terms.tenure < tenure(app, id.owner) {
+            return Ok(LeaseState::Revoked);
+        }
+
         if known.record != Some(record) {
             let written = self.write(&id, record).await;
-            note_error(
+            let error = written.as_ref().err();
+            set_failover_error(
                 agent,
                 &id,
-                written.as_ref().err().map(|it| format!("a grantor cannot store its lease: {it}")),
+                error.map(|error| format!("a grantor cannot store its lease: {error}")),
             );
             match written {
                 Ok(()) => known.record = Some(record),
@@ -154,44 +163,52 @@ impl GrantedLeases {
             }
             self.changed.notify_one();
         }
+
         if record.state == LeaseState::Granted {
             let period = |at: Timestamp| at.as_millis() / millis(TOUCH_INTERVAL);
             if period(known.heard_at) != period(wall_clock()) {
-                let path = self.folder.join(id.to_string());
+                let path = self.directory.join(id.to_string());
                 let now = SystemTime::UNIX_EPOCH + Duration::from_millis(wall_clock().as_millis());
                 // If this fails, a copy may seem fresher than it is after a restart.
                 let _detached = spawn_blocking(move || fs::File::open(path)?.set_modified(now));
             }
-            (known.granted_at, known.heard_at) = (Instant::now(), wall_clock());
+            known.granted_at = Instant::now();
+            known.heard_at = wall_clock();
         }
         Ok(record.state)
     }
 
-    /// Agrees to a failover as the standby.
+    /// Revokes an owner's lease at the witness's request, by which this standby agrees to a failover.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this member has not granted that lease, has renewed it recently, or lacks a fresh copy of a volume.
     pub(crate) async fn revoke(
         &self,
         agent: &VolumeContext,
         RevokeLease { store: id, lease, silence }: RevokeLease,
     ) -> Result<(), AgentError> {
-        let refuse = |why: &str| Err(AgentError::Conflict(why.to_owned()));
+        let reject = |reason: &str| Err(AgentError::Conflict(reason.to_owned()));
         let apps = agent.cluster.apps();
         let stores = agent.copies.stores.list(agent.cluster.me()).await?;
         let found = apps
             .get(&id.app)
             .and_then(|record| Some((record, volume_group(&id.app, record, id.owner)?)));
         let (Some((record, group)), Some(known)) = (found, self.all().await.remove(&id)) else {
-            return refuse("its owner had no lease from its standby yet");
+            return reject("its owner had no lease from its standby yet");
         };
+
         let silent_since = wall_clock().before(silence).max(known.heard_at);
         if !is_fresh((record, &group), &stores, silent_since) {
-            return refuse(
+            return reject(
                 "its standby had no recent copy of each volume when its owner fell silent",
             );
         }
+
         if self.change(&id, |record, silence| record.revoked(lease, silence)).await? {
             return Ok(());
         }
-        refuse("its standby has renewed the lease lately, or has another")
+        reject("its standby has renewed the lease lately, or has another")
     }
 
     /// Releases the lease without a request from its owner, so that this member agrees to no failover.
@@ -221,20 +238,21 @@ impl GrantedLeases {
 
     async fn forget(&self, id: &StoreId) {
         let mut leases = self.leases.lock().await;
-        // What stays is read and removed by the next agent.
-        let _ = fs::remove_file(self.folder.join(id.to_string()));
+        // If the file cannot be removed, the next agent reads it and tries again.
+        let _ = fs::remove_file(self.directory.join(id.to_string()));
         leases.get_or_insert_with(|| self.read()).remove(id);
     }
 }
 
-fn note_error(agent: &VolumeContext, id: &StoreId, error: Option<String>) {
+/// Reports why the data of `id` cannot fail over. `None` clears the error.
+fn set_failover_error(agent: &VolumeContext, id: &StoreId, error: Option<String>) {
     agent.tasks.copies.send_if_modified(|report| match error {
         Some(error) => report.failover_errors.insert(id.clone(), error.clone()) != Some(error),
         None => report.failover_errors.remove(id).is_some(),
     });
 }
 
-/// Watches each owner about whose failover this member decides.
+/// Runs a watcher for each owner whose witness this member is. The witness decides about a failover.
 pub(crate) struct OwnerWatchers {
     agent: VolumeContext,
     /// The owners that have a task in `watchers`.
@@ -262,7 +280,7 @@ impl Controller for OwnerWatchers {
         let leases = granted.all().await;
         for id in leases.keys().filter(|id| !apps.contains_key(&id.app)) {
             granted.forget(id).await;
-            note_error(agent, id, None);
+            set_failover_error(agent, id, None);
         }
 
         let named = apps.iter().flat_map(|(app, record)| {
@@ -274,7 +292,9 @@ impl Controller for OwnerWatchers {
         });
         for id in named.chain(leases.keys().cloned()) {
             let record = leases.get(&id).and_then(|lease| lease.record);
-            if apps.get(&id.app).is_some_and(|app| decides((&id, app), record, agent.cluster.me()))
+            if apps
+                .get(&id.app)
+                .is_some_and(|app| decides_failover(&id, app, record, agent.cluster.me()))
                 && self.running.insert(id.clone())
             {
                 self.watchers.spawn(watch_owner(agent.clone(), id).boxed());
@@ -291,100 +311,138 @@ impl Controller for OwnerWatchers {
     }
 }
 
-/// A revocation that has led to no failover must be taken back, whatever the document asks for by now.
-fn is_unfinished((id, app): (&StoreId, &AppRecord), record: GrantorRecord, me: NodeId) -> bool {
+/// Returns whether the witness `me` has revoked the lease, but no failover has followed. Such a revocation must be
+/// taken back, even if the document no longer asks for failover.
+fn is_revocation_unfinished(
+    id: &StoreId,
+    app: &AppRecord,
+    record: GrantorRecord,
+    me: NodeId,
+) -> bool {
     let terms = record.lease.terms;
     record.state == LeaseState::Revoked
         && terms.grantors.witness == me
         && terms.tenure == tenure(app, id.owner)
 }
 
-fn decides((id, app): (&StoreId, &AppRecord), record: Option<GrantorRecord>, me: NodeId) -> bool {
+/// Returns whether `me` is the witness of the owner in `id`, or still has a revocation to take back.
+fn decides_failover(
+    id: &StoreId,
+    app: &AppRecord,
+    record: Option<GrantorRecord>,
+    me: NodeId,
+) -> bool {
     lease_terms((&id.app, app), id.owner).is_some_and(|terms| terms.grantors.witness == me)
-        || record.is_some_and(|record| is_unfinished((id, app), record, me))
+        || record.is_some_and(|record| is_revocation_unfinished(id, app, record, me))
 }
 
-/// Returns `id` when this member decides about it no more.
+/// Watches the owner in `id`, and fails its data over if it stays unreachable. Returns `id` once this member no longer
+/// decides about that failover.
 async fn watch_owner(agent: VolumeContext, id: StoreId) -> StoreId {
-    let (granted, me, mut failures) = (&agent.copies.granted, agent.cluster.me(), 0);
-    let (mut was_silent, mut retry_at) = (false, Instant::now());
+    let granted = &agent.copies.granted;
+    let me = agent.cluster.me();
+    let mut failures = 0;
+    let mut was_unreachable = false;
+    let mut retry_at = Instant::now();
+
     loop {
         sleep(POLL_INTERVAL).await;
         let apps = agent.cluster.apps();
         let Ok(seen) = agent.cluster.observe().await else { return id };
         let known = granted.all().await.remove(&id);
-        let record = known.and_then(|it| it.record);
-        let Some(app) = apps.get(&id.app).filter(|app| decides((&id, app), record, me)) else {
-            note_error(&agent, &id, None);
+        let record = known.and_then(|known| known.record);
+        let Some(app) = apps.get(&id.app).filter(|app| decides_failover(&id, app, record, me))
+        else {
+            set_failover_error(&agent, &id, None);
             return id;
         };
-        let is_silent = is_silent(&seen, id.owner);
-        if std::mem::replace(&mut was_silent, is_silent) && !is_silent {
-            (failures, retry_at) = (0, Instant::now());
-            note_error(&agent, &id, None);
+
+        let is_unreachable = is_unreachable(&seen, id.owner);
+        if was_unreachable && !is_unreachable {
+            failures = 0;
+            retry_at = Instant::now();
+            set_failover_error(&agent, &id, None);
         }
-        if !is_silent && record.is_some_and(|it| is_unfinished((&id, app), it, me)) {
-            // It is tried again, and the owner says that it has no lease.
+        was_unreachable = is_unreachable;
+
+        if !is_unreachable
+            && record.is_some_and(|record| is_revocation_unfinished(&id, app, record, me))
+        {
+            // After a failure the next iteration tries again. Meanwhile the owner reports that it has no lease.
             let _ = granted.change(&id, GrantorRecord::reinstated).await;
         }
-        let terms =
-            lease_terms((&id.app, app), id.owner).filter(|terms| terms.grantors.witness == me);
-        let Some(terms) = terms.filter(|_| is_silent && retry_at <= Instant::now()) else {
+
+        let Some(terms) = lease_terms((&id.app, app), id.owner) else { continue };
+        if terms.grantors.witness != me || !is_unreachable || Instant::now() < retry_at {
             continue;
-        };
+        }
+
         let owner = silent_owner(&seen, terms.grantors.standby, known);
-        let done = match plan_failover(terms, owner) {
-            Ok(Some(lease)) => fail_over(&agent, &id, lease).await.map_err(|error| {
-                tracing::warn!(app = id.app, %error, "a failover has failed");
-                retry_at = Instant::now() + backoff(RETRY_INTERVAL, RETRY_INTERVAL_MAX, failures);
-                failures += 1;
-                error.to_string()
-            }),
-            planned => planned.map(drop).map_err(str::to_owned),
+        let error = match plan_failover(terms, owner) {
+            Ok(Some(lease)) => match fail_over(&agent, &id, lease).await {
+                Ok(()) => None,
+                Err(error) => {
+                    tracing::warn!(app = id.app, %error, "a failover has failed");
+                    retry_at =
+                        Instant::now() + backoff(RETRY_INTERVAL, RETRY_INTERVAL_MAX, failures);
+                    failures += 1;
+                    Some(error.to_string())
+                }
+            },
+            Ok(None) => None,
+            Err(obstacle) => Some(obstacle.to_owned()),
         };
-        note_error(&agent, &id, done.err());
+        set_failover_error(&agent, &id, error);
     }
 }
 
+/// Collects what the planner needs to know about an unreachable owner and its standby.
 fn silent_owner(
     seen: &FleetObservation,
     standby: NodeId,
     known: Option<GrantedLease>,
 ) -> SilentOwner {
-    let record = known.and_then(|it| it.record).filter(|it| it.state != LeaseState::Released);
-    let standby = seen.members.get(&standby).filter(|it| it.status == Status::Alive);
+    let record =
+        known.and_then(|known| known.record).filter(|record| record.state != LeaseState::Released);
+    let standby = seen.members.get(&standby).filter(|member| member.status == Status::Alive);
     SilentOwner {
         lease: record.map(|record| record.lease),
-        silence: known.map(|it| it.granted_at.elapsed()).unwrap_or_default(),
+        silence: known.map(|known| known.granted_at.elapsed()).unwrap_or_default(),
         standby_answers_for: standby.map(|member| member.status_for),
     }
 }
 
-fn is_silent(seen: &FleetObservation, node: NodeId) -> bool {
-    seen.members.get(&node).is_some_and(|it| !matches!(it.status, Status::Alive | Status::Suspect))
+fn is_unreachable(seen: &FleetObservation, node: NodeId) -> bool {
+    seen.members
+        .get(&node)
+        .is_some_and(|member| !matches!(member.status, Status::Alive | Status::Suspect))
 }
 
+/// Revokes `lease` on the standby and on this witness, and then recovers the owner's volumes on the standby.
 async fn fail_over(agent: &VolumeContext, id: &StoreId, lease: Lease) -> Result<(), AgentError> {
-    let refuse = |why: &str| AgentError::Conflict(why.to_owned());
+    let reject = |reason: &str| AgentError::Conflict(reason.to_owned());
     let apps = agent.cluster.apps();
     let granted = &agent.copies.granted;
-    if let Some(why) = shared_volume(&apps, &id.app, id.owner) {
-        return Err(refuse(&why));
+    if let Some(obstacle) = shared_volume(&apps, &id.app, id.owner) {
+        return Err(reject(&obstacle));
     }
-    let heard_at = granted.all().await.get(id).map(|it| it.heard_at).unwrap_or_default();
+
+    let heard_at = granted.all().await.get(id).map(|known| known.heard_at).unwrap_or_default();
     let request = RevokeLease { store: id.clone(), lease, silence: wall_clock().since(heard_at) };
-    let (standby, late) =
-        (lease.terms.grantors.standby, |_| Err(refuse("its standby does not answer")));
-    timeout(ANSWER_TIMEOUT, agent.api.call_member(standby, &request)).await.unwrap_or_else(late)?;
+    let standby = lease.terms.grantors.standby;
+    timeout(RESPONSE_TIMEOUT, agent.api.call_member(standby, &request))
+        .await
+        .map_err(|_| reject("its standby does not answer"))??;
     if !granted.change(id, |record, silence| record.revoked(lease, silence)).await? {
-        return Err(refuse("its owner has renewed the lease"));
+        return Err(reject("its owner has renewed the lease"));
     }
-    // Several members may have a part of the project folder.
+
+    // The request names the project directory only as a last resort, because several members may own a part of it.
     let group = apps.get(&id.app).and_then(|app| volume_group(&id.app, app, id.owner));
-    let volumes = group.into_iter().flat_map(|it| it.volumes);
+    let volumes = group.into_iter().flat_map(|group| group.volumes);
     let volume = volumes
-        .map(|it| it.name)
-        .min_by_key(|it| *it == project_volume(&id.app))
+        .map(|volume| volume.name)
+        .min_by_key(|name| *name == project_volume(&id.app))
         .unwrap_or_default();
     let request = RecoverVolume {
         volume,
@@ -398,13 +456,15 @@ async fn fail_over(agent: &VolumeContext, id: &StoreId, lease: Lease) -> Result<
     if (app, *previous_owner, *owner, prepared.tenure)
         != (&id.app, id.owner, standby, lease.terms.tenure)
     {
-        return Err(refuse("another member that is silent has a volume of the same name"));
+        return Err(reject("another member that is silent has a volume of the same name"));
     }
-    // The owner's own data is better than any copy.
+
+    // The failover is abandoned if the owner returns, because the owner's own data is better than any copy.
     let restored = tokio::select! {
         restored = unpack(agent, &prepared.plan, None) => restored?,
-        () = return_of(agent, id.owner) => return Err(refuse("its owner is back")),
+        () = wait_for_return(agent, id.owner) => return Err(reject("its owner is back")),
     };
+
     let old = agent.cluster.find_member(id.owner.to_string()).await?.name;
     let new = commit(agent, prepared, restored).await?.plan.owner_name;
     let text = format!("did a failover of {} from {old} to {new}", id.app);
@@ -412,8 +472,9 @@ async fn fail_over(agent: &VolumeContext, id: &StoreId, lease: Lease) -> Result<
     Ok(())
 }
 
-async fn return_of(agent: &VolumeContext, owner: NodeId) {
-    while agent.cluster.observe().await.is_ok_and(|seen| is_silent(&seen, owner)) {
+/// Waits until `owner` is reachable again, or until this agent stops.
+async fn wait_for_return(agent: &VolumeContext, owner: NodeId) {
+    while agent.cluster.observe().await.is_ok_and(|seen| is_unreachable(&seen, owner)) {
         sleep(POLL_INTERVAL).await;
     }
 }

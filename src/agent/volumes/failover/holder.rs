@@ -1,4 +1,4 @@
-//! Keeps the lease of each app whose data on this member fails over, and tells its expiry to the fence.
+//! Holds a lease for each app whose data on this member can fail over, and passes the lease's expiry to the fence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -37,22 +37,24 @@ use crate::tasks::task_spec::in_memory_folder;
 use crate::volumes::restore::tasks_with;
 use crate::volumes::{VolumeContext, write_json};
 
-/// How often to look whether a lease can begin, and whether the fence runs.
+/// How often a keeper without a lease checks whether a lease can begin, and whether the fence is running.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The services of a move are down meanwhile.
+/// How long a suspension waits for a grantor to release the lease. This is short, because the services that are being
+/// moved are down meanwhile.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long `service rm` has to store the removal. If the command is killed, failover resumes afterwards.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// By app, what its [`Keeper`] shares with a move or a removal.
+/// The lease state of each app, keyed by app name.
 #[derive(Default)]
 pub(crate) struct Holders(Mutex<BTreeMap<String, Arc<SharedHolder>>>);
 
+/// The lease state that an app's [`Keeper`] shares with a move or a removal of the app.
 struct SharedHolder {
     holder: tokio::sync::Mutex<LeaseHolder>,
     /// The number of [`Suspension`]s.
@@ -69,7 +71,7 @@ impl SharedHolder {
     }
 }
 
-/// While this exists, the app's lease is released and no other lease begins.
+/// A guard that suspends failover. While it exists, the app's lease is released and no new lease begins.
 #[must_use]
 pub(crate) struct Suspension(Arc<SharedHolder>);
 
@@ -91,22 +93,27 @@ fn record_path(agent: &VolumeContext, app: &str) -> PathBuf {
     agent.copies.scratch(app).join("lease.json")
 }
 
+/// Reads the [`HolderRecord`] of `app` from disk.
+fn read_record(agent: &VolumeContext, app: &str) -> HolderRecord {
+    let read =
+        fs::read(record_path(agent, app)).and_then(|json| Ok(serde_json::from_slice(&json)?));
+    match read {
+        Ok(record) => record,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => HolderRecord::default(),
+        // This member may have had a lease. No grantor renews the substitute record, so an operator must decide.
+        Err(_) => {
+            let apps = agent.cluster.apps();
+            let terms =
+                apps.get(app).and_then(|record| lease_terms((app, record), agent.cluster.me()));
+            HolderRecord { serial: 0, terms }
+        }
+    }
+}
+
+/// Returns the lease state of `app`, and loads it from disk if nothing is using it yet.
 fn shared_holder(agent: &VolumeContext, app: &str) -> Arc<SharedHolder> {
     let load = || {
-        let read =
-            fs::read(record_path(agent, app)).and_then(|it| Ok(serde_json::from_slice(&it)?));
-        let record = match read {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => HolderRecord::default(),
-            // It may have had a lease. No grantor renews this one, so a person must decide.
-            read => read.unwrap_or_else(|_| {
-                let terms = agent
-                    .cluster
-                    .apps()
-                    .get(app)
-                    .and_then(|it| lease_terms((app, it), agent.cluster.me()));
-                HolderRecord { serial: 0, terms }
-            }),
-        };
+        let record = read_record(agent, app);
         let file =
             lease_file::open(&lease_path(&agent.home.services_folder(), agent.cluster.me(), app));
         let holder = LeaseHolder::new(record, file.as_ref().map(lease_file::expiry));
@@ -117,26 +124,37 @@ fn shared_holder(agent: &VolumeContext, app: &str) -> Arc<SharedHolder> {
             changed: Notify::new(),
         })
     };
+
     let mut all = lock(&agent.copies.holders.0);
     // Forget the holders that neither a keeper nor a suspension uses.
     all.retain(|name, shared| name == app || Arc::strong_count(shared) > 1);
     Arc::clone(all.entry(app.to_owned()).or_insert_with(load))
 }
 
-/// Nothing of the app fails over from this member until the result is dropped. Otherwise grantors that have
-/// not heard of a move could give the data to a third member.
+/// Releases the app's lease, so that none of its data fails over from this member until the result is dropped.
+/// Otherwise grantors that have not heard of a move could give the data to a third member.
+///
+/// # Errors
+///
+/// Fails if no grantor releases the lease within [`RELEASE_TIMEOUT`].
 pub(crate) async fn suspend(agent: &VolumeContext, app: &str) -> Result<Suspension, AgentError> {
     let shared = shared_holder(agent, app);
     let suspension = Suspension::begin(&shared);
-    let is_released =
-        || ready(shared.holder.try_lock().is_ok_and(|it| it.lease().is_none()).then_some(()));
-    let why = "neither its standby nor its witness releases its lease";
-    let released = retry_until(RELEASE_TIMEOUT, POLL_INTERVAL, is_released).await;
-    released.ok_or_else(|| AgentError::Unavailable(why.to_owned()))?;
+
+    let is_released = || shared.holder.try_lock().is_ok_and(|holder| holder.lease().is_none());
+    if !poll_until(RELEASE_TIMEOUT, is_released).await {
+        let reason = "neither its standby nor its witness releases its lease";
+        return Err(AgentError::Unavailable(reason.to_owned()));
+    }
     Ok(suspension)
 }
 
-/// Like [`suspend`], but lasts until the app is removed, or for [`REMOVAL_TIMEOUT`].
+/// Polls until `condition` holds. Returns `false` if it still does not hold after `limit`.
+async fn poll_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
+    retry_until(limit, POLL_INTERVAL, || ready(condition().then_some(()))).await.is_some()
+}
+
+/// Suspends failover like [`suspend`], but until the app is removed or [`REMOVAL_TIMEOUT`] has passed.
 ///
 /// # Errors
 ///
@@ -145,7 +163,7 @@ pub(crate) async fn suspend_for_removal(
     agent: &VolumeContext,
     app: &str,
 ) -> Result<(), AgentError> {
-    // The name becomes part of a path.
+    // Only the names of known apps are accepted, because the name becomes part of a path.
     if !agent.cluster.apps().contains_key(app) {
         return Ok(());
     }
@@ -155,7 +173,7 @@ pub(crate) async fn suspend_for_removal(
     Ok(())
 }
 
-/// Runs a [`Keeper`] for each app that fails over, or has done so.
+/// Runs a [`Keeper`] for each app that can fail over, or for which an earlier agent has left a lease.
 pub(crate) struct LeaseKeepers {
     agent: VolumeContext,
     has_started: bool,
@@ -218,22 +236,32 @@ impl Controller for LeaseKeepers {
     }
 }
 
-/// A grantor, the lease, when the request went out, and the answer if one came.
-type Answer = (NodeId, Lease, Moment, Option<LeaseState>);
+/// The outcome of one lease request to one grantor.
+struct GrantorResponse {
+    grantor: NodeId,
+    lease: Lease,
+    /// The system's uptime when the request was sent.
+    requested_at: Moment,
+    /// The state of the lease according to the grantor, or `None` if the request failed or timed out.
+    state: Option<LeaseState>,
+}
 
+/// Acquires, renews and releases the lease of one app, and keeps the app's fence running.
 struct Keeper {
     agent: VolumeContext,
     app: String,
+    /// The path of the lease file, which the fence watches.
     path: PathBuf,
     shared: Arc<SharedHolder>,
-    /// What the disk has, if it is known.
+    /// The record that is on disk, or `None` before the first reconciliation.
     stored: Option<HolderRecord>,
     store_error: Option<String>,
     last_request: Option<(Lease, LeaseAction)>,
     next_request_at: Instant,
-    requests: JoinSet<Answer>,
-    /// Since when it asks for this lease, and when each grantor has granted it last.
+    requests: JoinSet<GrantorResponse>,
+    /// The system's uptime when this keeper began to request the current lease.
     since: Moment,
+    /// The system's uptime when each grantor last granted the current lease.
     granted_at: BTreeMap<NodeId, Moment>,
 }
 
@@ -254,9 +282,11 @@ impl Keeper {
         }
     }
 
-    /// Returns the app when that fails over no more, and has neither a lease nor tasks that need one.
+    /// Keeps the lease. Returns the app's name once the app can no longer fail over, and has neither a lease nor tasks
+    /// that need a lease.
     async fn run(mut self) -> String {
-        let (agent, shared) = (self.agent.clone(), Arc::clone(&self.shared));
+        let agent = self.agent.clone();
+        let shared = Arc::clone(&self.shared);
         let mut tasks = agent.tasks.own.subscribe();
         loop {
             let apps = agent.cluster.apps();
@@ -271,35 +301,39 @@ impl Keeper {
             if report.is_none() && !may_fail_over(&record) {
                 return self.app;
             }
+
             tokio::select! {
                 () = agent.cluster.view().apps_changed(&apps) => {}
                 Ok(()) = tasks.changed() => {}
                 () = shared.changed.notified() => {}
                 () = sleep_until(self.next_request_at), if report.is_some() => {}
-                Some(Ok((grantor, lease, asked_at, answer))) = self.requests.join_next() => {
+                Some(Ok(response)) = self.requests.join_next() => {
+                    let GrantorResponse { grantor, lease, requested_at, state } = response;
                     let mut holder = shared.holder.lock().await;
-                    if holder.lease() == Some(lease) && answer == Some(LeaseState::Granted) {
+                    if holder.lease() == Some(lease) && state == Some(LeaseState::Granted) {
                         self.granted_at.insert(grantor, uptime());
                     }
-                    if let Some(answer) = answer {
-                        holder.take_answer(lease, asked_at, answer);
+                    if let Some(state) = state {
+                        holder.take_answer(lease, requested_at, state);
                     }
                 }
             }
         }
     }
 
-    /// None if this member needs no lease.
+    /// Begins, renews or releases the lease as the app's record requires, and updates the fence. Returns the state of
+    /// the lease, or `None` if this member needs no lease for the app.
     async fn reconcile(
         &mut self,
         holder: &mut LeaseHolder,
         record: &AppRecord,
     ) -> Option<LeaseReport> {
-        let (me, seen) =
-            (self.agent.cluster.me(), self.agent.link.membership().await.unwrap_or_default());
+        let me = self.agent.cluster.me();
+        let seen = self.agent.link.membership().await.unwrap_or_default();
         // The volume of a removed app can block the standby too.
         let apps = self.agent.cluster.apps_with_removed();
         self.stored.get_or_insert(holder.record());
+
         let is_removed = |node| seen.members.contains_key(&me) && !seen.members.contains_key(&node);
         // The grantors may not know of a removal, so the fence stays armed until the tasks have stopped.
         let is_stopping = record.is_removed() && self.is_needed(record);
@@ -313,80 +347,82 @@ impl Keeper {
         if record.is_removed() {
             *lock(&self.shared.removal_deadline) = None;
         }
+
         // Release the lease of an evicted grantor at once, without waiting for a coordinator.
         let wanted = lease_terms((&self.app, record), me)
             .filter(|terms| !terms.grantors.all().any(is_removed));
         let obstacle = if wanted.is_some() { self.obstacle(&apps) } else { None };
         let wanted = if self.shared.is_suspended() || obstacle.is_some() { None } else { wanted };
+
+        // A lease begins only when a request is due, so that a grantor that revokes every new lease causes no flood.
         let is_due = self.next_request_at <= Instant::now();
-        // No more often, so that a grantor that revokes each new lease causes no flood.
         let next = wanted.filter(|terms| is_due && can_begin(terms, &seen));
-        let stored = self.store(holder, next).await;
+        let stored = self.save_record(holder, next).await;
         if is_due || stored.is_err() {
             self.store_error = stored.err().map(|error| format!("it cannot be stored: {error}"));
         }
+
         if holder.lease().is_none() && !self.is_needed(record) {
-            // Its fence ends then, and kills nothing.
+            // Removing the file makes the fence exit without killing anything.
             let _ = fs::remove_file(&self.path);
             return None;
         }
+
         let expiry = holder.expiry(uptime());
-        let told =
-            if self.has_deposed_tasks(record) { Ok(()) } else { self.tell_fence(expiry).await };
+        let fence_update =
+            if self.has_deposed_tasks(record) { Ok(()) } else { self.update_fence(expiry).await };
         // Without a fence nothing may fail over.
-        let request = holder.request(if told.is_ok() { wanted } else { None });
+        let request = holder.request(if fence_update.is_ok() { wanted } else { None });
         if is_due || (request.is_some() && request != self.last_request) {
-            self.ask(request);
+            self.send_request(request);
         }
-        let error = told.err().map(|it| format!("its fence does not work: {it}"));
+
+        let error = fence_update.err().map(|error| format!("its fence does not work: {error}"));
         let error = error.or_else(|| self.store_error.clone());
         let is_expired = expiry <= uptime();
         Some(LeaseReport { is_expired, obstacle, error, ..self.report(holder.lease()) })
     }
 
-    /// Says for people what a fence would leave running.
+    /// Returns a message for the operator if failover would be unsafe, because the fence would leave a writer of the
+    /// app's volumes running.
     fn obstacle(&self, apps: &AppRecords) -> Option<String> {
-        let unfenced = |task: &KnownTask| {
-            let (app, service) =
-                task.app().zip(task.service()).filter(|it| it.1.has_own_volume())?;
-            if matches!(task.phase(), Some(TaskPhase::Exited { .. })) {
-                None
-            } else if !needs_lease(app, service) {
-                Some(format!("{} has run since before `failover`", task.id))
-            } else {
-                (task.runtime == RuntimeKind::Docker && !geteuid().is_root())
-                    .then(|| "its agent is not root, and cannot kill containers".to_owned())
-            }
-        };
         let shared = shared_volume(apps, &self.app, self.agent.cluster.me());
+        if shared.is_some() {
+            return shared;
+        }
+
         let own = self.agent.tasks.own.borrow();
-        shared
-            .or_else(|| own.tasks.values().filter(|it| it.id.app() == self.app).find_map(unfenced))
+        own.tasks.values().filter(|task| task.id.app() == self.app).find_map(fencing_obstacle)
     }
 
-    /// Begins a lease on the terms `wanted` if there is none, or notes the end of the last one.
-    async fn store(
+    /// Writes the holder's record to disk if it has changed. If the holder has no lease and `wanted` has terms, a new
+    /// lease on those terms begins once the write has succeeded.
+    async fn save_record(
         &mut self,
         holder: &mut LeaseHolder,
         wanted: Option<LeaseTerms>,
     ) -> Result<(), AgentError> {
         let proposed = wanted.and_then(|terms| holder.propose(terms, wall_clock().as_millis()));
-        let (record, path) =
-            (proposed.unwrap_or(holder.record()), record_path(&self.agent, &self.app));
+        let record = proposed.unwrap_or(holder.record());
+        let path = record_path(&self.agent, &self.app);
         if self.stored == Some(record) {
             return Ok(());
         }
+
         write_json(path, record).await?;
         self.stored = Some(record);
         if proposed.is_some() {
-            (self.since, self.granted_at) = (uptime(), BTreeMap::new());
+            self.since = uptime();
+            self.granted_at = BTreeMap::new();
             holder.begin(record, self.since);
         }
         Ok(())
     }
 
-    /// A new task knows of an unnamed volume before the document does. An agent that has just started does
-    /// not know its tasks.
+    /// Returns whether this member has, or may have, tasks or volumes of the app that need a lease.
+    ///
+    /// The tasks count because a new task knows of an unnamed volume before the document does. An existing lease file
+    /// counts while an agent that has just started does not know its tasks yet.
     fn is_needed(&self, record: &AppRecord) -> bool {
         let own = self.agent.tasks.own.borrow();
         own.tasks.values().any(|task| task.id.app() == self.app && task.needs_lease)
@@ -395,8 +431,8 @@ impl Keeper {
             || (own.version == 0 && self.path.exists())
     }
 
-    /// Whether tasks that a fence has killed are still here, although another member has their data or their app
-    /// was removed. They would start again if the lease file came back.
+    /// Returns whether tasks that a fence has killed are still here, although another member has their data or their
+    /// app was removed. Those tasks would start again if the lease file came back.
     fn has_deposed_tasks(&self, record: &AppRecord) -> bool {
         if self.path.exists() {
             return false;
@@ -410,52 +446,89 @@ impl Keeper {
         !lost.is_empty() && (are_unknown || !tasks_with(&self.agent, &lost).is_empty())
     }
 
-    async fn tell_fence(&self, expiry: Moment) -> io::Result<()> {
+    /// Writes `expiry` to the lease file unless it has passed, and starts a fence if the file has none.
+    async fn update_fence(&self, expiry: Moment) -> io::Result<()> {
         if uptime() < expiry {
             in_memory_folder(&self.agent.home.services_folder(), || {
                 lease_file::write(&self.path, expiry)
             })?;
         }
+
         let lacks_fence =
-            || lease_file::open(&self.path).is_some_and(|it| !lease_file::is_enforced(&it));
+            || lease_file::open(&self.path).is_some_and(|file| !lease_file::is_enforced(&file));
         if !lacks_fence() {
             return Ok(());
         }
+
         self.agent.host.start_fence(&self.agent.home, &self.path)?;
-        retry_until(FENCE_TIMEOUT, POLL_INTERVAL, || ready((!lacks_fence()).then_some(())))
-            .await
-            .ok_or_else(|| io::Error::other("its process does not start"))
+        if !poll_until(FENCE_TIMEOUT, || !lacks_fence()).await {
+            return Err(io::Error::other("its process does not start"));
+        }
+        Ok(())
     }
 
-    /// Does not wait for earlier answers: a request that hangs says nothing about the next one.
-    fn ask(&mut self, request: Option<(Lease, LeaseAction)>) {
+    /// Sends `request`, if there is one, to all grantors in the background, and schedules the next request. Earlier
+    /// responses are not awaited, because a request that hangs says nothing about the next request.
+    fn send_request(&mut self, request: Option<(Lease, LeaseAction)>) {
         let interval = request.map_or(IDLE_INTERVAL, |(lease, _)| lease.terms.renewal_interval());
-        (self.last_request, self.next_request_at) = (request, Instant::now() + interval);
+        self.last_request = request;
+        self.next_request_at = Instant::now() + interval;
+
         let Some((lease, action)) = request else { return };
         let store = StoreId { app: self.app.clone(), owner: self.agent.cluster.me() };
         for grantor in lease.terms.grantors.all() {
-            let (agent, request) =
-                (self.agent.clone(), RequestLease { store: store.clone(), lease, action });
-            let asked_at = uptime();
+            let agent = self.agent.clone();
+            let request = RequestLease { store: store.clone(), lease, action };
+            let requested_at = uptime();
             self.requests.spawn(async move {
-                let answer = timeout(10 * interval, agent.api.call(grantor, &request)).await;
-                (grantor, lease, asked_at, answer.ok().and_then(Result::ok))
+                let response = timeout(10 * interval, agent.api.call(grantor, &request)).await;
+                GrantorResponse {
+                    grantor,
+                    lease,
+                    requested_at,
+                    state: response.ok().and_then(Result::ok),
+                }
             });
         }
     }
 
+    /// Reports which grantors have granted `lease` recently, and which have not.
     fn report(&self, lease: Option<Lease>) -> LeaseReport {
         let Some(Lease { terms, .. }) = lease else { return LeaseReport::default() };
-        let (grantors, patience) = (terms.grantors, 6 * terms.renewal_interval());
-        let is_recent = |at: &Moment| uptime().since(*at) < patience;
+        let grantors = terms.grantors;
+        let recent_window = 6 * terms.renewal_interval();
+        let is_recent = |at: &Moment| uptime().since(*at) < recent_window;
+
         let (granted_by, mut silent): (BTreeSet<_>, BTreeSet<_>) =
             grantors.all().partition(|node| self.granted_at.get(node).is_some_and(is_recent));
-        silent.retain(|_| !is_recent(&self.since));
+        // The grantors of a new lease have not had time to respond.
+        if is_recent(&self.since) {
+            silent.clear();
+        }
         LeaseReport { grantors: Some(grantors), granted_by, silent, ..LeaseReport::default() }
     }
 }
 
-/// A lease from members that do not answer would only stop the tasks.
+/// Returns why a fence could not kill `task`, or `None` if it could, or if the task writes to no volume.
+fn fencing_obstacle(task: &KnownTask) -> Option<String> {
+    let (app, service) = task.app().zip(task.service())?;
+    if !service.has_own_volume() || matches!(task.phase(), Some(TaskPhase::Exited { .. })) {
+        return None;
+    }
+
+    if !needs_lease(app, service) {
+        return Some(format!("{} has run since before `failover`", task.id));
+    }
+    if task.runtime == RuntimeKind::Docker && !geteuid().is_root() {
+        return Some("its agent is not root, and cannot kill containers".to_owned());
+    }
+    None
+}
+
+/// Returns whether all grantors in `terms` are reachable. A lease that nobody renews would only stop the tasks.
 fn can_begin(terms: &LeaseTerms, seen: &Membership) -> bool {
-    terms.grantors.all().all(|node| seen.members.get(&node).is_some_and(ClusterMember::answers))
+    terms
+        .grantors
+        .all()
+        .all(|node| seen.members.get(&node).is_some_and(ClusterMember::is_reachable))
 }

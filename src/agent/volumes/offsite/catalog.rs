@@ -1,4 +1,5 @@
-//! What a backup target has of a cluster's volumes, what it must get, and what it may drop. No I/O.
+//! The catalog of a cluster's volume backups at a backup target: what the target has, what it needs, and what may be
+//! deleted. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,80 +11,110 @@ use raptor_planner::services::copies::{VolumeGroup, latest_copy, volume_groups};
 use raptor_snapshots::FileKind;
 use serde::{Deserialize, Serialize};
 
-/// How long that stays which no app needs any more. An older archive may.
+/// How long a backup target keeps data that no app needs any more. An older cluster backup may still need that data.
 const GRACE: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// It is encrypted, and has no `Debug`, so that no log gets a password.
+/// The list of everything that a backup target holds for a cluster's volumes. It is encrypted at the target, and does
+/// not implement `Debug`, so that no password reaches a log.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Catalog {
-    /// It grows with each change, so that a member notices another one that writes.
+    /// A counter that grows with each change, so that a member notices when another member writes to the target too.
     pub(crate) serial: u64,
-    /// By the name of their folder.
+    /// The copies of repositories, keyed by the name of their directory at the target.
     pub(crate) stores: BTreeMap<String, Mirror>,
-    /// The files of project folders and images, by SHA-256: their size, and when they were needed last.
+    /// The size in bytes of each file of a project directory or an image, and when it was last needed. The key is the
+    /// file's SHA-256.
     pub(crate) files: BTreeMap<String, (u64, Timestamp)>,
-    /// By reference.
+    /// The layers of each image, keyed by image reference.
     pub(crate) images: BTreeMap<String, ImageContent>,
-    /// The names of files that nothing needs, until they are deleted.
+    /// The names of files that are no longer needed, but have not been deleted from the target yet.
     pub(crate) obsolete: BTreeSet<String>,
 }
 
-/// The copy of one store.
+/// The copy of one repository at a backup target.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Mirror {
-    /// It has only the snapshots whose files have all arrived.
+    /// The description of the repository. It lists only the snapshots whose files have all arrived.
     pub(crate) report: StoreReport,
     pub(crate) password: String,
-    /// The id and the size of each.
+    /// The size in bytes of each file, keyed by its kind and id.
     pub(crate) files: BTreeMap<FileKind, BTreeMap<String, u32>>,
-    /// The SHA-256 of the one file that is not named by it.
+    /// The SHA-256 of the repository's `config` file, which is the only file that is not named after its hash.
     pub(crate) config: String,
-    /// When its holder has had it last.
+    /// When a backup last found the repository on the member that keeps it.
     pub(crate) seen_at: Timestamp,
 }
 
+/// One file of a [`Mirror`].
+pub(crate) struct MirrorFile {
+    pub(crate) kind: FileKind,
+    pub(crate) id: String,
+    /// The name of the file at the backup target.
+    pub(crate) name: String,
+}
+
 impl Mirror {
-    /// Whether the store has lost data that this copy may still have. Then that goes to another folder.
+    /// Returns whether the repository `store` has lost data that this copy may still have. The repository must then be
+    /// copied to a new directory.
     pub(crate) fn is_better_than(&self, store: &StoreReport) -> bool {
         let known = &self.report.snapshots;
-        let mut damaged = store.snapshots.iter().filter(|it| it.is_damaged);
-        !known.is_empty() && damaged.any(|new| known.iter().all(|it| it.id != new.id))
+        let mut damaged = store.snapshots.iter().filter(|snapshot| snapshot.is_damaged);
+        !known.is_empty() && damaged.any(|new| known.iter().all(|old| old.id != new.id))
     }
 
-    /// Keeps the files of `old` that the store has lost. A prune removes both packs and index files.
+    /// Adds the files of the earlier copy `old` that the repository has lost. Files that were pruned are not added. A
+    /// prune is recognised by the fact that it removes both packs and index files.
     pub(crate) fn keep_lost_files(&mut self, old: &Self) {
-        let gone = |kind| {
-            let (old, new) = (old.files.get(&kind).into_iter().flatten(), self.files.get(&kind));
-            let gone = old.filter(|(id, _)| new.is_none_or(|new| !new.contains_key(*id)));
-            (kind, gone.map(|(id, size)| (id.clone(), *size)).collect::<Vec<_>>())
-        };
-        let [packs, index, keys] = [FileKind::Pack, FileKind::Index, FileKind::Key].map(gone);
-        let count = |it: &Self| it.files.get(&FileKind::Index).map_or(0, BTreeMap::len);
+        let packs = self.files_missing_since(old, FileKind::Pack);
+        let index = self.files_missing_since(old, FileKind::Index);
+        let keys = self.files_missing_since(old, FileKind::Key);
+
+        let index_count =
+            |mirror: &Self| mirror.files.get(&FileKind::Index).map_or(0, BTreeMap::len);
         // A check writes a new index, too, and the old one may name packs that are lost.
-        let is_rewritten = !index.1.is_empty() && count(self) + index.1.len() > count(old);
-        let is_pruned = !index.1.is_empty() && (is_rewritten || !packs.1.is_empty());
-        for (kind, files) in [packs, index].into_iter().filter(|_| !is_pruned).chain([keys]) {
-            self.files.entry(kind).or_default().extend(files);
+        let is_rewritten = !index.is_empty() && index_count(self) + index.len() > index_count(old);
+        let is_pruned = !index.is_empty() && (is_rewritten || !packs.is_empty());
+
+        if !is_pruned {
+            self.files.entry(FileKind::Pack).or_default().extend(packs);
+            self.files.entry(FileKind::Index).or_default().extend(index);
         }
+        self.files.entry(FileKind::Key).or_default().extend(keys);
     }
 
-    /// The kind, the id and the name of each file, if `folder` is the name of the store.
-    pub(crate) fn names(&self, folder: &str) -> Vec<(FileKind, String, String)> {
-        let all = self.files.iter().flat_map(|(kind, ids)| ids.keys().map(move |id| (*kind, id)));
-        all.filter_map(|(kind, id)| Some((kind, id.clone(), file_name(folder, kind, id)?)))
-            .collect()
+    /// Returns the size of each file of `kind` that `old` has and this copy lacks, keyed by id.
+    fn files_missing_since(&self, old: &Self, kind: FileKind) -> BTreeMap<String, u32> {
+        let mut missing = old.files.get(&kind).cloned().unwrap_or_default();
+        if let Some(present) = self.files.get(&kind) {
+            missing.retain(|id, _| !present.contains_key(id));
+        }
+        missing
+    }
+
+    /// Lists all files of this copy. `directory` is the name of the copy's directory at the target.
+    pub(crate) fn list_files(&self, directory: &str) -> Vec<MirrorFile> {
+        let mut files = Vec::new();
+        for (kind, sizes) in &self.files {
+            for id in sizes.keys() {
+                if let Some(name) = file_name(directory, *kind, id) {
+                    files.push(MirrorFile { kind: *kind, id: id.clone(), name });
+                }
+            }
+        }
+        files
     }
 }
 
-/// None for an invalid id.
-pub(super) fn file_name(folder: &str, kind: FileKind, id: &str) -> Option<String> {
-    Some(format!("{folder}/{}", kind.path(id).ok()?))
+/// Returns the name at the backup target of a repository's file, or `None` if `id` is invalid.
+pub(super) fn file_name(directory: &str, kind: FileKind, id: &str) -> Option<String> {
+    Some(format!("{directory}/{}", kind.path(id).ok()?))
 }
 
-/// The file with the password of a store, encrypted for the recovery key. Only restic needs it.
-pub(super) fn password_name(folder: &str) -> String {
-    format!("{folder}/password.age")
+/// Returns the name of the file with a repository's password, encrypted for the recovery key. Only a restore with
+/// restic itself needs that file.
+pub(super) fn password_name(directory: &str) -> String {
+    format!("{directory}/password.age")
 }
 
 impl Catalog {
@@ -91,76 +122,108 @@ impl Catalog {
         self.stores.values().map(|mirror| &mirror.report)
     }
 
+    /// Returns whether the target has a copy of the repository `store` from the same member.
     pub(crate) fn has(&self, store: &StoreReport) -> bool {
-        self.reports().any(|it| (&it.id, it.holder) == (&store.id, store.holder))
+        self.reports().any(|report| report.id == store.id && report.holder == store.holder)
     }
 
-    /// The store from which the target gets a volume: the one with the newest copy. Of several standbys it
-    /// stays the same while it keeps up, because another needs all data again.
+    /// Chooses the repository from which the target gets `volume`, or returns `None` if no repository has it.
+    ///
+    /// That is usually the repository with the newest copy. Among several standbys, the one that the target already
+    /// copies is preferred while it keeps up, because a switch would upload all data again.
     pub(crate) fn choose<'a>(
         &self,
-        (group, standbys): (&VolumeGroup, &BTreeSet<NodeId>),
+        group: &VolumeGroup,
+        standbys: &BTreeSet<NodeId>,
         volume: &str,
         stores: &'a [StoreReport],
     ) -> Option<&'a StoreReport> {
-        let age = |store: &'a StoreReport| {
-            let live =
-                store.snapshots.iter().filter(|it| it.kind.is_of_live_data() && !it.is_damaged);
-            let copies = live.filter(|snapshot| snapshot.volumes.contains_key(volume));
-            Some((store, copies.map(|snapshot| snapshot.current_at).max()?))
-        };
-        let own = stores.iter().filter(|it| it.id.app == group.app && it.id.owner == group.owner);
-        let own: Vec<_> = own.filter_map(age).collect();
-        let (first, newest) = *own.iter().max_by_key(|(_, at)| *at)?;
+        let mut candidates = Vec::new();
+        for store in stores {
+            if store.id.app == group.app
+                && store.id.owner == group.owner
+                && let Some(copied_at) = newest_copy_time(store, volume)
+            {
+                candidates.push((store, copied_at));
+            }
+        }
+
+        let (newest, newest_at) = *candidates.iter().max_by_key(|(_, copied_at)| *copied_at)?;
         let is_standby = |store: &StoreReport| standbys.contains(&store.holder);
-        let keeps_up = |at| newest.since(at) <= group.interval().saturating_mul(2);
-        let known =
-            own.into_iter().find(|(it, at)| is_standby(it) && keeps_up(*at) && self.has(it));
-        Some(known.filter(|_| is_standby(first)).map_or(first, |(store, _)| store))
+        if !is_standby(newest) {
+            return Some(newest);
+        }
+
+        let keeps_up = |copied_at| newest_at.since(copied_at) <= group.interval().saturating_mul(2);
+        let known = candidates.into_iter().find(|(store, copied_at)| {
+            is_standby(store) && keeps_up(*copied_at) && self.has(store)
+        });
+        Some(known.map_or(newest, |(store, _)| store))
     }
 
-    /// By volume, its latest copy, which may be damaged.
+    /// Returns the latest snapshot of each volume with its repository, keyed by volume name. A snapshot may be damaged.
     fn copies(&self, apps: &AppRecords) -> BTreeMap<String, (&StoreReport, &Snapshot)> {
         let mut copies = BTreeMap::new();
         for (app, record) in apps {
             for volume in volume_groups(app, record).into_iter().flat_map(|group| group.volumes) {
-                let copy = latest_copy(record, &volume, self.reports());
-                copies.extend(copy.map(|copy| (volume.name, copy)));
+                if let Some(copy) = latest_copy(record, &volume, self.reports()) {
+                    copies.insert(volume.name, copy);
+                }
             }
         }
         copies
     }
 
-    /// By volume, the store with its latest whole copy, and the moment whose data that has.
+    /// Returns the repository with each volume's latest snapshot and the time of its data, keyed by volume name. A
+    /// volume whose latest snapshot is damaged is left out.
     pub(crate) fn latest(&self, apps: &AppRecords) -> BTreeMap<String, (&StoreReport, Timestamp)> {
-        let whole = self.copies(apps).into_iter().filter(|(_, (_, it))| !it.is_damaged);
-        whole.map(|(volume, (store, it))| (volume, (store, it.current_at))).collect()
+        let mut latest = BTreeMap::new();
+        for (volume, (store, snapshot)) in self.copies(apps) {
+            if !snapshot.is_damaged {
+                latest.insert(volume, (store, snapshot.current_at));
+            }
+        }
+        latest
     }
 
-    /// Drops what has not been needed for a week, but never the latest copy of a volume, nor a named
-    /// snapshot: its member may have lost it. Returns the SHA-256 and size of the dropped files.
+    /// Drops the repositories and files that have not been needed for a week. The latest copy of a volume and named
+    /// snapshots are never dropped, because their member may have lost them.
+    ///
+    /// Returns the SHA-256 and size of each dropped file of a project directory or an image.
     pub(crate) fn expire(&mut self, apps: &AppRecords, now: Timestamp) -> Vec<(String, u64)> {
         let needed: Vec<StoreReport> =
-            self.copies(apps).into_values().map(|it| it.0.clone()).collect();
+            self.copies(apps).into_values().map(|(store, _)| store.clone()).collect();
         let has_expired = |Mirror { report, seen_at, .. }: &Mirror| {
             now.since(*seen_at) > GRACE
                 && !needed.contains(report)
-                && report.snapshots.iter().all(|it| it.kind.expires())
+                && report.snapshots.iter().all(|snapshot| snapshot.kind.expires())
         };
-        for (folder, mirror) in self.stores.extract_if(.., |_, mirror| has_expired(mirror)) {
-            self.obsolete.extend(mirror.names(&folder).into_iter().map(|(.., name)| name));
-            self.obsolete.insert(password_name(&folder));
+        for (directory, mirror) in self.stores.extract_if(.., |_, mirror| has_expired(mirror)) {
+            self.obsolete.extend(mirror.list_files(&directory).into_iter().map(|file| file.name));
+            self.obsolete.insert(password_name(&directory));
         }
+
         let dropped = self.files.extract_if(.., |_, (_, needed_at)| now.since(*needed_at) > GRACE);
         let dropped = dropped.map(|(digest, (size, _))| (digest, size)).collect();
         self.drop_partial_images();
         dropped
     }
 
+    /// Forgets each image of which the target lacks a file.
     pub(crate) fn drop_partial_images(&mut self) {
         self.images
             .retain(|_, image| image.blobs().all(|blob| self.files.contains_key(&blob.sha256)));
     }
+}
+
+/// Returns the time of the newest undamaged copy of the live data of `volume` in `store`.
+fn newest_copy_time(store: &StoreReport, volume: &str) -> Option<Timestamp> {
+    let live = store
+        .snapshots
+        .iter()
+        .filter(|snapshot| snapshot.kind.is_of_live_data() && !snapshot.is_damaged);
+    let copies = live.filter(|snapshot| snapshot.volumes.contains_key(volume));
+    copies.map(|snapshot| snapshot.current_at).max()
 }
 
 #[cfg(test)]
@@ -199,11 +262,14 @@ mod tests {
 
     fn catalog(stores: &[StoreReport]) -> Catalog {
         let mirror = |(number, report): (usize, &StoreReport)| {
-            let (password, files, config, seen_at) = Default::default();
-            (
-                number.to_string(),
-                Mirror { report: report.clone(), password, files, config, seen_at },
-            )
+            let mirror = Mirror {
+                report: report.clone(),
+                password: String::new(),
+                files: BTreeMap::new(),
+                config: String::new(),
+                seen_at: Timestamp::default(),
+            };
+            (number.to_string(), mirror)
         };
         Catalog { stores: stores.iter().enumerate().map(mirror).collect(), ..Catalog::default() }
     }
@@ -219,7 +285,7 @@ mod tests {
             let stores = [scheduled(2, minute), scheduled(3, 60), store(4, 99, SnapshotKind::Fork)];
             assert_eq!(
                 known
-                    .choose((&group, &standbys.map(node).into()), "shop_db", &stores)
+                    .choose(&group, &standbys.map(node).into(), "shop_db", &stores)
                     .unwrap()
                     .holder,
                 node(holder)
@@ -269,7 +335,8 @@ mod tests {
         }
         let mut repaired = old.report.clone();
         assert!(!old.is_better_than(&repaired));
-        (repaired.snapshots[0].id, repaired.snapshots[0].is_damaged) = ("rest".to_owned(), true);
+        repaired.snapshots[0].id = "rest".to_owned();
+        repaired.snapshots[0].is_damaged = true;
         assert!(old.is_better_than(&repaired));
     }
 
@@ -280,7 +347,7 @@ mod tests {
             [store(2, 60, SnapshotKind::Scheduled), store(3, 1, SnapshotKind::Scheduled)];
         stores[0].snapshots[0].volumes.clear();
 
-        let chosen = catalog(&stores[..1]).choose((&group, &[node(2)].into()), "shop_db", &stores);
+        let chosen = catalog(&stores[..1]).choose(&group, &[node(2)].into(), "shop_db", &stores);
 
         assert_eq!(chosen.unwrap().holder, node(3));
     }

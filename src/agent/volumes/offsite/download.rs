@@ -1,10 +1,11 @@
-//! Reads snapshots, project folders and images from a backup target.
+//! Reads snapshots, project directories and images from a backup target.
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use raptor_api::AgentError;
 use raptor_api::snapshots::{SnapshotList, VolumeRestore};
 use raptor_machines::config::ArtefactStore;
+use raptor_model::snapshot::StoreReport;
 use serde_json::{Value, json};
 
 use crate::backups::ancestors;
@@ -15,17 +16,25 @@ use crate::volumes::offsite::catalog::{Catalog, Mirror, file_name};
 use crate::volumes::offsite::folder::BackupFolder;
 use crate::volumes::{VolumeContext, blocking, unavailable};
 
-type Backup = (BackupFolder, Catalog);
+/// The volume backups of one cluster at a backup target.
+struct Backup {
+    directory: BackupFolder,
+    catalog: Catalog,
+}
 
-/// Those of this cluster and of the ones from which it was restored. There is at least one.
+/// Opens the volume backups at `target` of this cluster, and of the clusters from which it was restored. Fails if
+/// there are none.
 async fn backups(agent: &VolumeContext, target: &str) -> Result<Vec<Backup>, AgentError> {
     let own = agent.cluster.id();
     let earlier = ancestors(&agent.cluster.export_document().await?);
     let mut found = Vec::new();
     for cluster in [own].into_iter().chain(earlier.into_keys()) {
-        let folder = BackupFolder::open(agent, target, cluster)?;
-        found.extend(folder.catalog().await?.map(|catalog| (folder, catalog)));
+        let directory = BackupFolder::open(agent, target, cluster)?;
+        if let Some(catalog) = directory.catalog().await? {
+            found.push(Backup { directory, catalog });
+        }
     }
+
     if found.is_empty() {
         return Err(AgentError::Conflict(format!(
             "a member finds no volumes of this cluster in {target}; `raptor config get backup.targets` \
@@ -35,36 +44,43 @@ async fn backups(agent: &VolumeContext, target: &str) -> Result<Vec<Backup>, Age
     Ok(found)
 }
 
+/// Lists the snapshots at the backup target `target`.
 pub(crate) async fn list(agent: &VolumeContext, target: &str) -> Result<SnapshotList, AgentError> {
-    let mirrors =
-        backups(agent, target).await?.into_iter().flat_map(|it| it.1.stores.into_values());
+    let mirrors = backups(agent, target)
+        .await?
+        .into_iter()
+        .flat_map(|backup| backup.catalog.stores.into_values());
     Ok(SnapshotList { stores: mirrors.map(|mirror| mirror.report).collect(), silent: Vec::new() })
 }
 
-/// A store at a backup target, as a copier reads it.
+/// A repository at a backup target, from which a copier can read.
 pub(crate) struct BackedUpStore {
-    folder: BackupFolder,
+    directory: BackupFolder,
+    /// The name of the repository's own directory inside `directory`.
     name: String,
     mirror: Mirror,
 }
 
 impl BackedUpStore {
+    /// Opens the repository at `target` that has the snapshot which `volume` names.
     pub(crate) async fn open(
         agent: &VolumeContext,
         target: &str,
         volume: &VolumeRestore,
     ) -> Result<Self, AgentError> {
-        let has_it = |Mirror { report, .. }: &Mirror| {
+        let has_snapshot = |report: &StoreReport| {
             report.id.app == volume.store.app
-                && report.snapshots.iter().any(|it| it.id == volume.snapshot)
+                && report.snapshots.iter().any(|snapshot| snapshot.id == volume.snapshot)
         };
-        let found = backups(agent, target).await?.into_iter().find_map(|(folder, catalog)| {
-            let (name, mirror) = catalog.stores.into_iter().find(|(_, mirror)| has_it(mirror))?;
-            Some(Self { folder, name, mirror })
-        });
-        found.ok_or_else(|| {
-            AgentError::NotFound(format!("{target} does not have that snapshot any more"))
-        })
+
+        for Backup { directory, catalog } in backups(agent, target).await? {
+            for (name, mirror) in catalog.stores {
+                if has_snapshot(&mirror.report) {
+                    return Ok(Self { directory, name, mirror });
+                }
+            }
+        }
+        Err(AgentError::NotFound(format!("{target} does not have that snapshot any more")))
     }
 
     pub(crate) fn password(&self) -> &str {
@@ -82,8 +98,9 @@ impl CopierHandler for BackedUpStore {
             }
             CopierRequest::Read(kind, id) => {
                 let name = file_name(&self.name, kind, &id).unwrap_or_default();
-                // The key proves only that the store has a file, and not under which name.
-                match self.folder.get(&name).await?.filter(|content| kind.is_whole(&id, content)) {
+                // The encryption proves that a file belongs to the repository, but not that it has the right name.
+                match self.directory.get(&name).await?.filter(|content| kind.is_whole(&id, content))
+                {
                     Some(content) => Ok((Value::Null, content.into())),
                     None => Err(AgentError::Unavailable(format!(
                         "the backup target has lost or changed the file {name}"
@@ -95,14 +112,17 @@ impl CopierHandler for BackedUpStore {
     }
 }
 
-/// Returns warnings. The other members get the files from this one.
+/// Downloads the apps' project files, and the locally built images that no member has, from the backup target. Other
+/// members then get them from this member. Returns a warning for each item that could not be restored.
 pub(crate) async fn fetch_app_files(
     agent: &VolumeContext,
     target: &str,
 ) -> Result<Vec<String>, AgentError> {
     let backups = backups(agent, target).await?;
     let apps = agent.cluster.apps();
-    let (store, mut warnings) = (&agent.project_files, Vec::new());
+    let store = &agent.project_files;
+    let mut warnings = Vec::new();
+
     for manifest in manifests(&apps) {
         let project = async {
             fetch(&backups, store, &manifest).await?;
@@ -112,42 +132,52 @@ pub(crate) async fn fetch_app_files(
             }
             Ok::<_, AgentError>(())
         };
-        warnings.extend(
-            project.await.err().map(|error| format!("a project folder is missing: {error}")),
-        );
+        if let Err(error) = project.await {
+            warnings.push(format!("a project folder is missing: {error}"));
+        }
     }
-    let (images, local) = (&agent.images, local_images(&apps));
-    let lost = images.list().await?.into_iter().filter(|it| it.nodes.is_empty());
-    for image in lost.map(|it| it.image).filter(|image| local.contains(image)) {
+
+    let images = &agent.images;
+    let local = local_images(&apps);
+    let lost = images.list().await?.into_iter().filter(|listed| listed.nodes.is_empty());
+    for image in lost.map(|listed| listed.image).filter(|image| local.contains(image)) {
         let load = async {
-            let content = backups.iter().find_map(|(_, catalog)| catalog.images.get(&image));
-            let content = content.ok_or_else(not_there)?;
+            let content = backups.iter().find_map(|backup| backup.catalog.images.get(&image));
+            let content = content.ok_or_else(missing_at_target)?;
             for blob in content.blobs() {
                 fetch(&backups, images.store(), &blob.sha256).await?;
             }
             images.load(content).await
         };
         let name = image.split('@').next().unwrap_or_default();
-        warnings
-            .extend(load.await.err().map(|error| format!("the image {name} is missing: {error}")));
+        if let Err(error) = load.await {
+            warnings.push(format!("the image {name} is missing: {error}"));
+        }
     }
+
     warnings.dedup();
     Ok(warnings)
 }
 
-fn not_there() -> AgentError {
+fn missing_at_target() -> AgentError {
     AgentError::NotFound("the backup target does not have it".to_owned())
 }
 
+/// Downloads the file with the SHA-256 `digest` into `store`, unless it is there already.
 async fn fetch(backups: &[Backup], store: &ArtefactStore, digest: &str) -> Result<(), AgentError> {
     if store.find(digest).is_some() {
         return Ok(());
     }
-    let found = backups.iter().find_map(|(folder, it)| Some((folder, it.files.get(digest)?.0)));
-    let (folder, size) = found.ok_or_else(not_there)?;
+
+    let found = backups.iter().find_map(|backup| {
+        let (size, _) = backup.catalog.files.get(digest)?;
+        Some((&backup.directory, *size))
+    });
+    let (directory, size) = found.ok_or_else(missing_at_target)?;
+
     let mut incoming = store.begin(digest).map_err(|error| unavailable(&error))?;
-    for name in folder.pieces(digest, size) {
-        let piece = folder.get_sealed(&name).await.inspect_err(|_| incoming.discard())?;
+    for name in directory.pieces(digest, size) {
+        let piece = directory.get_sealed(&name).await.inspect_err(|_| incoming.discard())?;
         let write =
             move || incoming.write(&piece).map(|()| incoming).map_err(std::io::Error::other);
         incoming = blocking(write).await?;

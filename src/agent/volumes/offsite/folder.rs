@@ -1,4 +1,4 @@
-//! The folder of one cluster's volumes at a backup target.
+//! Reads and writes the directory that holds one cluster's volume backups at a backup target.
 
 use data_encoding::HEXLOWER;
 use raptor_api::AgentError;
@@ -15,9 +15,11 @@ use crate::volumes::{VolumeContext, unavailable};
 
 const CATALOG: &str = "catalog";
 
-/// Images and project folders are stored in pieces of this size, so that none must fit into memory.
+/// The size in bytes of the pieces in which images and project directories are stored, so that no whole file has to
+/// fit into memory.
 pub(super) const PIECE_SIZE: u64 = 4 << 20;
 
+/// The directory with one cluster's volume backups at a backup target, and the key that encrypts its files.
 pub(crate) struct BackupFolder {
     target: BackupLocation,
     key: BackupMacKey,
@@ -25,7 +27,8 @@ pub(crate) struct BackupFolder {
 }
 
 impl BackupFolder {
-    /// `target` is a name in `backup.targets`. A new recovery key begins a new folder.
+    /// Opens the directory of `cluster` at `target`, which is a name in `backup.targets`. The directory's name depends
+    /// on the recovery key, so a new recovery key starts a new directory.
     pub(crate) fn open(
         agent: &VolumeContext,
         target: &str,
@@ -34,65 +37,79 @@ impl BackupFolder {
         let found = agent.cluster.document().backups.config.targets.get(target).cloned();
         let unknown = || AgentError::Invalid(format!("`backup.targets` has no target {target:?}"));
         let target = open_target(&found.ok_or_else(unknown)?, &agent.vault, &agent.copies.home);
-        let key = agent.vault.open(PROOF_SECRET).ok().and_then(|it| BackupMacKey::from_text(&it));
+
+        let key =
+            agent.vault.open(PROOF_SECRET).ok().and_then(|secret| BackupMacKey::from_text(&secret));
         let key = key.ok_or_else(|| {
             AgentError::Unavailable(format!(
                 "this member lacks the secret {PROOF_SECRET}; `raptor secret recovery --new` creates it"
             ))
         })?;
+
         let target = target.map_err(|error| unavailable(&error))?;
         let mut folder = Self { target, key, path: String::new() };
         folder.path = format!("volumes/{}", folder.name_for(&format!("cluster {cluster}")));
         Ok(folder)
     }
 
-    /// Returns whether a store with this password was created under the same recovery key as this directory.
+    /// Returns whether a repository with this password was created under the same recovery key as this directory.
     pub(crate) fn accepts_password(&self, password: &str) -> bool {
         password.starts_with(&password_prefix(&self.key))
     }
 
-    /// A name that tells nothing about `subject`.
+    /// Derives a file name from `subject` with a keyed hash, so that the name reveals nothing about the subject.
     pub(crate) fn name_for(&self, subject: &str) -> String {
         HEXLOWER.encode(&self.key.prove(format!("name of {subject}").as_bytes())[..12])
     }
 
-    /// The names of the pieces of a file with this SHA-256 and size.
+    /// Returns the names of the pieces in which a file with this SHA-256 and size in bytes is stored.
     pub(crate) fn pieces(&self, digest: &str, size: u64) -> Vec<String> {
         let name = self.name_for(digest);
         (0..size.div_ceil(PIECE_SIZE)).map(|number| format!("files/{name}.{number}")).collect()
     }
 
-    fn place(&self, name: &str) -> String {
+    fn full_path(&self, name: &str) -> String {
         format!("{}/{name}", self.path)
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, AgentError> {
-        self.target.store.get(&self.place(name)).await.map_err(|error| unavailable(&error))
+        self.target.store.get(&self.full_path(name)).await.map_err(|error| unavailable(&error))
     }
 
     pub(crate) async fn put(&self, name: &str, content: &[u8]) -> Result<(), AgentError> {
-        self.target.store.put(&self.place(name), content).await.map_err(|error| unavailable(&error))
+        self.target
+            .store
+            .put(&self.full_path(name), content)
+            .await
+            .map_err(|error| unavailable(&error))
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), AgentError> {
-        self.target.store.delete(&self.place(name)).await.map_err(|error| unavailable(&error))
+        self.target.store.delete(&self.full_path(name)).await.map_err(|error| unavailable(&error))
     }
 
+    /// Encrypts `text` for the file `name`. The result cannot be decrypted under another name.
     pub(crate) fn seal(&self, name: &str, text: &[u8]) -> Result<Vec<u8>, AgentError> {
         let salt = random().map_err(|error| unavailable(&error))?;
-        self.key.seal(&self.place(name), text, &salt).map_err(|error| unavailable(&error))
+        self.key.seal(&self.full_path(name), text, &salt).map_err(|error| unavailable(&error))
     }
 
-    /// Fails with [`AgentError::NotFound`] if it is missing, and [`AgentError::Refused`] if it was changed.
+    /// Downloads and decrypts the file `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`AgentError::NotFound`] if the file is missing, and with [`AgentError::Refused`] if it was changed.
     pub(crate) async fn get_sealed(&self, name: &str) -> Result<Zeroizing<Vec<u8>>, AgentError> {
-        let (title, place) = (&self.target.title, self.place(name));
-        let missing = || AgentError::NotFound(format!("{title} has no file {place}"));
-        let opened = self.key.open(&place, &self.get(name).await?.ok_or_else(missing)?);
+        let title = &self.target.title;
+        let full_path = self.full_path(name);
+        let missing = || AgentError::NotFound(format!("{title} has no file {full_path}"));
+        let opened = self.key.open(&full_path, &self.get(name).await?.ok_or_else(missing)?);
         opened.map_err(|_| {
-            AgentError::Refused(format!("{title}: {place} was changed or is incomplete"))
+            AgentError::Refused(format!("{title}: {full_path} was changed or is incomplete"))
         })
     }
 
+    /// Returns whether the encrypted file `name` exists and is intact.
     pub(crate) async fn has_sealed(&self, name: &str) -> Result<bool, AgentError> {
         match self.get_sealed(name).await {
             Err(AgentError::NotFound(_) | AgentError::Refused(_)) => Ok(false),
@@ -100,8 +117,8 @@ impl BackupFolder {
         }
     }
 
-    /// None if the cluster has never written here. There are two copies, because not every target replaces a
-    /// file in one step.
+    /// Reads the catalog, or returns `None` if the cluster has never written to this target. The catalog has two
+    /// copies, because not every target replaces a file atomically.
     pub(crate) async fn catalog(&self) -> Result<Option<Catalog>, AgentError> {
         let mut read = self.get_sealed(CATALOG).await;
         if let Err(first @ (AgentError::NotFound(_) | AgentError::Refused(_))) = &read {
@@ -110,16 +127,18 @@ impl BackupFolder {
                 second => second,
             };
         }
+
         match read {
             Err(AgentError::NotFound(_)) => Ok(None),
-            Err(AgentError::Refused(why)) => Err(AgentError::Refused(format!(
-                "{why}; move the folder {} away, so that all is sent again",
+            Err(AgentError::Refused(reason)) => Err(AgentError::Refused(format!(
+                "{reason}; move the folder {} away, so that all is sent again",
                 self.path
             ))),
             read => serde_json::from_slice(&read?).map(Some).map_err(|error| unavailable(&error)),
         }
     }
 
+    /// Writes both copies of the catalog, and reads each back before continuing.
     pub(crate) async fn save(&self, catalog: &Catalog) -> Result<(), AgentError> {
         let json =
             Zeroizing::new(serde_json::to_vec(catalog).map_err(|error| unavailable(&error))?);

@@ -1,6 +1,6 @@
-//! Keeps the upkeep of a worker's store from holding up other stores (decision 46).
+//! Keeps the upkeep of a worker's repository from holding up other repositories (decision 46).
 //!
-//! A worker can forge a store whose prune, check or change of key never finishes.
+//! A worker can forge a repository whose prune, check or change of key never finishes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use crate::volumes::VolumeContext;
 use crate::volumes::copier::CopyJob;
 use crate::volumes::stores::Stores;
 
-/// How long the other stores wait for a store that is busy.
+/// How long the other repositories wait for a repository that is busy.
 pub(super) const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A job on a worker's store may take this long, plus the time to read the store at [`BYTES_PER_SECOND_MIN`].
+/// How long a job on a worker's repository may take, on top of the time to read it at [`BYTES_PER_SECOND_MIN`].
 const JOB_TIMEOUT_MIN: Duration = Duration::from_secs(600);
 const BYTES_PER_SECOND_MIN: u64 = 1_000_000;
 
@@ -62,7 +62,7 @@ impl Drop for WorkerUpkeep {
 }
 
 impl Stores {
-    /// Runs a job that reads the content of `store`. The caller must have exclusive use of the store.
+    /// Runs a job that reads the content of the repository `store`. The caller must have exclusive use of it.
     pub(crate) async fn run_job<J: CopyJob>(
         &self,
         agent: &VolumeContext,
@@ -82,14 +82,16 @@ impl Stores {
     }
 }
 
-/// Limits the duration of a job on a worker's store, and marks the errors that may quote the store's files.
+/// Limits the duration of a job on a worker's repository, and marks the errors that may quote its files as untrusted.
 async fn confine<T>(
     store_bytes: u64,
     job: impl Future<Output = Result<T, SnapshotError>>,
 ) -> Result<T, SnapshotError> {
     let limit = JOB_TIMEOUT_MIN + Duration::from_secs(store_bytes / BYTES_PER_SECOND_MIN);
     match timeout(limit, job).await {
-        Ok(Err(SnapshotError::Damaged(why))) => Err(SnapshotError::Damaged(mark_worker_text(&why))),
+        Ok(Err(SnapshotError::Damaged(reason))) => {
+            Err(SnapshotError::Damaged(mark_worker_text(&reason)))
+        }
         Ok(result) => result,
         Err(_) => Err(SnapshotError::Unavailable(format!(
             "reading the store timed out after {} minutes, so the disk is slow or its owner has forged it",

@@ -1,6 +1,6 @@
-//! Encrypts every store again when the recovery key changes (decision 47).
+//! Re-encrypts every repository when the recovery key changes (decision 47).
 //!
-//! A backup target gets the files of a store as they are, and every full member can read a store's password.
+//! A backup target gets the files of a repository unchanged, and every full member can read a repository's password.
 //! Without a new key, a stolen member could read all later backups.
 
 use std::collections::BTreeMap;
@@ -30,22 +30,23 @@ use crate::volumes::stores::{
 };
 use crate::volumes::{VolumeContext, blocking, unavailable};
 
-/// The directory beside the stores in which a new store is built.
+/// The name of the directory, beside the repositories, in which a re-encrypted repository is built.
 const STAGING: &str = ".rekeyed";
 
-/// Followed by its id, the name of an old store while the new store takes its place.
+/// The prefix that an old repository's name gets while the re-encrypted repository takes its place.
 const REPLACED_PREFIX: &str = ".replaced-";
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 const FAILURE_NOTICE: &str = "the store cannot get a new key, so it is left out of backups";
 
-/// The beginning of every store password that was created under the recovery key from which `key` is derived.
+/// Returns the prefix of all repository passwords that are created under the recovery key from which `key` is derived.
 pub(crate) fn password_prefix(key: &BackupMacKey) -> String {
     HEXLOWER.encode(&key.prove(b"prefix of store passwords")[..8])
 }
 
-/// Returns `None` if the cluster has no recovery key, or this member has not received the secret yet.
+/// Returns the password prefix for the current recovery key, or `None` if the cluster has no recovery key, or this
+/// member has not received the secret yet.
 fn current_prefix(agent: &VolumeContext) -> Option<String> {
     let secret = agent.vault.open(PROOF_SECRET).ok()?;
     Some(password_prefix(&BackupMacKey::from_text(&secret)?))
@@ -62,6 +63,7 @@ pub(crate) async fn run(agent: &VolumeContext) {
     agent.driver.run(KeyRotation { agent: agent.clone(), failed_at: BTreeMap::new() }).await;
 }
 
+/// The controller that re-encrypts each repository whose password predates the recovery key.
 struct KeyRotation {
     agent: VolumeContext,
     failed_at: BTreeMap<StoreId, Instant>,
@@ -81,7 +83,7 @@ impl Controller for KeyRotation {
         let mut pause = UPKEEP_INTERVAL;
         self.failed_at.retain(|_, at| at.elapsed() < RETRY_INTERVAL);
 
-        // Workers go last, because a forged store can use up its whole timeout.
+        // The repositories of workers go last, because a forged repository can use up its whole timeout.
         let mut ids = Vec::from_iter(stores.ids().context("cannot list the stores")?);
         ids.sort_by_cached_key(|store| author_role(agent, store).is_worker());
         for store in ids {
@@ -89,7 +91,8 @@ impl Controller for KeyRotation {
             {
                 continue;
             }
-            let Ok(Some(_alone)) = timeout(TURN_TIMEOUT, stores.exclusive(&store)).await else {
+            let Ok(Some(_exclusive_lock)) = timeout(TURN_TIMEOUT, stores.exclusive(&store)).await
+            else {
                 pause = SESSION_POLL_INTERVAL;
                 continue;
             };
@@ -124,7 +127,7 @@ impl Stores {
         self.password(store).await.is_ok_and(|password| !password.starts_with(&prefix))
     }
 
-    /// Replaces a store with a copy under a new key. The caller must have exclusive use of the store.
+    /// Replaces a repository with a copy under a new key. The caller must have exclusive use of the repository.
     async fn rekey(&self, agent: &VolumeContext, store: &StoreId) -> Result<(), RekeyError> {
         let staging = self.folder.join(STAGING);
         create_folder(&staging).map_err(|error| unavailable(&error))?;
@@ -144,7 +147,7 @@ impl Stores {
         catalog.notice.take_if(|notice| notice.is_rekey_failure);
         catalog.change_ids(&new_ids)?;
 
-        // No report may list the stores between the two renames.
+        // No report may list the repositories between the two renames.
         let _no_report = self.catalog_locks.lock("").await;
         let stores = self.folder.clone();
         let name = store.to_string();
@@ -173,7 +176,7 @@ impl Stores {
         let _ = self.change(store, note).await;
     }
 
-    /// Deletes an unfinished copy, and the old stores whose successors are in place.
+    /// Deletes an unfinished re-encrypted copy, and the old repositories whose successors are in place.
     async fn remove_leftovers(&self) {
         let mut leftovers = vec![self.folder.join(STAGING)];
         leftovers.extend(
@@ -190,7 +193,7 @@ impl Stores {
     }
 }
 
-/// Puts back each old store whose successor never took its place. Call it before any store is opened.
+/// Puts back each old repository whose successor never took its place. Call this before any repository is opened.
 pub(super) fn undo_interrupted_swaps(stores: &Path) {
     for entry in fs::read_dir(stores).into_iter().flatten().flatten() {
         let name = entry.file_name();

@@ -1,7 +1,7 @@
-//! Limits how much of this member's disk each store may use (decision 46).
+//! Limits how much of this member's disk each repository may use (decision 46).
 //!
-//! A store may grow only while the free space beyond the disk's reserve exceeds a fraction of the store's size.
-//! So the largest store stops first, and leaves space for the others. This is the rule of Choudhury and Hahne,
+//! A repository may grow only while the free space beyond the disk's reserve exceeds a fraction of its size. So the
+//! largest repository stops first, and leaves space for the others. This is the rule of Choudhury and Hahne,
 //! "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches" (1998).
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use raptor_sys::sync::lock;
 use crate::volumes::blocking;
 use crate::volumes::stores::Stores;
 
-/// A full member's store may be this many times as large as the space that it leaves free.
+/// A full member's repository may be this many times as large as the space that it leaves free.
 const FULL_MEMBER_RATIO: u64 = 16;
 
 /// A smaller file counts as this many bytes, so that tiny files cannot use up the inodes. By default, ext4 has
@@ -30,7 +30,7 @@ struct Usage {
     has_overflowed: bool,
 }
 
-/// The sizes of the stores. A store is measured when it is first used, and again after each upkeep job.
+/// The disk usage of each repository. A repository is measured when it is first used, and again after each upkeep job.
 #[derive(Default)]
 pub(crate) struct Shares(BTreeMap<StoreId, Usage>);
 
@@ -38,7 +38,7 @@ impl Shares {
     /// Returns how many of the disk's `free_bytes` may be added to `store`. `role` is that of its owner.
     fn allowance(&self, store: &StoreId, role: Role, free_bytes: u64) -> u64 {
         if role.is_worker() {
-            // All stores of a worker count together, and must leave as much space as they use.
+            // All repositories of a worker count together, and must leave as much space as they use.
             let owned = self.0.iter().filter(|(other, _)| other.owner == store.owner);
             let used: u64 = owned.map(|(_, usage)| usage.bytes).sum();
             return free_bytes.saturating_sub(used) / 2;
@@ -48,7 +48,7 @@ impl Shares {
         free_bytes.saturating_sub(free_bytes.saturating_add(used) / (FULL_MEMBER_RATIO + 1))
     }
 
-    /// Counts a new file. Returns `false` if the file exceeds the store's allowance.
+    /// Counts a new file. Returns `false` if the file exceeds the repository's allowance.
     fn try_add(&mut self, store: &StoreId, role: Role, free_bytes: u64, file_bytes: u64) -> bool {
         let bytes = file_bytes.max(FILE_BYTES_MIN);
         let fits = bytes <= self.allowance(store, role, free_bytes);
@@ -66,7 +66,7 @@ impl Shares {
         self.0.get(store).is_some_and(|usage| usage.has_overflowed)
     }
 
-    /// Call this after deleting files of `store`.
+    /// Forgets the size of `store`, so that it is measured again. Call this after deleting files of the repository.
     pub(crate) fn invalidate(&mut self, store: &StoreId) {
         self.0.remove(store);
     }
@@ -99,12 +99,12 @@ impl Stores {
         if lock(&self.shares).try_add(store, role, disk.free_bytes, file_bytes) {
             return Ok(());
         }
-        let why =
+        let reason =
             "its disk has no room for snapshots of this app; free space there, or add a member";
-        Err(AgentError::Unavailable(why.to_owned()))
+        Err(AgentError::Unavailable(reason.to_owned()))
     }
 
-    /// Returns the size of a store in bytes, and remembers it.
+    /// Returns the size of a repository in bytes, and caches it.
     pub(crate) async fn size_of(&self, store: &StoreId) -> Result<u64, AgentError> {
         let known = lock(&self.shares).0.get(store).map(|usage| usage.bytes);
         if let Some(bytes) = known {
@@ -117,7 +117,7 @@ impl Stores {
         Ok(bytes)
     }
 
-    /// Measures the stores on which the allowance of `store` depends, unless their sizes are known.
+    /// Measures the repositories on which the allowance of `store` depends, unless their sizes are known.
     async fn measure(&self, store: &StoreId, role: Role) -> Result<(), AgentError> {
         if !role.is_worker() {
             return self.size_of(store).await.map(drop);
