@@ -48,9 +48,9 @@ pub(crate) fn check_readable(
         app.unreadable.is_some() || app.all_specs().count() < app.intent.revisions.len()
     }) {
         Some((name, _)) => Err(CommandError::user(format!(
-            "raptor {BUILD} cannot read all of the app {name}, so nothing was changed"
+            "raptor {BUILD} cannot read the whole definition of the app {name}, so nothing was changed"
         ))
-        .with_hint("a newer version has deployed it: install the one that `raptor members` shows")),
+        .with_hint("a newer version of raptor deployed the app; install the version that `raptor members` shows")),
         None => Ok(()),
     }
 }
@@ -79,7 +79,7 @@ pub fn check_app(apps: &[AppStatus], name: &str) -> Result<(), CommandError> {
         return Ok(());
     }
     let known = apps.iter().map(|app| app.app.as_str());
-    Err(CommandError::unknown("app", name, known, "`raptor services` lists all apps"))
+    Err(CommandError::unknown("app", name, known, "run `raptor services` to list the apps"))
 }
 
 /// Checks that the tasks of `app` are known, so that a command does not mistake unknown tasks for missing tasks.
@@ -147,13 +147,14 @@ impl ServiceSelector {
         let current = if self.service.is_none() { current::current_app() } else { None };
         let current_status = apps.iter().find(|app| Some(&app.app) == current.as_ref());
         if self.first == CURRENT_APP {
-            let error = CommandError::usage("name an app: there is no Compose file in this folder");
-            let name =
-                current.ok_or_else(|| error.with_hint("`raptor services` lists all apps"))?;
             let error =
-                CommandError::user(format!("{name}, the app of this folder, is not deployed"));
+                CommandError::usage("name an app: there is no Compose file in this directory");
+            let name =
+                current.ok_or_else(|| error.with_hint("run `raptor services` to list the apps"))?;
+            let error =
+                CommandError::user(format!("{name}, the app in this directory, is not deployed"));
             return Ok((
-                current_status.ok_or_else(|| error.with_hint("`raptor deploy` starts it"))?,
+                current_status.ok_or_else(|| error.with_hint("run `raptor deploy` to start it"))?,
                 None,
             ));
         }
@@ -168,7 +169,7 @@ impl ServiceSelector {
             let Some(name) = &self.service else { return Ok((app, None)) };
             let service = app.services.iter().find(|service| service.service == *name);
             let known = app.services.iter().map(|service| service.service.as_str());
-            let hint = "`raptor services` lists them";
+            let hint = "run `raptor services` to list the services";
             let unknown = || CommandError::unknown("service", name, known, hint);
             return service.map(|service| (app, Some(service))).ok_or_else(unknown);
         }
@@ -190,7 +191,7 @@ impl ServiceSelector {
             }
             _ => {
                 let known = apps.iter().map(|app| app.app.as_str());
-                let hint = "`raptor services` lists all apps";
+                let hint = "run `raptor services` to list the apps";
                 Err(CommandError::unknown("app", &self.first, known, hint))
             }
         }

@@ -37,15 +37,17 @@ pub fn renewal(
         let hosts: Vec<&str> = certificates.iter().map(|known| known.host.as_str()).collect();
         let hint = match hosts.as_slice() {
             [] => "no service has `x-ports: [HOST:PORT/https]`".to_owned(),
-            hosts => format!("published are {}", hosts.join(", ")),
+            hosts => format!("published hosts: {}", hosts.join(", ")),
         };
         let error = CommandError::user(format!("no service is published as https://{host}"));
         return Err(error.with_hint(hint));
     }
     if certificates.iter().any(|known| known.host == host && known.issuer == CertificateStatus::OWN)
     {
-        let error = CommandError::user(format!("the certificate of {host} is your own"));
-        return Err(error.with_hint("put a new one into its secret, and deploy again"));
+        let error = CommandError::user(format!(
+            "you supplied the certificate of {host}, so raptor cannot renew it"
+        ));
+        return Err(error.with_hint("store a new certificate in its secret, and deploy again"));
     }
     let record = fields::certificate(host);
     let changes = vec![record.replace_before().set(&wall_clock()), record.failures().set(&0)];

@@ -92,7 +92,7 @@ fn load_without_file(session: &Session, document: &Value) -> Result<Value, Comma
 
 fn to_json(loaded: &LoadedConfig) -> Result<Value, CommandError> {
     let mut effective = serde_json::to_value(&loaded.config).map_err(|error| {
-        CommandError::bug(format!("the configuration has no JSON form: {error}"))
+        CommandError::bug(format!("the configuration cannot be converted to JSON: {error}"))
     })?;
     merge(&mut effective, &loaded.layers.merged());
     Ok(effective)
@@ -134,8 +134,7 @@ pub(crate) fn check_document(
     let new = layer(after);
 
     if new.get("release").is_some_and(|release| Some(release) != old.get("release")) {
-        let message =
-            "release decides whose programs this computer trusts, so the cluster cannot set it";
+        let message = "`release` determines which binaries this computer trusts, so it cannot be set for the whole cluster";
         let hint = format!("set it in {}", session.mutable_config().display());
         return Err(CommandError::user(message).with_hint(hint));
     }
@@ -143,9 +142,10 @@ pub(crate) fn check_document(
     for key in PER_MACHINE_KEYS {
         if new.pointer(key).is_some() && new.pointer(key) != old.pointer(key) {
             let key = key.trim_start_matches('/').replace('/', ".");
-            let message =
-                format!("{key} is set per machine: in the document it would apply to all machines");
-            let hint = "set it in mutable_config.json in the home of that machine";
+            let message = format!(
+                "{key} is a per-machine setting, so it cannot be set for the whole cluster"
+            );
+            let hint = "set it in mutable_config.json in raptor's home directory on that machine";
             return Err(CommandError::user(message).with_hint(hint));
         }
     }
@@ -247,6 +247,6 @@ fn to_command_error(error: &ConfigError) -> CommandError {
         ConfigError::File(_) => {
             command_error.with_hint("check the path and the permissions of the file")
         }
-        _ => command_error.with_hint("`raptor config schema` prints all valid settings"),
+        _ => command_error.with_hint("run `raptor config schema` to list the valid settings"),
     }
 }

@@ -239,12 +239,14 @@ impl Side {
         tasks.sort_by_key(|task| (task.state != ReportedState::Ready, task.id.slot()));
         let task = tasks.first().ok_or_else(|| {
             CommandError::user(format!("there is no task {place}"))
-                .with_hint(format!("`raptor service tasks {name}` lists them"))
+                .with_hint(format!("run `raptor service tasks {name}` to list the tasks"))
         })?;
         let place = format!("{name}.{}", task.id.slot());
         if slot.is_none() && tasks.len() > 1 {
             let count = tasks.len();
-            session.note(&format!("using {place}, one of {count} tasks; {name}.N:PATH is task N"));
+            session.note(&format!(
+                "using {place}, one of {count} tasks; use {name}.N:PATH to select task N"
+            ));
         }
 
         let request = CommandRequest {
@@ -333,17 +335,19 @@ impl Side {
         let stderr = String::from_utf8_lossy(&stderr);
         let stderr = printable(stderr.trim_end_matches('\0').trim_start_matches("error: "));
         let reason =
-            if stderr.is_empty() { format!("it ended with status {status}") } else { stderr };
+            if stderr.is_empty() { format!("it exited with status {status}") } else { stderr };
         let place = if self.place.is_empty() { "this computer" } else { &self.place };
         match status {
             0 => Ok(()),
             2 => Err(CommandError::remote(format!("{place} cannot copy: {reason}"))
                 .with_hint(OTHER_VERSION)),
             // `docker cp` mounts the pins again, and reports a deleted file only in its message.
-            _ if self.container.is_some() && reason.contains(PINS_DIRECTORY) => Err(
-                CommandError::user(format!("on {place}: a file that it mounts has been replaced"))
-                    .with_hint("`raptor service restart` gives the service the new file"),
-            ),
+            _ if self.container.is_some() && reason.contains(PINS_DIRECTORY) => {
+                Err(CommandError::user(format!(
+                    "on {place}: a file that it mounts has been replaced"
+                ))
+                .with_hint("run `raptor service restart` so that the service mounts the new file"))
+            }
             _ => Err(CommandError::user(format!("on {place}: {reason}"))),
         }
     }
@@ -432,7 +436,8 @@ async fn copy_one(
         Ok(copied) if is_complete => copied,
         _ => {
             progress.failed(&label, "not copied");
-            let cause = cause.unwrap_or_else(|| CommandError::remote("the target ended early"));
+            let cause =
+                cause.unwrap_or_else(|| CommandError::remote("the receiving side exited early"));
             let message = format!("cannot copy {label} to {}", target.shown());
             return Err(cause.with_context(&message));
         }

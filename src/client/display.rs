@@ -55,7 +55,7 @@ pub fn printable(text: &str) -> String {
 /// Returns a message for the user if `text` is malformed or the duration is zero.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
-        Ok(Duration::ZERO) => Err("the time must be longer than 0".to_owned()),
+        Ok(Duration::ZERO) => Err("the duration must be greater than 0".to_owned()),
         Ok(duration) => Ok(duration),
         Err(error) => Err(format!("{error}; write it as 30s, 10m or 2h")),
     }

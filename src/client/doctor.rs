@@ -195,7 +195,7 @@ pub async fn output(shell: &Shell, script: &str) -> (String, Option<String>) {
     let (result, _) = tokio::join!(timeout(SCRIPT_TIMEOUT, shell.run(script, writer)), reading);
     let failure = match result {
         Ok(result) => result.err().map(|cause| cause.why),
-        Err(_) => Some(format!("no answer within {} s", SCRIPT_TIMEOUT.as_secs())),
+        Err(_) => Some(format!("no response within {} s", SCRIPT_TIMEOUT.as_secs())),
     };
     (String::from_utf8_lossy(&bytes).into_owned(), failure)
 }

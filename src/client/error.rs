@@ -16,7 +16,7 @@ use crate::file_ownership::chown_hint;
 
 /// The hint for a response from an agent that cannot be parsed.
 pub(crate) const OTHER_VERSION: &str =
-    "the agent may have another version: compare `raptor version` with `raptor members`";
+    "the agent may run a different version: compare `raptor version` with `raptor members`";
 
 /// The category of an error, which tells who can act on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,7 +130,7 @@ impl CommandError {
         match error.kind() {
             io::ErrorKind::NotFound => failure.with_hint("check the path"),
             io::ErrorKind::PermissionDenied => {
-                let other = "check who owns it, or choose another home folder with --home DIR";
+                let other = "check who owns it, or choose another home directory with --home DIR";
                 failure.with_hint(chown_hint(path).unwrap_or_else(|| other.to_owned()))
             }
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
@@ -283,16 +283,20 @@ impl From<ClientError> for CommandError {
                     None => converted,
                 }
             }
-            ClientError::TooLarge { .. } => Self::caused(ErrorKind::User, &error)
-                .with_hint("make several smaller changes; `raptor artefact add` stores large files"),
+            ClientError::TooLarge { .. } => Self::caused(ErrorKind::User, &error).with_hint(
+                "make several smaller changes, or store large files with `raptor artefact add`",
+            ),
             ClientError::Unreachable { .. } => Self::caused(ErrorKind::Remote, &error)
-                .with_local_hint("`raptor agent start` starts agents that are not running"),
+                .with_local_hint("run `raptor agent start` to start any stopped agents"),
             ClientError::MemberUnreachable { .. } => Self::caused(ErrorKind::Remote, &error),
-            ClientError::TimedOut { .. } | ClientError::BrokenOff { .. } => {
-                Self::caused(ErrorKind::Remote, &error).with_hint(
-                    "it is safe to run the command again; the agent's log is `agent/agent.log` in its home",
-                )
-            }
+            ClientError::TimedOut { .. } | ClientError::BrokenOff { .. } => Self::caused(
+                ErrorKind::Remote,
+                &error,
+            )
+            .with_hint(
+                "it is safe to run the command again; the agent's log is `agent/agent.log` in its \
+                     home directory",
+            ),
             ClientError::Malformed { .. } => {
                 Self::caused(ErrorKind::Remote, &error).with_hint(OTHER_VERSION)
             }

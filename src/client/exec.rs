@@ -29,23 +29,26 @@ fn starts_with_member(
 
     let next = rest.first().map(String::as_str);
     let unclear = |what: &str, remedy: String| {
-        let hint = format!("{remedy}; `raptor exec -- {first} ...` runs a program of this name");
+        let hint =
+            format!("{remedy}; to run a command with this name, use `raptor exec -- {first} ...`");
         Err(CommandError::usage(format!("{first:?} {what}, so nothing was run")).with_hint(hint))
     };
     if first.starts_with('-') {
-        let remedy = "`raptor service exec APP/SERVICE CMD` is `docker exec`, and `raptor ssh NODE` opens a terminal";
+        let remedy = "use `raptor service exec APP/SERVICE CMD` for the equivalent of `docker exec`, or `raptor \
+             ssh NODE` for a terminal";
         return unclear("is not an option of this command", remedy.to_owned());
     }
     if let Some(name) = similar_member {
         return unclear(
-            "begins like the name of a member",
+            "looks like the start of a member's name",
             format!("write `raptor exec {name} CMD`"),
         );
     }
 
     let is_member = members.contains(&first.as_str());
     if !is_member && (first.contains('/') || (next.is_some() && is_service(first))) {
-        let remedy = format!("`raptor service exec {first} CMD` runs a program in its task");
+        let remedy =
+            format!("use `raptor service exec {first} CMD` to run a command in the service");
         return unclear("looks like a service", remedy);
     }
     if is_member || first.contains(['@', ',']) || next == Some("--") {
@@ -57,7 +60,7 @@ fn starts_with_member(
     }
     match nearest(first, members.iter().copied()) {
         Some(name) if next.is_some_and(|next| !next.starts_with('-')) => {
-            unclear("is not a member", format!("the most similar is {name}"))
+            unclear("is not a member", format!("the closest match is {name}"))
         }
         _ => Ok(false),
     }

@@ -100,7 +100,7 @@ pub(crate) fn chown_hint(path: &Path) -> Option<String> {
     let target = hint_argument(target.display());
     let user = user.as_raw();
     let group = rustix::process::getegid().as_raw();
-    Some(format!("`sudo chown -R {user}:{group} {target}` gives it back to you"))
+    Some(format!("run `sudo chown -R {user}:{group} {target}` to make yourself the owner again"))
 }
 
 /// Returns whether a file belongs to root and is safe to hand over. A file with several hard links may be any

@@ -34,7 +34,7 @@ impl InputFile {
 
         let parent = std::env::temp_dir();
         let directory = private_folder(&parent)
-            .map_err(|error| CommandError::file("create a folder in", &parent, &error))?;
+            .map_err(|error| CommandError::file("create a directory in", &parent, &error))?;
         let path = directory.path().join("standard-input");
         // Copy one byte more than the limit, so that the reader notices input that is too long.
         let mut input = session.ui.piped_input().take(ARTEFACT_BYTES_MAX + 1);

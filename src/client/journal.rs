@@ -66,7 +66,9 @@ pub fn new_event(kind: EventKind, subject: &str, text: &str) -> Result<NewEvent,
     if subject.len() + text.len() > TEXT_SIZE_MAX {
         let what = if kind == EventKind::Note { "note" } else { "event" };
         let message = format!("the {what} is longer than {TEXT_SIZE_MAX} bytes, and was not sent");
-        return Err(CommandError::user(message).with_hint("`raptor artefact add` shares files"));
+        return Err(
+            CommandError::user(message).with_hint("use `raptor artefact add` to share files")
+        );
     }
     let id = clock::value_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let event = NewEvent::new(id, kind, subject.to_owned(), text.to_owned());
@@ -151,7 +153,7 @@ enum RecordError {
     Event(#[from] CommandError),
     #[error(transparent)]
     Request(#[from] ClientError),
-    #[error("the agent did not answer in time")]
+    #[error("the agent did not respond in time")]
     TimedOut,
 }
 

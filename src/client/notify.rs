@@ -138,8 +138,10 @@ impl Targets {
                 .with_hint("write it as https://ntfy.sh/TOPIC")
         })?;
         let format = format.or_else(|| guess_format(parsed.host_str()?)).unwrap_or_else(|| {
-            session
-                .note("the URL gets raptor's JSON; for your own ntfy server, add `--format ntfy`");
+            session.note(
+                "notifications will be sent in raptor's JSON format; for your own ntfy server, add \
+                     `--format ntfy`",
+            );
             NotifyFormat::Json
         });
 
@@ -204,7 +206,7 @@ impl Targets {
     ) -> Result<PlannedNotifyChange<'_>, CommandError> {
         if duration > MAX_MUTE {
             return Err(CommandError::usage("notifications can be muted for at most 30 days")
-                .with_hint("`raptor notify rm NAME` removes a target"));
+                .with_hint("run `raptor notify rm NAME` to remove a target"));
         }
 
         let now = wall_clock();
@@ -236,7 +238,7 @@ impl Targets {
         };
         if names.is_empty() {
             return Err(CommandError::user("there are no notification targets")
-                .with_hint("`raptor notify add NAME URL` adds one"));
+                .with_hint("run `raptor notify add NAME URL` to add one"));
         }
 
         let plan = NotifyChange { note: format!("send a test message to {}", names.join(", ")) };
@@ -259,7 +261,7 @@ impl Targets {
             "notification target",
             name.as_str(),
             known,
-            "`raptor notify ls` lists them",
+            "run `raptor notify ls` to list the targets",
         )
     }
 

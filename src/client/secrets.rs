@@ -61,14 +61,16 @@ pub(crate) async fn with_value(
     let recipient_members = member_recipients(&members, name, &record.select);
     let recovery = recipients(document)?;
     if recipient_members.is_empty() && recovery.is_empty() {
-        return Err(CommandError::user("no member can read it, and there is no recovery key")
-            .with_hint(
-                "choose labels that `raptor members -o wide` shows, or create a recovery key: \
+        return Err(CommandError::user(
+            "no member could read the secret, and there is no recovery key",
+        )
+        .with_hint(
+            "choose labels that `raptor members -o wide` shows, or create a recovery key: \
                  `raptor secret recovery --new`",
-            ));
+        ));
     }
     if recipient_members.is_empty() {
-        session.note("no member can read it yet, only the recovery key");
+        session.note("no member can read the secret yet; only the recovery key can decrypt it");
     }
 
     let text = text()?;
@@ -103,7 +105,7 @@ fn member_recipients(members: &[Member], name: &Name, select: &Selector) -> Vec<
 pub(crate) fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, CommandError> {
     recovery_key::recipients(document).map_err(|error| {
         CommandError::caused(ErrorKind::User, &error)
-            .with_hint("`raptor secret recovery --new` creates a new one")
+            .with_hint("run `raptor secret recovery --new` to create a new key")
     })
 }
 
@@ -122,9 +124,11 @@ pub fn foreign_recovery_keys(session: &Session, status: &AgentStatus) -> Vec<Pro
 /// Returns the warning that the cluster has the public recovery key `key`, whose private key is not on this
 /// host.
 pub fn foreign_key_warning(key: &str) -> Problem {
-    let message =
-        format!("this computer lacks the recovery key {key}, which opens all secrets and backups");
-    let remedy = "`raptor config log --all` shows who added it, and `raptor secret recovery --new` replaces it";
+    let message = format!(
+        "this computer lacks the recovery key {key}, which decrypts all secrets and backups"
+    );
+    let remedy = "run `raptor config log --all` to see who added it, or `raptor secret recovery --new` to replace \
+         it";
     let subjects = [Subject::new(SubjectKind::RecoveryKey, key)];
     Problem::new(Reason::ForeignRecoveryKey, subjects, message, remedy).warning()
 }

@@ -126,11 +126,11 @@ impl MemberLogin {
             && connection.member(&node).await.is_ok_and(|member| member.status == Status::Failed)
         {
             let message = format!(
-                "{} is down: the members do not reach it, nor does this computer",
+                "{} is down: neither the other members nor this computer can reach it",
                 info.name
             );
             return Err(CommandError::remote(message).with_hint(
-                "switch it on; if it runs, `raptor slave USER@HOST` starts its agent again",
+                "switch it on; if it is already on, run `raptor slave USER@HOST` to restart its agent",
             ));
         }
 
@@ -184,8 +184,9 @@ impl MemberLogin {
     pub async fn plan_with_ssh(&self, session: &Session) -> Result<SshPlan, CommandError> {
         let Some(command) = self.checked_command(session).await? else {
             let node = &self.info.name;
-            return Err(CommandError::user(format!("no sshd answers on {node}"))
-                .with_hint(format!("`raptor ssh {node}` opens a terminal through its agent")));
+            return Err(CommandError::user(format!("no sshd is reachable on {node}")).with_hint(
+                format!("run `raptor ssh {node}` to open a terminal through its agent"),
+            ));
         };
         Ok(SshPlan::Ssh { command })
     }
@@ -346,9 +347,8 @@ fn host_key_alias(info: &SshInfo) -> String {
 
 /// Returns the `ProxyCommand` option that connects `ssh` to the member through the cluster.
 fn proxy_option(session: &Session, info: &SshInfo, port: u16) -> Result<String, CommandError> {
-    let binary = std::env::current_exe().map_err(|error| {
-        CommandError::bug(format!("cannot find the program file of raptor: {error}"))
-    })?;
+    let binary = std::env::current_exe()
+        .map_err(|error| CommandError::bug(format!("cannot find the raptor binary: {error}")))?;
     let mut words =
         vec![binary.display().to_string(), "--home".to_owned(), session.home.display().to_string()];
     if let Some(cluster) = &session.cluster {

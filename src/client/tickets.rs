@@ -32,6 +32,6 @@ pub async fn create(
 pub async fn revoke(client: &ApiClient, id: &str) -> Result<(), CommandError> {
     let revoked = client.call(&RevokeTicket { id: id.to_owned() }).await;
     revoked.map_err(|error| {
-        CommandError::from(error).with_hint("`raptor ticket ls` lists the valid tickets")
+        CommandError::from(error).with_hint("run `raptor ticket ls` to list the valid tickets")
     })
 }

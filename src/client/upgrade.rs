@@ -44,7 +44,8 @@ const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const STALL_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The hint for a command that exits before the upgrade has finished.
-const CONTINUES_HINT: &str = "the members go on by themselves: `raptor status` shows who lags, `raptor upgrade --cancel` stops them";
+const CONTINUES_HINT: &str = "the upgrade continues in the background; run `raptor status` to follow it, or `raptor upgrade \
+     --cancel` to stop it";
 
 /// The options of `raptor upgrade`.
 #[derive(Debug, Clone)]
@@ -83,9 +84,9 @@ impl UpgradePlan {
         let mut others = BTreeMap::new();
         for member in upgrade.later.iter().filter_map(|node| view.member(*node)) {
             let away = if member.is_lost_in_switch() {
-                "it has not answered since its last upgrade began, which may be the program's fault"
+                "it has been unreachable since its last upgrade began, possibly because of the new binary"
             } else {
-                "it is away, and catches up later"
+                "it is unreachable, and will be upgraded later"
             };
             others.insert(member.name.clone(), member.obstacle().unwrap_or(away).to_owned());
         }
@@ -295,7 +296,7 @@ fn new_upgrade(
             "no member can be upgraded{}",
             example.unwrap_or_default()
         ))
-        .with_hint("`raptor slave USER@HOST` upgrades a machine over SSH"));
+        .with_hint("run `raptor slave USER@HOST` to upgrade a machine over SSH"));
     }
 
     let id = clock::random::<8>().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
@@ -336,7 +337,7 @@ async fn confirm_plan(
     if is_unsigned {
         confirm(
             session,
-            "no signature was checked; run the program with this SHA-256 on all members",
+            "no signature was checked; run the binary with this SHA-256 on all members",
         )
         .await
     } else if is_risky {
@@ -352,7 +353,7 @@ async fn confirm_plan(
 async fn upload(client: &ApiClient, target: TargetBinaries) -> Result<(), CommandError> {
     for (digest, program) in target.uploads {
         announced(
-            "the upload of the program",
+            "the upload of the binary",
             client.upload(&PutBlob::new(BlobKind::Artefact, digest), program.bytes),
         )
         .await?;
@@ -378,7 +379,7 @@ async fn follow(
         let Ok(view) = connection.client.call(&GetUpgrade).await else {
             match Box::pin(agent::reopen(&quiet_session, &connection)).await {
                 Ok(found) => connection = found,
-                Err(_) => awaited = format!("{}: no answer", connection.status.name),
+                Err(_) => awaited = format!("{}: no response", connection.status.name),
             }
             continue;
         };
@@ -423,7 +424,8 @@ async fn follow(
             awaited = format!("{}: {}", member.name, upgrade::lag(upgrade, member).0);
         }
     }
-    Err(CommandError::remote(format!("the upgrade waits for {awaited}")).with_hint(CONTINUES_HINT))
+    Err(CommandError::remote(format!("the upgrade is waiting for {awaited}"))
+        .with_hint(CONTINUES_HINT))
 }
 
 /// Shows the current phase of `member` in the progress display.
@@ -433,10 +435,10 @@ fn show_phase(progress: &dyn Progress, upgrade: &Upgrade, member: &UpgradeMember
     match upgrade.phase_of(member) {
         UpgradePhase::Idle => {}
         UpgradePhase::Downloading if reason.is_empty() => {
-            progress.stage(name, "downloading the program");
+            progress.stage(name, "downloading the binary");
         }
         UpgradePhase::Downloading => {
-            progress.stage(name, &format!("downloading the program ({reason})"));
+            progress.stage(name, &format!("downloading the binary ({reason})"));
         }
         UpgradePhase::Waiting => progress.stage(name, "waiting for its turn"),
         UpgradePhase::Restarting => progress.stage(name, "restarting its agent"),

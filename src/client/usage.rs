@@ -55,7 +55,8 @@ impl Scope {
 
         let member_names = members.iter().map(|member| member.name.as_str());
         let known = member_names.chain(apps.iter().map(|status| status.app.as_str()));
-        let hint = "`raptor members` lists the members, and `raptor services` lists the apps";
+        let hint =
+            "run `raptor members` to list the members, or `raptor services` to list the apps";
         Err(CommandError::unknown("member or app", target, known, hint))
     }
 

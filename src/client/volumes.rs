@@ -136,15 +136,15 @@ pub(crate) fn describe_kept_data(document: &Value, app: &str, members: &[Member]
         if name.starts_with('/') {
             let held = if record_left_data(document, id, &name, app).is_some() {
                 format!(
-                    ". No rule removes the machine until `raptor volume rm {}`",
+                    ". No rule removes the machine until you run `raptor volume rm {}`",
                     hint_argument(&name)
                 )
             } else {
                 String::new()
             };
-            sentences.push(format!("{name} stays on {node}; only you delete it there{held}"));
+            sentences.push(format!("{name} stays on {node}; raptor never deletes it{held}"));
         } else if name == project_volume(app) {
-            sentences.push(format!("the project folder stays on {node}: `raptor volume rm {name} --node {node}` deletes it"));
+            sentences.push(format!("the project directory stays on {node}: `raptor volume rm {name} --node {node}` deletes it"));
         }
     }
 
@@ -201,7 +201,7 @@ fn forget_path(
         _ => {
             let names: Vec<&str> = found.iter().map(|(_, machine)| machine.name.as_str()).collect();
             Err(CommandError::usage(format!("several machines have {path}: {}", names.join(", ")))
-                .with_hint("name one: --node NAME"))
+                .with_hint("choose one with --node NAME"))
         }
     }
 }
@@ -275,8 +275,8 @@ pub(crate) fn with_lost_data(text: String, data: &[String]) -> String {
         return text;
     }
     format!(
-        "{text}, and give up data ({}); only a volume that has a copy on a member that stays can be recovered, \
-         without its latest writes",
+        "{text}, and give up data ({}); only a volume that has a copy on a remaining member can be \
+         recovered, without its latest writes",
         data.join("; ")
     )
 }
@@ -315,8 +315,8 @@ fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, Comma
     groups.retain(|group| group.volumes.iter().any(|other| other.name == volume));
     if groups.is_empty() {
         return Err(CommandError::user(format!("raptor does not copy the volume {volume}")).with_hint(
-            "it copies those of deployed apps, unless they are external, have a driver, belong to a global \
-             service or say `copies: 0`",
+            "raptor copies the volumes of deployed apps, unless they are external, have a driver, belong \
+             to a global service or set `copies: 0`",
         ));
     }
     Ok(groups)
@@ -328,7 +328,12 @@ pub(crate) fn find_member<'a>(
 ) -> Result<&'a Member, CommandError> {
     members.iter().find(|member| member.name == *name).ok_or_else(|| {
         let known = members.iter().map(|member| member.name.as_str());
-        CommandError::unknown("member", name.as_str(), known, "`raptor members` lists them")
+        CommandError::unknown(
+            "member",
+            name.as_str(),
+            known,
+            "run `raptor members` to list the members",
+        )
     })
 }
 
@@ -351,7 +356,7 @@ async fn until_interrupted<T>(
     tokio::select! {
         done = announced(what, work) => Ok(done?),
         () = interrupt.raised() => {
-            let hint = "the members go on; `raptor services` shows how far they are";
+            let hint = "the operation continues in the background; run `raptor services` to follow it";
             Err(CommandError::interrupted().with_hint(hint))
         }
     }

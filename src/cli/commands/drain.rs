@@ -113,7 +113,7 @@ mod tests {
             is_undone: false,
             is_silent: true,
         };
-        assert!(drained.summary().ends_with("goes on until its agent is back"));
+        assert!(drained.summary().ends_with("keep running until its agent is back"));
         assert_eq!(drained.exit_status(), ExitStatus::DONE);
     }
 }

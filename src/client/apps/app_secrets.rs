@@ -64,7 +64,9 @@ impl AppSecrets {
                 "{} is a worker, and cannot deploy",
                 connection.status.name
             ));
-            return Err(error.with_hint("run this where a full member answers"));
+            return Err(
+                error.with_hint("run this command on a full member, or select one with --connect")
+            );
         }
 
         check_readable(document, |name| name == app)?;
@@ -162,7 +164,9 @@ impl AppSecrets {
         match spec.secrets().into_iter().find_map(|name| refusal(&self.records, name, &self.app)) {
             Some(reason) => {
                 Err(CommandError::user(format!("{} cannot be deployed: {reason}", self.app))
-                    .with_hint("store a value that apps share with `raptor secret set NAME`"))
+                    .with_hint(
+                        "to share a value between apps, store it with `raptor secret set NAME`",
+                    ))
             }
             None => Ok(()),
         }
@@ -293,7 +297,7 @@ fn check_route_secrets(reading: &Reading) -> Result<(), CommandError> {
             && let Some(Err(error)) = value(secret).map(|text| BasicAuth::logins(text))
         {
             let rejection = CommandError::user(format!(
-                "the secret {secret} is no use for basic_auth: {error}"
+                "the secret {secret} cannot be used for basic_auth: {error}"
             ));
             return Err(rejection
                 .with_hint("write a line USER:PASSWORD for each user; it is stored encrypted"));
@@ -305,7 +309,9 @@ fn check_route_secrets(reading: &Reading) -> Result<(), CommandError> {
             let key = PrivateKeyPem::new(key.to_string());
             check_certificate(host, &TlsCertificate { chain: chain.to_string(), key }).map_err(
                 |error| {
-                    CommandError::user(format!("the certificate for {host} is no use: {error}"))
+                    CommandError::user(format!(
+                        "the certificate for {host} cannot be used: {error}"
+                    ))
                 },
             )?;
         }

@@ -158,7 +158,8 @@ impl ServiceWrite {
                 record.intent.moves.get(&self.service).or(record.intent.moved.get(&self.service));
             if current != Some(&destination) {
                 return CommandError::user(format!("could not {}", self.request.note))
-                    .with_hint("`raptor events --kind deploy` says why, and `raptor services` shows where it runs");
+                    .with_hint("run `raptor events --kind deploy` to see why, and `raptor services` to see where \
+                         the service runs");
             }
         }
     }
@@ -184,7 +185,9 @@ impl ServiceWrite {
                     {
                         return Some(Ok(job.clone()));
                     }
-                    return Some(Err(CommandError::user(format!("{name} was removed meanwhile"))));
+                    return Some(Err(CommandError::user(format!(
+                        "{name} was removed while this command was running"
+                    ))));
                 };
                 last = Some(report.clone());
                 (self.is_done)(report).then(|| Ok(report.clone()))
@@ -205,7 +208,7 @@ impl ServiceWrite {
                 if let Some(Err(failure)) = self.trigger.and_then(|at| jobs::outcome(&service, at))
                 {
                     return Err(CommandError::user(format!("{}/{failure}", self.app))
-                        .with_hint(format!("`raptor logs {name}` shows what it wrote")));
+                        .with_hint(format!("run `raptor logs {name}` to see its output")));
                 }
 
                 let unconfirmed = if service.replicas() == Some(0) {
@@ -413,15 +416,15 @@ impl Rollback {
                     record.intent.revisions.keys().filter(|known| known.starts_with(&prefix));
                 let (Some(only), None) = (found.next(), found.next()) else {
                     let known = record.intent.revisions.keys().map(Revision::as_str);
-                    let hint = format!("`raptor service history {app}` lists them");
+                    let hint = format!("run `raptor service history {app}` to list the revisions");
                     return Err(CommandError::unknown("revision", &prefix, known, &hint));
                 };
                 only.clone()
             }
             None => revision_before(record).cloned().ok_or_else(|| {
-                let history = format!("`raptor service history {app}` lists its revisions");
+                let history = format!("run `raptor service history {app}` to list its revisions");
                 CommandError::user(format!("{app} has had only one revision that was ready"))
-                    .with_hint(format!("{history}; `raptor service rm {app}` removes the app"))
+                    .with_hint(format!("{history}, or `raptor service rm {app}` to remove the app"))
             })?,
         };
 
@@ -433,7 +436,7 @@ impl Rollback {
         let by = Deploy::new(operator(), wall_clock(), record.observed.last_good.clone());
         let Some(json) = record.intent.revisions.get(&revision) else {
             return Err(CommandError::user(format!("{app} no longer has the revision {revision}"))
-                .with_hint(format!("`raptor service history {app}` lists its revisions")));
+                .with_hint(format!("run `raptor service history {app}` to list its revisions")));
         };
 
         let mut changes = deploy::desire(&app, Some(record), &attempt, json, &by, by.at);

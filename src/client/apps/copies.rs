@@ -52,9 +52,13 @@ pub fn plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
 
     let was_automatic = running.and_then(asked_failover).is_some();
     let failover = match (running, asked_failover(spec).is_some()) {
-        (Some(_), true) if !was_automatic => Some("failover begins, which restarts the services"),
-        (None, true) => Some("its data fails over"),
-        (_, false) if was_automatic => Some("failover ends, which restarts the services"),
+        (Some(_), true) if !was_automatic => {
+            Some("automatic failover is turned on, which restarts the services")
+        }
+        (None, true) => Some("its data fails over automatically"),
+        (_, false) if was_automatic => {
+            Some("automatic failover is turned off, which restarts the services")
+        }
         _ => None,
     };
     if let Some(line) = failover {
@@ -62,7 +66,7 @@ pub fn plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
     }
 
     if running.is_some_and(|old| old.copy_policies != spec.copy_policies) {
-        lines.push("the settings of copies change".to_owned());
+        lines.push("the replication settings change".to_owned());
     }
     lines
 }
@@ -150,8 +154,8 @@ pub async fn describe_new_replication(
         let every = format_duration(group.interval());
         lines.push(if standbys.is_empty() {
             format!(
-                "warning: there is no standby on another computer for {names}. raptor takes a snapshot every \
-                 {every}, but the snapshots would be lost with the computer of {owner}"
+                "warning: there is no standby on another host for {names}. raptor takes a snapshot every \
+                 {every}, but the snapshots would be lost with the host of {owner}"
             )
         } else {
             format!("raptor copies {names} from {owner} to {standbys}, every {every}")
@@ -159,8 +163,9 @@ pub async fn describe_new_replication(
     }
     if !lines.is_empty() {
         lines.push(
-            "Tasks that write pause for a moment then. `x-raptor: {copies: 0}` at a volume switches it off, \
-             and `x-raptor: {volumes: {copies: 0}}` at the top of the file for all"
+            "Tasks that write to a volume pause briefly for each snapshot. To turn this off, set \
+             `x-raptor: {copies: 0}` on a volume, or `x-raptor: {volumes: {copies: 0}}` at the top of the \
+             file for all volumes"
                 .to_owned(),
         );
     }
@@ -181,10 +186,11 @@ pub async fn describe_new_replication(
             .and_then(|grantors| Some((name(&grantors.standby)?, name(&grantors.witness)?)));
         lines.push(match names {
             Some((standby, witness)) => format!(
-                "If {owner} is silent for {after}, {app} fails over to {standby} with all its data. {owner} kills \
-                 the tasks with data if it reaches neither {standby} nor the witness {witness}"
+                "If {owner} is unreachable for {after}, {app} fails over to {standby} with all its data. \
+                 {owner} kills the tasks with data if it reaches neither {standby} nor the witness \
+                 {witness}"
             ),
-            None => format!("warning: {app} cannot fail over from {owner} yet; `raptor status` says why"),
+            None => format!("warning: {app} cannot fail over from {owner} yet; run `raptor status` to see why"),
         });
     }
     Ok(lines)
@@ -204,9 +210,9 @@ pub(crate) fn omissions(group: &VolumeGroup, receipt: &SnapshotReceipt) -> Vec<S
 pub enum SnapshotError {
     #[error(transparent)]
     Request(#[from] ClientError),
-    #[error("it takes longer than a minute")]
+    #[error("timed out after a minute")]
     TimedOut,
-    #[error("no other member that stays can store a copy")]
+    #[error("no remaining member can store a copy")]
     NoHolder,
 }
 

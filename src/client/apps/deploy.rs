@@ -205,7 +205,7 @@ impl Deployment {
         secrets.name_compose_secrets(&mut reading)?;
         let mut spec = deploy::choose_services(old, &reading.app, only).map_err(|name| {
             let known = reading.app.services.keys().map(String::as_str);
-            CommandError::unknown("service", name, known, "the file lists them")
+            CommandError::unknown("service", name, known, "choose a service from the Compose file")
         })?;
         exposure::reject_taken_port(&apps, old, &spec)?;
 
@@ -613,8 +613,8 @@ pub(crate) async fn follow(
     }
     let undo = if has_earlier { "rollback" } else { "rm" };
     Err(CommandError::interrupted().with_hint(format!(
-        "the members go on with the deploy: `raptor services` shows it, `raptor service {undo} {app}` \
-         takes it back"
+        "the deploy continues in the background; run `raptor services` to follow it, or `raptor service \
+         {undo} {app}` to undo it"
     )))
 }
 

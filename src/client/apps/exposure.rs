@@ -59,8 +59,8 @@ pub(crate) fn reject_taken_port(
 ) -> Result<(), CommandError> {
     let running: Vec<&AppSpec> = apps.values().filter_map(|app| running_spec(app)).collect();
     let Some((service, port, other)) = taken_port(old, spec, &running) else { return Ok(()) };
-    let hint = "publish another port, or take this one from the other app first";
-    Err(CommandError::user(format!("{service}: port {port} already leads to {other}"))
+    let hint = "publish another port, or remove this port from the other app first";
+    Err(CommandError::user(format!("{service}: port {port} is already used by {other}"))
         .with_hint(hint))
 }
 
@@ -72,7 +72,8 @@ pub(crate) fn unknown_members(spec: &AppSpec, networks: &Networks) -> BTreeSet<S
         for member in
             named.filter(|member| networks.values().all(|network| network.name != **member))
         {
-            warnings.insert(format!("{name}: a port is limited to {member}, which is no member"));
+            warnings
+                .insert(format!("{name}: a port is limited to {member}, which is not a member"));
         }
     }
     warnings

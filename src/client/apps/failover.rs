@@ -25,8 +25,8 @@ pub(crate) fn require_witness(spec: &AppSpec, members: &Networks) -> Result<(), 
     }
 
     let message = format!(
-        "`failover` of {} needs a standby and a witness besides the owner of the data, which takes {needed} \
-         full members; this cluster has {full_members}",
+        "`failover` of {} needs a standby and a witness besides the owner of the data, which requires \
+         {needed} full members; this cluster has {full_members}",
         spec.name
     );
     Err(CommandError::user(message).with_hint(

@@ -211,7 +211,8 @@ async fn pin(
         Ok(pinned) => pinned,
         Err(ClientError::Refused(AgentError::NotFound(message))) => {
             return Err(CommandError::user(message).with_hint(format!(
-                "check the name and the connection to {}; `raptor secret set {}` stores a login USER:TOKEN",
+                "check the name and the connection to {}; if the image is private, store a login \
+                 (USER:TOKEN) with `raptor secret set {}`",
                 parsed.registry(),
                 parsed.login_secret()
             )));
@@ -222,7 +223,7 @@ async fn pin(
     let is_kept = request.last.as_ref() == Some(&pinned.image);
     let warning = match &pinned.problem {
         Some(problem) if is_kept => {
-            Some(format!("{image} stays as it was deployed last: {problem}"))
+            Some(format!("{image} stays at the version that was last deployed: {problem}"))
         }
         Some(problem) if ImageReference::parse(&pinned.image).digest.is_none() => {
             Some(format!("{image} is not pinned to a digest: {problem}"))
@@ -390,7 +391,7 @@ pub(crate) async fn drop_needless_builds(
         };
         if is_found {
             session.note(&format!(
-                "{name}: {image} exists, so it is not built; `pull_policy: build` builds it"
+                "{name}: {image} exists, so it is not built; set `pull_policy: build` to rebuild it"
             ));
             reading.builds.remove(name);
         }
@@ -496,9 +497,9 @@ async fn build_one(
                  lacks the emulator (package qemu-user-static)"
             )
         });
-        return Err(CommandError::user(format!("{service}: `docker build` ended with {status}"))
+        return Err(CommandError::user(format!("{service}: `docker build` failed with {status}"))
             .with_hint(format!(
-                "its output is above; the folder is {}{}",
+                "its output is above; the build context is {}{}",
                 build.context,
                 emulator.unwrap_or_default()
             )));
@@ -530,7 +531,7 @@ impl LocalImage {
             found.map_err(|cause| CommandError::user(cause.to_string()).with_hint(cause.hint()))?;
         let Some(image) = found else {
             return Err(CommandError::user(format!("this computer has no image {reference}"))
-                .with_hint("`docker image ls` lists those that it has"));
+                .with_hint("run `docker image ls` to list the local images"));
         };
         Ok(Self { reference, image })
     }

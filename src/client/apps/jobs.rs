@@ -22,7 +22,7 @@ pub(crate) struct RequestedJobs {
 /// The reason why the run of a job did not succeed. The message begins with the job's name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JobFailure {
-    #[error("{job}: it is no job any more")]
+    #[error("{job}: the service is no longer a job")]
     NoLongerAJob { job: String },
     #[error("{job}: {note}")]
     Failed { job: String, note: String },

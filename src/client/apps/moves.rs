@@ -103,7 +103,7 @@ impl SizedMove {
         let services = list(&self.services());
         let mut lines = vec![format!("moved {services} to {target_name}")];
         lines.extend(moved.restored.saved_as.iter().map(|name| {
-            format!("What {target_name} had under the same name is kept as the snapshot {name}")
+            format!("The data that {target_name} had under the same name was saved as the snapshot {name}")
         }));
         if !moved.removed.is_empty() {
             lines.push(format!(
@@ -133,12 +133,14 @@ impl SizedMove {
         let request = MoveData(self.plan.clone());
         session.note(&self.describe());
         session
-            .note("The data is sent while the tasks run. Then they stop, their last writes follow, and they start there");
+            .note("The data is sent while the tasks run. Then the tasks stop, their last writes are sent, \
+                 and they start on the new member");
         let mut raised = interrupt.clone();
         let moved = tokio::select! {
             moved = announced("the data to move", client.call(&request)) => moved,
             () = raised.raised() => return Err(CommandError::interrupted().with_hint(
-                "the move ends, unless the tasks have stopped already; `raptor services` shows their member",
+                "the move is cancelled, unless the tasks have already stopped; run `raptor services` to \
+                 see where they run",
             )),
         };
         self.finish(session, client, moved, interrupt).await
@@ -160,7 +162,7 @@ impl SizedMove {
         let moved = moved.map_err(|error| {
             CommandError::remote(format!("cannot move {services} to {target_name}: {error}"))
                 .with_hint(format!(
-                    "no write is lost; `raptor services` shows whether {source_name} still runs it"
+                    "no data was lost; run `raptor services` to see whether {source_name} still runs it"
                 ))
         })?;
         session.note(&format!(
@@ -185,8 +187,8 @@ impl SizedMove {
                 unready.join("; ")
             ))
             .with_hint(format!(
-                "`raptor logs {first}` may say why; `raptor service move {first} {source_name}` \
-                         goes back"
+                "check `raptor logs {first}` for the cause, or move it back with `raptor service move \
+                 {first} {source_name}`"
             ))),
             _ => Ok(()),
         }

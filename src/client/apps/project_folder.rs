@@ -67,7 +67,7 @@ impl FileChanges {
         let what = if count == 1 { "file changes" } else { "files change" };
         let mut lines = Vec::new();
         if count > 0 {
-            lines.push(format!("{count} {what} in paths that services write"));
+            lines.push(format!("{count} {what} in paths that services write to"));
         }
         lines.extend(self.deleted.iter().take(LISTED_MAX).map(|path| format!("  - {path}")));
         let more = self.deleted.len().saturating_sub(LISTED_MAX);
@@ -76,13 +76,14 @@ impl FileChanges {
         }
         lines.extend(self.unknown.iter().map(|path| {
             format!(
-                "  ? {path}: the earlier files are unknown; those that are gone here are deleted"
+                "  ? {path}: the previously deployed files are unknown; files that were removed locally \
+                 will be deleted"
             )
         }));
         if self.offered > 0 {
             let what = if self.offered == 1 { "file is" } else { "files are" };
             lines.push(format!(
-                "{} {what} sent to paths that services write, and merged with any data that the member has there",
+                "{} {what} sent to paths that services write to, and merged with any data that the member has there",
                 self.offered
             ));
         }
@@ -346,8 +347,8 @@ fn add_written_paths(
             continue;
         }
         warnings.insert(format!(
-            "{} is not on this computer, so it starts empty, as a folder. If it is on a member, write its \
-             absolute path there",
+            "{} does not exist on this computer, so it starts as an empty directory. To mount a path on a \
+             member, use its absolute path",
             mount.path
         ));
     }
@@ -467,7 +468,9 @@ fn prepare_upload(
     let bytes = bytes.ok_or_else(|| CommandError::bug("a manifest cannot be encrypted"))?;
     if bytes.len() as u64 > MANIFEST_BYTES_MAX {
         let error = CommandError::usage("the list of the mounted files is larger than 512 MiB");
-        return Err(error.with_hint("copy them to a member, and write their absolute path there"));
+        return Err(
+            error.with_hint("copy the files to a member, and mount them by their absolute path")
+        );
     }
     let digest = digest_of(&bytes);
     Ok((digest.clone(), Upload { packs, manifest: Some((digest, bytes)), reused }))

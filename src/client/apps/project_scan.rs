@@ -14,7 +14,7 @@ use crate::error::CommandError;
 
 const ENTRIES_MAX: usize = 1_000_000;
 
-const ON_A_MEMBER: &str = "to mount something of a member, write its absolute path there";
+const ON_A_MEMBER: &str = "to mount a path on a member, use its absolute path";
 
 /// A regular file on this host, with the hash and the size in bytes that it had during the scan.
 #[derive(Debug, Clone)]
@@ -66,9 +66,10 @@ impl Scan {
         }
         let real = real.join(local.strip_prefix(existing).unwrap_or(Path::new("")));
         let Ok(inside) = real.strip_prefix(&self.folder) else {
-            let reason = format!("{path} leads out of the project folder, to {}", real.display());
+            let reason =
+                format!("{path} points outside the project directory, to {}", real.display());
             return Err(CommandError::usage(reason)
-                .with_hint(format!("replace the link with what it leads to; {ON_A_MEMBER}")));
+                .with_hint(format!("replace the link with its target; {ON_A_MEMBER}")));
         };
         Ok(format!("./{}", utf8_name(inside, &local)?).trim_end_matches('/').to_owned())
     }
@@ -179,6 +180,6 @@ fn utf8_name<'p>(name: &'p Path, place: &Path) -> Result<&'p str, CommandError> 
 
 pub fn unreadable(path: &Path, error: &io::Error) -> CommandError {
     CommandError::user(format!("cannot read {}: {error}", path.display())).with_hint(
-        "a deploy copies all that is in a mounted path: make it readable, or move it away",
+        "a deploy copies everything in a mounted path: make it readable, or move it away",
     )
 }

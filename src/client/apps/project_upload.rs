@@ -116,7 +116,7 @@ pub(crate) fn read_files(
         if found.map_err(|error| unreadable(path, &error))? != *sha256 {
             let error =
                 CommandError::user(format!("{} has changed during the deploy", path.display()));
-            return Err(error.with_hint("stop the program that writes it, and deploy again"));
+            return Err(error.with_hint("stop the process that writes to it, and deploy again"));
         }
         sealer.finish().map_err(|error| unreadable(path, &error))?;
     }
@@ -165,7 +165,7 @@ impl Upload {
             return Ok(());
         }
         let reason =
-            "the member has deleted files of an old revision meanwhile, which this one needs";
+            "this revision needs files from an old revision, but the member has just deleted them";
         Err(CommandError::user(reason).with_hint("deploy again"))
     }
 }

@@ -73,9 +73,9 @@ async fn failure_of(client: &ApiClient, node: &Name) -> CommandError {
         let members = client.members().await.unwrap_or_default();
         if members.iter().any(|member| member.name == *node && member.status == Status::Failed) {
             return CommandError::remote(format!(
-                "{node} has got the data, and has stopped answering since"
+                "{node} received the data, but then became unreachable"
             ))
-            .with_hint("`raptor status` says which copy is left");
+            .with_hint("run `raptor status` to see which copy is left");
         }
     }
 }

@@ -41,8 +41,8 @@ pub async fn plan<'a>(
     let member = client.call(&GetSshInfo { node }).await?;
     let name = name_of(target);
     if service.job.is_some() {
-        return Err(CommandError::user(format!("{name} is a job, and a run is never moved"))
-            .with_hint("`x-machines` in the file says where the next one runs"));
+        return Err(CommandError::user(format!("{name} is a job, and jobs cannot be moved"))
+            .with_hint("set `x-machines` in the Compose file to choose where the job runs next"));
     }
 
     let request = PlanMoves::Service {
@@ -60,7 +60,10 @@ pub async fn plan<'a>(
                 "{name} cannot move: {} is drained",
                 member.name
             ))
-            .with_hint(format!("`raptor drain {} --undo` ends that", member.name)));
+            .with_hint(format!(
+                "run `raptor drain {} --undo` to allow services on it again",
+                member.name
+            )));
         }
         return Ok(Relocation::WithData(PlannedChange::new(data.clone(), async move {
             for data_move in &mut data.moves {

@@ -27,8 +27,8 @@ use crate::volumes::{
     undeleted_volumes,
 };
 
-const LEFT_VOLUMES_HINT: &str =
-    "`raptor volume ls` lists what a removed app has left, and `raptor volume rm` deletes it";
+const LEFT_VOLUMES_HINT: &str = "run `raptor volume ls` to list the volumes that a removed app left behind, and `raptor volume rm` to \
+     delete them";
 
 /// The volumes that no other app uses, and whether the removal of their app keeps or deletes them.
 #[derive(Debug, Clone, Serialize)]
@@ -157,8 +157,8 @@ pub async fn plan_removal(
             Ok(Waited::Done(())) => Ok(()),
             Ok(Waited::Interrupted) => Err(interrupted()),
             Ok(Waited::TimedOut) => {
-                Err(CommandError::user(format!("the tasks of {app} do not end"))
-                    .with_hint(format!("`raptor service tasks {app}` lists them")))
+                Err(CommandError::user(format!("the tasks of {app} have not stopped"))
+                    .with_hint(format!("run `raptor service tasks {app}` to list them")))
             }
             Err(error) => Err(error),
         };

@@ -73,7 +73,10 @@ pub async fn perform(
 ) -> Result<Deployed, CommandError> {
     let mut questions = Vec::from_iter(deployment.data.question.clone());
     if deployment.files.changes.removes_data() {
-        questions.push("deploy, and delete on the member the files that are gone here".to_owned());
+        questions.push(
+            "deploy, and delete the member's copies of the files that were removed locally"
+                .to_owned(),
+        );
     }
     let ports = &deployment.exposure.questions;
     if !ports.is_empty() {

@@ -25,7 +25,7 @@ pub fn read(path: &str) -> io::Result<Option<SecretFile>> {
     let metadata = file.metadata()?;
     let mut content = Zeroizing::new(Vec::new());
     if file.take(SIZE_MAX + 1).read_to_end(&mut content)? as u64 > SIZE_MAX {
-        return Err(io::Error::other(format!("a secret has at most {} KiB", SIZE_MAX / 1024)));
+        return Err(io::Error::other(format!("a secret can be at most {} KiB", SIZE_MAX / 1024)));
     }
     let mode = metadata.mode() & 0o777;
     let owner = Some((metadata.uid(), metadata.gid()));

@@ -254,7 +254,7 @@ impl Unconfirmed {
         let mut parts = Vec::new();
         if !self.unreachable.is_empty() {
             parts.push(format!(
-                "raptor cannot reach {}, so it can neither see nor stop what runs there",
+                "raptor cannot reach {}, so it cannot see or stop the tasks there",
                 list(&self.unreachable)
             ));
         }

@@ -14,7 +14,8 @@ pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the agent may be unreachable during a wait, for example while it is upgraded.
 const ABSENCE_MAX: Duration = Duration::from_secs(30);
 
-const CHANGE_CONTINUES: &str = "the members go on with the change: `raptor services` shows it";
+const CHANGE_CONTINUES: &str =
+    "the change continues in the background; run `raptor services` to follow it";
 
 /// The way in which a wait finished.
 pub(crate) enum Waited<T> {

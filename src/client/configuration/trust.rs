@@ -113,14 +113,13 @@ pub(crate) async fn ask(session: &Session, settings: Vec<Setting>) -> Result<(),
     }
 
     let reason = "this command would act on settings that were not written on this computer";
-    let risk = "they can run programs here, or use your files and credentials";
+    let risk = "they can run commands here, or use your files and credentials";
     let digests: Vec<String> = settings.iter().map(Setting::digest).collect();
-    let removal_hint =
-        "`raptor config log` says who wrote a setting, and `raptor config unset PATH` removes it";
+    let removal_hint = "run `raptor config log` to see who wrote a setting, or `raptor config unset PATH` to remove it";
     if !session.ui.is_interactive() {
         let error = CommandError::config(format!("{reason}; {risk}"));
         let hint = format!(
-            "if you trust them, run `raptor config trust {}`; --yes does not do that. {removal_hint}",
+            "if you trust them, run `raptor config trust {}` (--yes is not enough); otherwise {removal_hint}",
             digests.join(" ")
         );
         return Err(settings
@@ -168,8 +167,10 @@ pub(crate) fn remember(session: &Session, settings: &[Setting]) {
     let to_store = if session.dry_run { &[] } else { settings };
     let digests = to_store.iter().map(Setting::digest);
     if let Err(error) = trust::remember(&Home::new(&session.home), digests) {
-        session
-            .note(&format!("warning: later commands will ask for trust: {}", with_causes(&error)));
+        session.note(&format!(
+            "warning: later commands will ask you to trust these settings: {}",
+            with_causes(&error)
+        ));
     }
 }
 

@@ -49,8 +49,8 @@ const LOCAL_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The hint that explains how to turn a copy of a member's machine into a separate member.
-pub const SEPARATE_COPY: &str = "`raptor clean` here removes the copied key; then `raptor join` or \
-                                 `raptor slave` adds this machine as a new member";
+pub const SEPARATE_COPY: &str = "run `raptor clean` here to remove the copied key, then `raptor join` or `raptor slave` to add this \
+     machine as a new member";
 
 /// An open connection to the agent of one member.
 #[derive(Debug)]
@@ -508,7 +508,7 @@ pub(crate) async fn reach(
     endpoint: &Endpoint,
     members: Option<&Context>,
 ) -> Result<Connection, FailureCause> {
-    let what = format!("{endpoint} to answer");
+    let what = format!("{endpoint} to respond");
     let dialing = announced(&what, dial(session, endpoint, members));
     // An SSH login has a timeout of its own.
     if !matches!(endpoint, Endpoint::Unix(_)) {
@@ -517,7 +517,7 @@ pub(crate) async fn reach(
 
     tokio::time::timeout(LOCAL_TIMEOUT, dialing)
         .await
-        .unwrap_or_else(|_| Err(format!("no answer within {} s", LOCAL_TIMEOUT.as_secs()).into()))
+        .unwrap_or_else(|_| Err(format!("no response within {} s", LOCAL_TIMEOUT.as_secs()).into()))
 }
 
 /// Opens the socket or SSH tunnel to `endpoint`, and requests the agent's status.
@@ -753,8 +753,8 @@ impl FailureCause {
     /// Returns the cause for a machine on which the login works but raptor is not installed.
     fn not_installed(endpoint: &Endpoint) -> Self {
         let hint = match endpoint {
-            Endpoint::Ssh(ssh) => format!("`raptor slave {ssh}` installs it"),
-            _ => "`raptor plan` shows what the cluster will do about the machine".to_owned(),
+            Endpoint::Ssh(ssh) => format!("run `raptor slave {ssh}` to install it"),
+            _ => "run `raptor plan` to see what the cluster will do about the machine".to_owned(),
         };
         Self { hint: Some(hint), ..NOT_INSTALLED.to_owned().into() }
     }
@@ -765,26 +765,26 @@ impl From<ConnectError> for CommandError {
         match error {
             ConnectError::NoCluster(None) if only_root_has_cluster() => {
                 Self::user("you have no cluster, but root has one on this machine").with_hint(
-                    "`sudo raptor members` shows root's cluster; `raptor spawn` creates one for you",
+                    "run `sudo raptor members` to see root's cluster, or `raptor spawn` to create your own",
                 )
             }
             ConnectError::NoCluster(None) => Self::user("there is no cluster yet")
                 .with_hint(
-                    "`raptor spawn` creates one; `raptor join TICKET` joins an existing one; `raptor \
-                     --connect USER@HOST members` finds yours through one of its members",
+                    "run `raptor spawn` to create a cluster, `raptor join TICKET` to join one, or `raptor \
+                     --connect USER@HOST members` to connect to an existing cluster",
                 ),
             ConnectError::NoCluster(Some(name)) => {
                 Self::user(format!("no cluster named {name} is known here")).with_hint(format!(
-                    "`raptor -c {name} spawn` creates it; `raptor context ls` lists the known ones"
+                    "run `raptor context ls` to list the known clusters, or `raptor -c {name} spawn` to create it"
                 ))
             }
             ConnectError::AgentNotRunning(cluster) => Self::remote(format!(
                 "this machine is a member of cluster {cluster}, but its agent is not running"
             ))
-            .with_local_hint("`raptor agent start` starts it"),
+            .with_local_hint("run `raptor agent start` to start it"),
             ConnectError::Evicted(cluster) => {
                 Self::user(format!("cluster {cluster} has evicted this machine")).with_hint(
-                    "`raptor join` makes it a member again; `raptor clean` removes raptor from it",
+                    "run `raptor join` to make it a member again, or `raptor clean` to remove raptor from it",
                 )
             }
             ConnectError::Copied(name) => Self::user(format!(
@@ -804,11 +804,14 @@ fn only_root_has_cluster() -> bool {
 
 /// Builds the error that lists each endpoint with the reason why it was unreachable.
 fn all_unreachable(attempts: &[FailedAttempt]) -> CommandError {
-    const ELSEWHERE: &str = "`raptor agent start` starts agents that are not running; if a member has a new \
-                             address, use `raptor --connect USER@ADDRESS members`";
+    const ELSEWHERE: &str = "run `raptor agent start` to start any stopped agents; if a member has a new address, use `raptor \
+         --connect USER@ADDRESS members`";
 
-    let text =
-        if attempts.len() > 1 { "no member of the cluster answers" } else { "no agent answers" };
+    let text = if attempts.len() > 1 {
+        "no member of the cluster is reachable"
+    } else {
+        "no agent is reachable"
+    };
     let error = CommandError::remote(text);
     if let [FailedAttempt { endpoint, cause: FailureCause { why, hint: Some(hint), .. } }] =
         attempts
@@ -822,7 +825,8 @@ fn all_unreachable(attempts: &[FailedAttempt]) -> CommandError {
     let error = attempts.iter().map(detail).fold(error, CommandError::with_detail);
     if attempts.iter().any(|attempt| attempt.cause.needs_sudo_password) {
         return error.with_hint(
-            "on a terminal raptor asks for the password, and `raptor slave MEMBER` offers access without one",
+            "run this command on a terminal to enter the password, or run `raptor slave MEMBER` to set up \
+             access without a password",
         );
     }
     error.with_local_hint(ELSEWHERE)

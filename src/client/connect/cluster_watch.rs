@@ -146,7 +146,7 @@ impl Watcher {
         match timeout(IDLE_TIMEOUT, client.lines(&self.request)).await {
             Ok(Ok(lines)) => Ok(lines.with_limits(MAX_LINE_BYTES, IDLE_TIMEOUT)),
             Ok(Err(error)) => Err(watch_error(status, error)),
-            Err(_) => Err(CommandError::remote(format!("{} does not answer", status.name))),
+            Err(_) => Err(CommandError::remote(format!("{} is not responding", status.name))),
         }
     }
 }
@@ -159,9 +159,11 @@ fn watch_error(AgentStatus { name, build, .. }: &AgentStatus, error: ClientError
             "{name} runs raptor {}, whose agent is too old to be watched (it has no /v1/watch)",
             printable(build)
         ))
-        .with_hint(format!("`raptor slave USER@HOST` installs this version, {BUILD}, on a member")),
+        .with_hint(format!(
+            "run `raptor slave USER@HOST` to install this version, {BUILD}, on a member"
+        )),
         ClientError::Refused(AgentError::Stopping) => lost("its agent has stopped"),
-        ClientError::BrokenOff { .. } => lost("it broke off"),
+        ClientError::BrokenOff { .. } => lost("the connection was interrupted"),
         ClientError::Unreachable { why, .. } => lost(&why),
         other => other.into(),
     }

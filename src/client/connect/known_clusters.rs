@@ -80,9 +80,8 @@ pub fn list(session: &Session) -> Result<Contexts, CommandError> {
 pub fn show(session: &Session, name: Option<Name>) -> Result<ShownContext, CommandError> {
     let mut contexts = list(session)?;
     let Some(name) = name.or_else(|| session.cluster.clone()).or(contexts.current) else {
-        return Err(
-            CommandError::user("there is no cluster yet").with_hint("`raptor spawn` creates one")
-        );
+        return Err(CommandError::user("there is no cluster yet")
+            .with_hint("run `raptor spawn` to create one"));
     };
 
     let context = contexts.contexts.remove(&name).ok_or_else(|| unknown_cluster(&name))?;
@@ -163,12 +162,13 @@ fn check_no_local_machines(
     }
     let machines = if count == 1 { "machine" } else { "machines" };
     Err(CommandError::user(format!(
-        "cluster {name} has {count} {machines} on this computer, and no command would find them any more"
+        "cluster {name} has {count} {machines} on this computer, which raptor could no longer find \
+         without this context"
     ))
-    .with_local_hint(format!("`raptor destroy --all -c {name}` removes the cluster")))
+    .with_local_hint(format!("run `raptor destroy --all -c {name}` to remove the cluster")))
 }
 
 fn unknown_cluster(name: &Name) -> CommandError {
     CommandError::user(format!("no cluster named {name} is known here"))
-        .with_hint("`raptor context ls` lists the known ones")
+        .with_hint("run `raptor context ls` to list the known clusters")
 }

@@ -57,9 +57,9 @@ pub(crate) async fn check_user(
     if own == user {
         return Ok(());
     }
-    Err(CommandError::user(format!("the agent of {node} works as the user {own}, not as {user}"))
+    Err(CommandError::user(format!("the agent of {node} runs as the user {own}, not as {user}"))
         .with_hint(format!(
-            "leave out `{user}@`; `raptor ssh {node} su - {}` changes the user",
+            "leave out `{user}@`, or switch users with `raptor ssh {node} su - {}`",
             hint_argument(user)
         )))
 }

@@ -138,8 +138,8 @@ fn cut_off_warning(status: &AgentStatus) -> Option<String> {
         return None;
     }
     Some(format!(
-        "{} does not reach {} of the {} members; those that still run learn of this change when the \
-         members find each other again",
+        "{} cannot reach {} of the {} members; those that are still running will receive this change when \
+         they reconnect",
         status.name, status.members.failed, status.members.all
     ))
 }
@@ -173,8 +173,8 @@ pub async fn introduce(
     if others.is_empty() {
         if is_saved {
             session.note(&format!(
-                "{} has no link to other members. Name the address of one: `raptor --connect USER@ADDRESS \
-                 members` connects both",
+                "{} has no link to other members. To reconnect it, run `raptor --connect USER@ADDRESS \
+                 members` with the address of another member",
                 connection.status.name
             ));
         }
@@ -182,7 +182,7 @@ pub async fn introduce(
     }
 
     let count = others.len() + 1;
-    session.note(&format!("{count} members do not reach each other: reconnecting them"));
+    session.note(&format!("{count} members cannot reach each other: reconnecting them"));
     let expected = count_alive(&members) + others.len();
     let all: Vec<&Connection> = others.into_iter().chain([connection]).collect();
     let peer = |member: &&Connection| BootstrapPeer {

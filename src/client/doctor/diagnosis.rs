@@ -54,7 +54,7 @@ const MAX_MANUAL_BACKUP_AGE: Duration = Duration::from_secs(7 * 86_400);
 /// The grace period after two backup intervals before an automatic backup counts as overdue.
 const BACKUP_GRACE_PERIOD: Duration = Duration::from_secs(600);
 
-const NO_AGENT: &str = "no agent answers";
+const NO_AGENT: &str = "no agent is reachable";
 
 /// A check that `raptor doctor` performs. Causes are ordered before their effects. `docs/guides/troubleshooting.md`
 /// describes each check.
@@ -410,8 +410,8 @@ impl<'a> Checker<'a> {
     fn not_checked(&mut self, check: Check, machine: &Machine) {
         let reason = match &machine.failure {
             Some(reason) => reason,
-            None if machine.agent.is_none() => "its agent does not answer",
-            None => "it did not tell",
+            None if machine.agent.is_none() => "its agent is unreachable",
+            None => "the machine did not report this",
         };
         self.add(Verdict::NotChecked, check, Some(machine), reason);
     }
@@ -460,9 +460,11 @@ impl<'a> Checker<'a> {
         if is_alive && cause.sshd_fault == Some(SshdFault::NotListening) {
             finding.command(start, "starts its sshd");
         } else if is_alive && cause.sshd_fault == Some(SshdFault::HostKeyChanged) {
-            finding.command(record, "asks its agent for the keys that it has now");
+            finding.command(record, "asks its agent for the current host keys");
         } else {
-            finding.remedy(cause.hint.as_deref().unwrap_or("check that it runs, and its sshd too"));
+            finding.remedy(
+                cause.hint.as_deref().unwrap_or("check that the machine and its sshd are running"),
+            );
         }
     }
 
@@ -481,13 +483,13 @@ impl<'a> Checker<'a> {
         let command;
         let effect;
         if let Ok(pid) = process.parse::<u32>() {
-            message = format!("the agent of {name} runs, but does not answer");
+            message = format!("the agent of {name} is running, but not responding");
             command = self.remote_command(machine, &format!("kill -9 {pid}"));
-            effect = "ends it, and another starts";
+            effect = "kills the agent so that it restarts";
         } else {
             let error = machine.section("last_line").filter(|line| !line.is_empty());
             let error = error.map(|line| format!("; its log has: {line}")).unwrap_or_default();
-            message = format!("the agent of {name} does not run{error}");
+            message = format!("the agent of {name} is not running{error}");
             command = if machine.target.is_here() {
                 format!("{raptor} agent start")
             } else {
@@ -521,8 +523,10 @@ impl<'a> Checker<'a> {
         let script =
             "du -axk / /var/lib/raptor /var/lib/docker 2>/dev/null | sort -nu | tail -n 20";
         let command = self.remote_command(machine, script);
-        self.add(result, Check::Disk, Some(machine), message)
-            .command(command, "lists what is largest; delete what you do not need");
+        self.add(result, Check::Disk, Some(machine), message).command(
+            command,
+            "lists the largest files and directories; delete what you do not need",
+        );
     }
 
     /// Checks the machine's mesh links, which covers the firewall, UDP, NAT and MTU checks.
@@ -536,12 +540,13 @@ impl<'a> Checker<'a> {
         let is_unreachable_member = machine.target.member.is_some() && !machine.target.is_alive();
         if machine.agent.as_ref().is_some_and(|agent| is_unreachable_member || is_alone(agent)) {
             let port = machine.port().map(|port| format!(" {port}")).unwrap_or_default();
-            let message =
-                format!("the agent of {name} runs, but UDP does not connect it to the others");
+            let message = format!(
+                "the agent of {name} is running, but cannot reach the other members over UDP"
+            );
             self.add(Verdict::Problem, Check::Udp, Some(machine), message).remedy(format!(
-                "allow UDP port{port} in both directions, also at the provider and in the router; where that \
-                 is not possible, `raptor net relay USER@MEMBER` on {name} carries the mesh through SSH. \
-                 An agent that has just started or resumed needs a few seconds to connect"
+                "allow UDP port{port} in both directions, including in the provider's firewall and the \
+                 router; where that is not possible, `raptor net relay USER@MEMBER` on {name} carries the \
+                 mesh through SSH. An agent that has just started or resumed needs a few seconds to connect"
             ));
             self.check_firewall(Verdict::Problem, machine);
             for check in [Check::Nat, Check::Mtu] {
@@ -691,7 +696,7 @@ impl<'a> Checker<'a> {
         }
         if !blocked.is_empty() {
             self.add(Verdict::Warning, Check::Udp, Some(machine), detour(&blocked)).remedy(
-                format!("allow UDP port{port} between them, if they are meant to have a path"),
+                format!("allow UDP port{port} between them, if they should connect directly"),
             );
             self.check_firewall(Verdict::Warning, machine);
         }
@@ -764,7 +769,7 @@ impl<'a> Checker<'a> {
             && least >= MIN_MTU
         {
             let command = set_mtu(device, least);
-            let effect = "keeps other programs from hanging, until the next boot";
+            let effect = "keeps other connections from hanging, until the next boot";
             self.add(Verdict::Warning, Check::Mtu, Some(machine), message).command(command, effect);
         } else {
             let remedy = "raise the MTU of the tunnel or router on that path; the mesh notices that within 10 minutes";
@@ -786,7 +791,7 @@ impl<'a> Checker<'a> {
         {
             let message = "the clock of this computer differs from those of all members";
             self.add(Verdict::Warning, Check::Clock, None, message)
-                .remedy("switch on its automatic time; on Linux `timedatectl set-ntp true`");
+                .remedy("turn on time synchronisation; on Linux, run `timedatectl set-ntp true`");
             return;
         }
 
@@ -795,10 +800,10 @@ impl<'a> Checker<'a> {
         let message =
             format!("the clock of {} is {difference} {direction} this computer's", machine.name());
         let (script, effect) = if machine.section("systemd") == Some("yes") {
-            ("timedatectl set-ntp true".to_owned(), "keeps it right")
+            ("timedatectl set-ntp true".to_owned(), "keeps it synchronised")
         } else {
             let script = format!("date -s @$(($(date +%s) - ({offset})))");
-            (script, "corrects it, if run once; chrony keeps it right")
+            (script, "corrects it (run it only once); chrony keeps it synchronised")
         };
         let is_far = offset.unsigned_abs() > CLOCK_PROBLEM_S;
         let result = if is_far { Verdict::Problem } else { Verdict::Warning };
@@ -823,7 +828,7 @@ impl<'a> Checker<'a> {
                         .command(command, "adds it");
                 }
                 Some("no") => {
-                    let message = format!("programs on {name} cannot resolve {name}.raptor");
+                    let message = format!("processes on {name} cannot resolve {name}.raptor");
                     let command = self
                         .remote_command(machine, "sed -i '/^hosts:/s/$/ dns/' /etc/nsswitch.conf");
                     let finding = self.add(Verdict::Problem, Check::Names, Some(machine), message);
@@ -852,8 +857,9 @@ impl<'a> Checker<'a> {
         if machine.ports == PortCheck::NotTried
             && listings.any(|rules| HostFirewall::from_rules(rules).filters_input)
         {
-            let message =
-                format!("{name} has a firewall, and its published ports cannot be tried from here");
+            let message = format!(
+                "{name} has a firewall, and its published ports cannot be tested from here"
+            );
             self.add(Verdict::Warning, Check::Firewall, Some(machine), message)
                 .remedy("connect to them from another host");
         }
@@ -867,7 +873,7 @@ impl<'a> Checker<'a> {
         };
         if let Some(error) = output.strip_prefix("failed:").map(str::trim) {
             let error = if error.is_empty() { "it hangs" } else { error };
-            let message = format!("Docker does not answer on {}: {error}", machine.name());
+            let message = format!("Docker is not responding on {}: {error}", machine.name());
             let has_systemd = machine.section("systemd") == Some("yes");
             let script = if has_systemd {
                 "systemctl restart docker"
@@ -899,7 +905,7 @@ impl<'a> Checker<'a> {
                 let command = format!("{} upgrade", self.cluster.raptor);
                 self.add(Verdict::Warning, Check::Version, Some(machine), message).command(
                     command,
-                    "gives all members one version; if this computer's is older, update it",
+                    "brings all members to the same version; if this computer's is older, update it",
                 );
             }
         }
@@ -917,7 +923,7 @@ impl<'a> Checker<'a> {
         let twins: Vec<&str> = twins.map(Machine::name).collect();
         if !twins.is_empty() {
             let message = format!(
-                "{name} has the same SSH host key as {}, so one can pose as the other",
+                "{name} has the same SSH host key as {}, so either can impersonate the other",
                 twins.join(", ")
             );
             let script = "rm /etc/ssh/ssh_host_*_key* && ssh-keygen -A && \
@@ -1037,7 +1043,7 @@ impl<'a> Checker<'a> {
         let known = match (&self.cluster.document, &self.cluster.config) {
             (Some(document), Ok(config)) => Ok((document, config)),
             (Some(_), Err(error)) => Err(error.on_one_line()),
-            (None, _) => Err("no full member answers".to_owned()),
+            (None, _) => Err("no full member is reachable".to_owned()),
         };
         let (document, backup) = match known {
             Ok((document, _)) if document.get(THROWAWAY).is_some() => return,
@@ -1066,15 +1072,14 @@ impl<'a> Checker<'a> {
         let directory = if backup.targets.is_empty() { " ~/raptor-backups" } else { "" };
         self.add(result, Check::Backup, None, message).command(
             format!("{raptor} backup{directory}"),
-            "makes one; `backup.every_ms` makes them regularly",
+            "creates a backup; set `backup.every_ms` for regular backups",
         );
 
         let keys = document[RECOVERY].as_object().filter(|keys| !keys.is_empty());
         let saved = document[RECOVERY_SAVED].as_str();
         let is_saved = keys.zip(saved).is_some_and(|(keys, saved)| keys.contains_key(saved));
         let result = if is_saved { Verdict::Ok } else { Verdict::Warning };
-        let message =
-            "nobody has confirmed a copy of the recovery key, without which no backup opens";
+        let message = "nobody has confirmed a copy of the recovery key, which is needed to restore any backup";
         let finding = self.add(result, Check::RecoveryKey, None, message);
         let command = format!("{raptor} secret recovery --saved");
         let place = key_file.as_ref().map_or_else(

@@ -42,7 +42,10 @@ fn incomplete_warning(status: &AgentStatus) -> Option<String> {
     if !status.is_journal_incomplete {
         return None;
     }
-    Some(format!("warning: the journal of {} may lack events; see `raptor status`", status.name))
+    Some(format!(
+        "warning: the journal of {} may be missing events; see `raptor status`",
+        status.name
+    ))
 }
 
 /// What has happened since the last call of [`EventFeed::next`].
@@ -206,7 +209,7 @@ mod tests {
     fn only_an_incomplete_journal_is_worth_a_warning() {
         assert_eq!(incomplete_warning(&status()), None);
         let warning = incomplete_warning(&AgentStatus { is_journal_incomplete: true, ..status() });
-        assert!(warning.unwrap().contains("the journal of web-1 may lack events"));
+        assert!(warning.unwrap().contains("the journal of web-1 may be missing events"));
     }
 
     #[test]

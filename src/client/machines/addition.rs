@@ -198,8 +198,8 @@ impl Addition {
                 record.node.is_some_and(|node| self.known.world.members.contains_key(&node));
             if record.role.is_worker() || !is_member {
                 session.remark(&format!(
-                    "{} is no full member, so this is taken as a host name; \
-                     for that machine, run `raptor slave {destination}`",
+                    "{} is not a full member, so this is treated as a host name; for that machine, run \
+                     `raptor slave {destination}`",
                     record.name
                 ));
                 return;
@@ -387,8 +387,8 @@ fn warn_of_shared_host_keys(
             keys_by_machine.iter().find(|(_, keys)| keys.iter().any(|key| host_keys.contains(key)));
         if let Some((twin, _)) = twin {
             session.alert(&format!(
-                "warning: {name} has the same SSH host key as {twin}, so one can pose as the other; \
-                 `raptor doctor` shows how to replace the key"
+                "warning: {name} has the same SSH host key as {twin}, so either can impersonate the \
+                 other; `raptor doctor` shows how to replace the key"
             ));
         }
         keys_by_machine.insert(name, host_keys);
@@ -586,7 +586,7 @@ async fn prepare_lifetimes(
         for job in &mut *jobs {
             let Some(end) = &mut job.record.lifecycle.expires_at else {
                 let message = format!("an earlier `spawn --ttl` left machines that expire at {at}");
-                let hint = "`raptor destroy --all` removes them; then run this command again";
+                let hint = "remove them with `raptor destroy --all`, then run this command again";
                 return Err(CommandError::user(message).with_local_hint(hint));
             };
             *end = at;
@@ -601,8 +601,8 @@ async fn prepare_lifetimes(
             jobs.iter().filter_map(|job| pending.as_ref()?.machines.get(&job.request_id));
         if let Some(lasting) = earlier.find(|record| record.lifecycle.expires_at.is_none()) {
             let name = &lasting.name;
-            let message = format!("an earlier `spawn` left {name}, which has no lifetime");
-            let hint = format!("`raptor destroy {name}` removes it; or leave out --ttl");
+            let message = format!("an earlier `spawn` left {name}, which does not expire");
+            let hint = format!("remove it with `raptor destroy {name}`, or leave out --ttl");
             return Err(CommandError::user(message).with_hint(hint));
         }
         expiry.schedule(session)?;
@@ -681,7 +681,7 @@ async fn restart_agents(
     let mut is_started = false;
     let mut is_missing = false;
     for ssh in known_endpoints(session, targets)? {
-        session.note(&format!("{}: no member answers; starting its agent", ssh.destination));
+        session.note(&format!("{}: no member is reachable; starting its agent", ssh.destination));
         match repair(session, &ssh).await {
             Ok(Repair::Started) => is_started = true,
             Ok(Repair::NotInstalled) => {
@@ -701,8 +701,8 @@ async fn restart_agents(
     }
     if is_missing && !is_started {
         return Err(failure.with_hint(
-            "if the cluster no longer exists, `raptor destroy --all` removes its record here; then \
-             `raptor slave` or `spawn` creates a new one",
+            "if the cluster no longer exists, run `raptor destroy --all` to remove its record here, then \
+             `raptor slave` or `raptor spawn` to create a new cluster",
         ));
     }
     Err(failure)

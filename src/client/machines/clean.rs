@@ -100,10 +100,11 @@ pub fn plan(
             Contexts::load(home).unwrap_or_default().contexts.into_keys().find(|name| name != named)
     {
         let message = format!(
-            "`clean` removes all clusters of this home: not only {named}, but also {other}"
+            "`clean` removes all clusters in this home directory: not only {named}, but also {other}"
         );
         return Err(CommandError::user(message).with_hint(format!(
-            "`raptor -c {named} destroy --all` ends one; to remove all, leave out -c and RAPTOR_CLUSTER"
+            "to remove only that cluster, run `raptor -c {named} destroy --all`; to remove all clusters, \
+             leave out -c and RAPTOR_CLUSTER"
         )));
     }
 
@@ -112,8 +113,8 @@ pub fn plan(
     let keys = Home::new(home).recovery_folder();
     match keys.read_dir().map(Iterator::count) {
         Ok(count) if count > 0 && !delete_recovery_keys => session.note(&format!(
-            "{} stays: nobody can open the clusters' backups without these keys; \
-             --delete-recovery-keys deletes them",
+            "{} is kept, because the clusters' backups cannot be restored without these keys; add \
+             --delete-recovery-keys to delete them",
             keys.display()
         )),
         Ok(_) => work.remove.push(keys),
@@ -139,7 +140,7 @@ pub fn plan(
     };
     let done = Cleanup { is_done: true, ..plan.clone() };
     if plan.remove.is_empty() {
-        session.note(&format!("there is nothing of raptor in {}", home.display()));
+        session.note(&format!("raptor has no files in {}", home.display()));
         return Ok(Prepared::Unneeded(done));
     }
 

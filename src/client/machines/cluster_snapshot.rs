@@ -142,7 +142,7 @@ impl ClusterSnapshot {
             return Ok(None);
         }
         session.note(
-            "no member answers, so raptor asked the providers which machines this cluster has",
+            "no member is reachable, so raptor asked the providers which machines this cluster has",
         );
         if let Some(context) = contexts.contexts.get(&name) {
             warn_of_unlisted(session, context, &machines);

@@ -85,9 +85,11 @@ impl Drained {
     pub fn summary(&self) -> String {
         let node = &self.node;
         if self.is_undone {
-            format!("{node} may run services again; replicas spread to it in a minute")
+            format!(
+                "{node} may run services again; replicas will be rebalanced onto it in a minute"
+            )
         } else if self.is_silent {
-            format!("{node} gets no new services; what runs there goes on until its agent is back")
+            format!("{node} gets no new services; its tasks keep running until its agent is back")
         } else if self.moved.is_empty() {
             format!("{node} has no services that could move")
         } else {
@@ -285,7 +287,7 @@ impl Drained {
             Waited::Interrupted => Err(interrupted(node)),
             Waited::TimedOut => {
                 Err(CommandError::user(format!("{node} still runs {}", list(&remaining.borrow())))
-                    .with_hint("`raptor services` shows what each service waits for"))
+                    .with_hint("run `raptor services` to see what each service is waiting for"))
             }
         }
     }
@@ -311,7 +313,9 @@ impl Drained {
         for member in await_stop(client, must_stop).await? {
             if member.tasks.is_some() {
                 return Err(CommandError::user(format!("{} still runs tasks", member.name))
-                    .with_hint("the drain is stored; run the command again to wait for it"));
+                    .with_hint(
+                        "the drain remains in effect; run the command again to wait for it",
+                    ));
             }
             if is_drained(&member.name) {
                 warn_of_unreachable(session, &member.name);
@@ -388,7 +392,9 @@ async fn wait_until_stuck(
 }
 
 fn warn_of_unreachable(session: &Session, node: &Name) {
-    session.note(&format!("warning: the agent of {node} does not answer, so raptor can neither see nor stop what runs there"));
+    session.note(&format!(
+        "warning: the agent of {node} is unreachable, so raptor cannot see or stop the tasks there"
+    ));
 }
 
 fn stuck_error(node: &Name, reasons: &BTreeMap<String, String>) -> CommandError {
@@ -397,13 +403,14 @@ fn stuck_error(node: &Name, reasons: &BTreeMap<String, String>) -> CommandError 
         .map(|(service, reason)| format!("{service} ({})", printable(reason)))
         .collect();
     CommandError::user(format!("{node} still runs {}", services.join(", "))).with_hint(format!(
-        "each service moves as soon as another member can run it; `raptor drain {node} --undo` ends the drain"
+        "each service moves as soon as another member can run it; run `raptor drain {node} --undo` to \
+         cancel the drain"
     ))
 }
 
 fn interrupted(node: &Name) -> CommandError {
     CommandError::interrupted().with_hint(format!(
-        "the services continue to move; `raptor drain {node} --undo` ends the drain after the current move"
+        "the services continue to move; run `raptor drain {node} --undo` to cancel the drain after the current move"
     ))
 }
 
@@ -439,7 +446,7 @@ async fn wait_until_ready(
         "these services have left {node}, but are not ready: {}",
         list(&unready)
     ))
-    .with_hint(format!("`raptor drain {node} --undo` lets them run there again")))
+    .with_hint(format!("run `raptor drain {node} --undo` to allow them there again")))
 }
 
 /// Returns the services of all `apps`, each with its qualified name `APP/SERVICE`.

@@ -82,7 +82,7 @@ impl Evacuation {
                 // An outdated plan must not delete anything.
                 self.plan.redundant_stores.clear();
                 let cause = error.on_one_line();
-                session.note(&format!("warning: cannot check which data is given up: {cause}"));
+                session.note(&format!("warning: cannot check which data will be lost: {cause}"));
             }
             Err(error) => return Err(error),
         }

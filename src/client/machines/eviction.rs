@@ -39,7 +39,7 @@ impl Eviction {
         let members = connection.client.members().await?;
         if members.len() == 1 {
             return Err(CommandError::user(format!("{node} is the last member of the cluster"))
-                .with_hint("`raptor destroy --all` destroys the cluster"));
+                .with_hint("run `raptor destroy --all` to destroy the cluster"));
         }
 
         for guest in members.iter().filter(|other| other.inside.as_ref() == Some(&member.name)) {
@@ -124,7 +124,7 @@ impl Eviction {
 /// Returns the message for a finished eviction, which reminds the user that the machine still exists.
 pub fn evicted_text(node: &str) -> String {
     format!(
-        "{node} is evicted: the other members refuse it. Its machine still exists (and may cost money): \
-         `raptor destroy {node}` removes it"
+        "{node} is evicted: the other members reject it. Its machine still exists (and may cost money): \
+         run `raptor destroy {node}` to remove it"
     )
 }

@@ -82,7 +82,7 @@ pub(crate) fn check(
     }
 
     let hint = if entry.driver == "plugin" {
-        "first `raptor spawn --compute-type local`, for a member that has the plug-in and stays"
+        "run `raptor spawn --compute-type local` first, to add a permanent member that has the plug-in"
             .to_owned()
     } else {
         format!(
@@ -91,7 +91,7 @@ pub(crate) fn check(
         )
     };
     let message =
-        format!("--ttl would not end these machines: no member could destroy them on {name}");
+        format!("--ttl would have no effect: no member could destroy these machines on {name}");
     Err(CommandError::user(message).with_hint(format!("{hint}; or leave out --ttl")))
 }
 
@@ -269,7 +269,7 @@ pub(crate) async fn destroy_expired(
 pub fn resume(session: &Session) {
     for expiry in scheduled(&session.home) {
         if let Err(error) = start_watcher(session, &expiry.path(&session.home)) {
-            tracing::warn!(%error, "cannot start the process that ends expired machines");
+            tracing::warn!(%error, "cannot start the process that destroys expired machines");
         }
     }
 }

@@ -28,8 +28,8 @@ pub fn warn(session: &Session) {
     let accept = loaded.config.accept;
     if accept.commands || accept.hooks || accept.tasks {
         session.remark(&format!(
-            "full members on other machines can run programs on this computer and read your files; \
-             `--role worker` adds a machine that cannot, and `accept` in {} refuses it here",
+            "full members on other machines can run commands on this computer and read your files; to \
+             prevent that, add machines with `--role worker`, or restrict `accept` in {}",
             session.mutable_config().display()
         ));
     }

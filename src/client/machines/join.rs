@@ -224,7 +224,7 @@ async fn wait_until_joined(
     let opened = open_agent(endpoint).await;
     let client = opened.map_err(|error| {
         let log = home.log_file();
-        CommandError::remote(format!("the agent does not answer: {}", chain(&error)))
+        CommandError::remote(format!("the agent is not responding: {}", chain(&error)))
             .with_hint(format!("see its log: {}", log.display()))
     })?;
     progress.stage(name.as_str(), "waiting for the cluster's document");
@@ -240,7 +240,7 @@ async fn wait_until_joined(
 fn check_listen(listen: SocketAddr) -> Result<(), CommandError> {
     MeshSocket::bind(Some(listen)).map(drop).map_err(|error| {
         CommandError::caused(ErrorKind::User, &error).with_hint(
-            "choose another with mesh.listen in mutable_config.json; port 0 means any free port",
+            "choose another address with mesh.listen in mutable_config.json; port 0 means any free port",
         )
     })
 }
@@ -296,7 +296,7 @@ async fn ask_for_ticket(
         return Err(failed(format!("`raptor ticket create` failed: {stderr}")));
     }
     let issued: IssuedTicket = serde_json::from_slice(response)
-        .map_err(|error| failed(format!("its answer is not valid: {error}")))?;
+        .map_err(|error| failed(format!("its response is not valid: {error}")))?;
     Ok(Zeroizing::new(issued.ticket))
 }
 

@@ -103,7 +103,9 @@ pub async fn spawn_and_keep(
             report = addition.perform(session, &plan, false, interrupt.clone()).await?;
         }
         if report.overall_status() != ExitStatus::DONE {
-            session.note("no rule was added; the same command creates only what is missing");
+            session.note(
+                "no rule was added; run the same command again to create only what is missing",
+            );
             return Ok(report);
         }
 
@@ -128,7 +130,7 @@ pub async fn spawn_and_keep(
         };
 
         if let Err(error) = kept {
-            progress.failed(&title, "it does not hold");
+            progress.failed(&title, "not satisfied");
             report.outcomes.push(MachineResult {
                 machine: title,
                 step: format!("keep {min} machines"),
@@ -255,7 +257,8 @@ async fn add_rule(
         if alive >= rule.min {
             return Ok(());
         }
-        let progress = format!("{alive} of {} machines run, {coming} are being created", rule.min);
+        let progress =
+            format!("{alive} of {} machines are running, {coming} are being created", rule.min);
         if progress != shown {
             show(&progress);
             shown = progress;
@@ -278,7 +281,8 @@ async fn add_rule(
             continue;
         };
         return Err(CommandError::user(message).with_hint(format!(
-            "the members keep trying: `raptor plan` shows it, `raptor rule rm {name}` ends it"
+            "the members keep trying; run `raptor plan` to see their progress, or `raptor rule rm {name}` \
+             to stop them"
         )));
     }
 }

@@ -188,7 +188,10 @@ pub fn choose(targets: &[&Target], word: &str) -> Result<usize, CommandError> {
     };
     targets.iter().position(is_named).ok_or_else(|| {
         let names: Vec<&str> = targets.iter().map(|target| target.name.as_str()).collect();
-        let hint = format!("no agent answers, and this computer knows {}", names.join(", "));
+        let hint = format!(
+            "no agent is reachable; this computer knows these machines: {}",
+            names.join(", ")
+        );
         CommandError::unknown("member", word, names, &hint)
     })
 }
@@ -261,7 +264,7 @@ impl Target {
     pub async fn through_agent(&self, client: Option<&ApiClient>) -> Result<Shell, FailureCause> {
         let (client, member) = match (client, &self.member) {
             (Some(client), Some(member)) if self.is_alive() => (client, member),
-            _ => return Err("its agent does not answer".to_owned().into()),
+            _ => return Err("its agent is unreachable".to_owned().into()),
         };
         let transport = Transport::Agent { client: client.clone(), node: member.name.to_string() };
         let shell = Shell { transport, variables: "home=".to_owned() };
@@ -274,7 +277,7 @@ impl Target {
             Ok(Ok(())) => Ok(shell),
             Ok(Err(cause)) if message.is_empty() => Err(cause),
             Ok(Err(_)) => Err(message.into()),
-            Err(_) => Err(format!("no answer within {} s", AGENT_TIMEOUT.as_secs()).into()),
+            Err(_) => Err(format!("no response within {} s", AGENT_TIMEOUT.as_secs()).into()),
         }
     }
 }
@@ -338,7 +341,7 @@ impl Shell {
                     0 => Ok(()),
                     status => {
                         let stderr = String::from_utf8_lossy(&errors);
-                        Err(format!("it ended with status {status}: {}", stderr.trim()).into())
+                        Err(format!("it exited with status {status}: {}", stderr.trim()).into())
                     }
                 }
             }

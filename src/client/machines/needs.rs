@@ -15,8 +15,8 @@ use crate::confirm::{confirm, confirm_unless_no};
 use crate::error::CommandError;
 use crate::session::Session;
 
-const WARNING: &str = "warning: to run containers themselves, these containers get all rights: whoever \
-                           is root in them, as all members are, can become root on this computer";
+const WARNING: &str = "warning: these containers must be privileged to run containers themselves: anyone with root access \
+     to them, which includes all members, can become root on this computer";
 
 /// Checks that machines of `compute_type` can run the modules of `server_type`. Unknown names and invalid driver
 /// settings pass, because other checks report them.
@@ -53,11 +53,11 @@ pub(crate) async fn agree_to_nesting(
 
     session.alert(WARNING);
     if session.ui.can_confirm() {
-        confirm_unless_no(session, "give them these rights").await
+        confirm_unless_no(session, "make them privileged").await
     } else if session.yes || are_all_members_on_this_host(executor, cluster).await {
         Ok(())
     } else {
-        confirm(session, "let members on other computers become root on this one").await
+        confirm(session, "let members on other hosts become root on this computer").await
     }
 }
 

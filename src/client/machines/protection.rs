@@ -34,7 +34,7 @@ pub(crate) async fn copy_moved_volumes(
         let names = abridged_list(group.volumes.iter().map(|volume| &volume.name), NAMES_MAX);
         let mut outcome = Err(SnapshotError::NoHolder);
         for holder in candidates {
-            session.note(&format!("copy {names} to another member that stays"));
+            session.note(&format!("copy {names} to another remaining member"));
             let request = TakeSnapshot {
                 holder: Some(holder),
                 ..TakeSnapshot::new(group.owner, &group.app, SnapshotKind::Scheduled, "")
@@ -123,8 +123,8 @@ pub async fn warn_of_unprotected_snapshots(
         let names = unprotected_snapshots(&volume, &listed.stores, &hosts);
         if volumes.contains(&volume.name) && !names.is_empty() {
             session.note(&format!(
-                "warning: these snapshots of {} are on the same computer as the volume, and on no other \
-                 reachable computer: {}",
+                "warning: these snapshots of {} are on the same host as the volume, and on no other \
+                 reachable host: {}",
                 volume.name,
                 printable(&abridged_list(&names, NAMES_MAX))
             ));
@@ -136,7 +136,7 @@ pub async fn warn_of_unprotected_snapshots(
 pub(crate) fn last_copy_warning(copy: &CopyStatus, now: Timestamp) -> String {
     let state = match copy.protected_at {
         Some(at) => format!("its copy lacks the writes since {}", at.time_of_day(now)),
-        None => "no other reachable computer has a copy".to_owned(),
+        None => "no other reachable host has a copy".to_owned(),
     };
     format!("warning: {} gets no more snapshots, and {state}", copy.volume)
 }

@@ -94,7 +94,7 @@ impl Removal {
             Ok(connection) => read_cluster(session, connection).await?,
             Err(error) if !is_all && !force && error.kind() == ErrorKind::Remote => {
                 return Err(error.with_detail(
-                    "only a member knows which data the machines have; --force destroys them unchecked",
+                    "only a member knows which data the machines have; add --force to destroy them without checking",
                 ));
             }
             Err(error) => ClusterSnapshot::from_drivers(session).await?.ok_or(error)?,
@@ -297,7 +297,7 @@ impl Removal {
         // cluster, and a member that has died meanwhile could not record what is destroyed.
         if self.known.has_grown(session).await? && self.known.ends_with(plan) {
             return Err(CommandError::user(
-                "the cluster got another machine or rule meanwhile; nothing was changed",
+                "a machine or rule was added to the cluster in the meantime; nothing was changed",
             )
             .with_hint("run the command again for a new plan"));
         }
@@ -390,8 +390,9 @@ fn prune_hint(error: &remove::PruneError) -> String {
     };
     let names: Vec<&str> = missed.iter().map(Name::as_str).collect();
     format!(
-        "`raptor --connect USER@HOST prune` asks another member; `raptor prune --force {}` removes them \
-         anyway, with any data that they have: if they run, this cluster goes on without them",
+        "run `raptor --connect USER@HOST prune` to ask another member, or `raptor prune --force {}` to \
+         remove them anyway, with any data that they have; if they are still running, this cluster \
+         continues without them",
         names.join(" ")
     )
 }
@@ -401,13 +402,13 @@ fn prune_hint(error: &remove::PruneError) -> String {
 fn unreached_host(endpoint: &Endpoint) -> MachineResult {
     MachineResult {
         machine: endpoint.to_string(),
-        step: "tell it that the cluster ends".to_owned(),
+        step: "tell it that the cluster is being destroyed".to_owned(),
         error: Some(
-            "no member answers; it may still follow the rules and create machines".to_owned(),
+            "no member is reachable; it may still follow the rules and create machines".to_owned(),
         ),
         hint: Some(
-            "run `raptor destroy --all` again when it answers, or `sudo raptor clean` there; if it is gone \
-             for good, add --force".to_owned(),
+            "run `raptor destroy --all` again when it is reachable, or `sudo raptor clean` there; if it \
+             is gone for good, add --force".to_owned(),
         ),
         ..MachineResult::default()
     }
@@ -577,9 +578,8 @@ pub(crate) async fn uninstall_remains(
     let checks = stream::iter(checks).buffer_unordered(DESTROY_CONCURRENT);
     let found: Vec<(HostState, SshEndpoint)> = checks.collect().await;
     if !force && found.iter().all(|(found, _)| matches!(found, HostState::Unknown(_))) {
-        return Err(
-            failure.with_detail("if its machines are gone for good, --force forgets the cluster")
-        );
+        return Err(failure
+            .with_detail("if its machines are gone for good, add --force to forget the cluster"));
     }
 
     // Later, these addresses may belong to other machines with other keys.
@@ -592,7 +592,7 @@ pub(crate) async fn uninstall_remains(
     let text = uninstall_steps(&found, &name);
     let plan = machines::TextPlan { steps: text.lines().map(str::to_owned).collect() };
     Ok(PlannedChange::new(plan, async move {
-        session.note(&format!("no member answers\n{}", text.trim_end()));
+        session.note(&format!("no member is reachable\n{}", text.trim_end()));
         confirm(session, &format!("run these {} steps", text.lines().count())).await?;
         let work =
             found.into_iter().map(|(found, endpoint)| uninstall_host(session, found, endpoint));
@@ -710,7 +710,7 @@ async fn uninstall_host(
         },
     };
     let done = if details.is_empty() { "nothing is left" } else { "raptor uninstalled" };
-    let hint = "run `raptor destroy --all` again, or `sudo raptor clean` on that machine; --force forgets it";
+    let hint = "run `raptor destroy --all` again, or `sudo raptor clean` on that machine; add --force to forget it";
     MachineResult {
         machine: endpoint.destination.to_string(),
         step: if failure.is_none() { done } else { "uninstall raptor" }.to_owned(),

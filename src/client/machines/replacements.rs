@@ -20,8 +20,8 @@ use crate::session::Session;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-const PRIVILEGED: &str = "this rule may create members as containers inside other members. To run Docker apps, \
-    those containers must be privileged: root in one of them is root on the member around it";
+const PRIVILEGED: &str = "this rule may create members as containers inside other members. To run Docker apps, those \
+     containers must be privileged: root in one of them is root on the member that hosts it";
 
 /// Returns the value for [`ScalingRule::privileged`]. Prompts the user only if the rule has no value yet and may
 /// need privileged containers.

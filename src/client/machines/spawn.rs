@@ -70,8 +70,9 @@ pub async fn plan(
     }
     if known.connection.is_some() {
         let name = &known.cluster;
-        session
-            .remark(&format!("adding to the existing cluster {name}; `-c NAME` creates another"));
+        session.remark(&format!(
+            "adding to the existing cluster {name}; use `-c NAME` to create a separate cluster"
+        ));
     }
 
     if let Some(min) = options.keep {

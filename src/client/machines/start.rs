@@ -72,7 +72,7 @@ enum StartError {
     Socket(ClientError),
     #[error("{log_line}")]
     Exited { log_line: String },
-    #[error("it does not answer after {} s; see its log: {}", START_TIMEOUT.as_secs(), .log_file.display())]
+    #[error("it is still not responding after {} s; see its log: {}", START_TIMEOUT.as_secs(), .log_file.display())]
     TimedOut { log_file: PathBuf },
     #[error("raptor cannot start machines on {driver}: start {machine} there")]
     CannotPowerOn { driver: String, machine: String },
@@ -440,7 +440,7 @@ async fn stopped_of_compute_type(
         }
         Err(_) => {
             let seconds = LIST_TIMEOUT.as_secs();
-            session.detail(&format!("{compute_type}: no answer within {seconds} s"));
+            session.detail(&format!("{compute_type}: no response within {seconds} s"));
             return Vec::new();
         }
     };

@@ -60,8 +60,10 @@ fn check_local_members(home: &Home) -> Result<(), CommandError> {
         "to stop a member, run for example `raptor --home {} agent stop`",
         hint_argument(member.root().display())
     );
-    Err(CommandError::user("nothing was stopped, because each local member has its own home")
-        .with_hint(hint))
+    Err(CommandError::user(
+        "nothing was stopped, because each local member has its own home directory",
+    )
+    .with_hint(hint))
 }
 
 /// Stops the agent that the user named with `--connect`, and waits until it is unreachable.
@@ -132,8 +134,8 @@ pub fn release(session: &Session) -> Result<(), CommandError> {
         Ok(0) | Err(AgentFailure::Home(_)) => Ok(()),
         Ok(open) => {
             session.note(&format!(
-                "programs on this machine still have connections to members ({open}). The members' addresses \
-                 stay blocked until you reboot, so that nothing reaches them unencrypted"
+                "processes on this machine still have connections to members ({open}). The members' \
+                 addresses stay blocked until you reboot, so that nothing reaches them unencrypted"
             ));
             Ok(())
         }

@@ -56,18 +56,19 @@ async fn offer_to(session: &Session, outcome: &MachineOutcome) -> Result<(), Com
 
     let paths = InstallPaths::default();
     session.alert(&format!(
-        "{destination} needs its sudo password for each raptor command. A rule in {} can give that login lasting \
-         access to the agent instead. Such access equals root on every member",
+        "{destination} needs its sudo password for each raptor command. A rule in {} can give that login \
+         permanent access to the agent instead. Such access equals root on every member",
         paths.agent_access_rules()
     ));
     if !session.yes && !session.ui.can_confirm() {
         session.alert("to add the rule, run this command again on a terminal, or with --yes");
         return Ok(());
     }
-    if agrees(session, &format!("give {destination} lasting access")).await? {
+    if agrees(session, &format!("give {destination} permanent access")).await? {
         grant_agent_access(host.as_ref(), &paths).await?;
-        session
-            .alert(&format!("{destination} has lasting access now; delete that file to revoke it"));
+        session.alert(&format!(
+            "{destination} has permanent access now; delete that file to revoke it"
+        ));
     }
     Ok(())
 }

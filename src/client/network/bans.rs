@@ -39,8 +39,9 @@ pub async fn add(
 ) -> Result<BanChange, CommandError> {
     let NewBans { addresses, ttl, reason, source } = bans;
     if source.is_none() && logins::is_ssh_client_hidden() {
-        let error = "cannot find out from which address you are logged in, and might ban it";
-        let hint = "use `sudo --preserve-env=SSH_CONNECTION`, or raptor on your own computer";
+        let error =
+            "cannot determine which address you are logged in from, so this ban could lock you out";
+        let hint = "use `sudo --preserve-env=SSH_CONNECTION`, or run raptor on your own computer";
         return Err(CommandError::user(error).with_hint(hint));
     }
 

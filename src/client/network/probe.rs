@@ -35,7 +35,7 @@ impl fmt::Display for PingAnswer<'_> {
             (Some((rtt_ms, 1)), _) => format!("{rtt_ms:.2} ms over 1 link"),
             (Some((rtt_ms, hops)), _) => format!("{rtt_ms:.2} ms over {hops} links"),
             (None, Some(error)) => printable(error),
-            (None, None) => "no answer".to_owned(),
+            (None, None) => "no response".to_owned(),
         };
         write!(formatter, "{} ({}): {}: {what}", self.node, self.address, self.sequence)
     }

@@ -37,7 +37,7 @@ pub async fn keep_linked(session: &Session, ssh: SshEndpoint) -> Result<Infallib
                 .note(&format!("{near} and {far} are linked through SSH until you press Ctrl-C"));
         });
         let reason = match outcome.await {
-            Ok(()) => "the connection ended".to_owned(),
+            Ok(()) => "the connection was closed".to_owned(),
             Err(error) if !was_linked && !is_linked => return Err(error),
             Err(error) => error.render(false).trim_end().to_owned(),
         };
@@ -74,8 +74,8 @@ async fn link(
     let near = agent::open_excluding(session, &far_status.cluster, &itself).await;
     let near = near.filter(|near| near.status.cluster_id == far_status.cluster_id);
     let near = near.ok_or_else(|| {
-        let error = format!("no other member of the cluster {} answers", far_status.cluster);
-        CommandError::user(error).with_hint("`raptor join` adds this machine to a cluster")
+        let error = format!("no other member of the cluster {} is reachable", far_status.cluster);
+        CommandError::user(error).with_hint("run `raptor join` to add this machine to a cluster")
     })?;
 
     let (mut near_stream, mut far_stream) = tokio::try_join!(

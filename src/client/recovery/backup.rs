@@ -177,7 +177,7 @@ pub(crate) async fn write(
     let created = backups::create(document, status, &home, proof.as_ref());
     let (head, archive) = created.map_err(|error| {
         CommandError::caused(ErrorKind::User, &error)
-            .with_hint("`raptor secret recovery --new` creates one")
+            .with_hint("run `raptor secret recovery --new` to create one")
     })?;
 
     let writing = targets.iter().map(|target| async {
@@ -222,7 +222,7 @@ pub(crate) fn targets(
     let wanted: Vec<_> =
         if options.targets.is_empty() { configured.collect() } else { given.collect() };
     if wanted.is_empty() {
-        return Err(CommandError::usage("name a place for the backup")
+        return Err(CommandError::usage("no backup target was given")
             .with_hint("for example `raptor backup /mnt/backups`, or set backup.targets"));
     }
 
@@ -233,7 +233,7 @@ pub(crate) fn targets(
             Some(name) => {
                 let text = secrets(name).map_err(|error| {
                     CommandError::user(format!("the secret {name:?} cannot be used: {error}"))
-                        .with_hint("`raptor secret ls` lists the secrets")
+                        .with_hint("run `raptor secret ls` to list the secrets")
                 })?;
                 Some(Credentials::new(&text))
             }

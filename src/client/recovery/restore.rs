@@ -277,19 +277,20 @@ async fn recover_apps(
     let targets = volume_targets(document).into_iter();
     let Some((target, _)) = targets.min_by_key(|(_, url)| !options.target.starts_with(url)) else {
         if !groups(document).is_empty() {
-            session
-                .note("warning: no target of the backup takes volumes, so the apps have no data");
+            session.note(
+                "warning: none of the backup's targets stores volumes, so the apps have no data",
+            );
         }
         return Ok(Recoveries::default());
     };
 
     let hint = format!(
-        "the cluster is restored; `raptor volume recover --from {}` tries the apps again",
+        "the cluster is restored; run `raptor volume recover --from {}` to retry the apps",
         hint_argument(&target)
     );
     let recovered = recover_all((session, client), (target, None), interrupt).await;
-    let recovered =
-        recovered.map_err(|error| error.with_hint("the same command continues the restore"))?;
+    let recovered = recovered
+        .map_err(|error| error.with_hint("run the same command again to continue the restore"))?;
     if !recovered.errors.is_empty() {
         session.note(&hint);
     }
@@ -569,7 +570,7 @@ async fn find_destination(
     if options.drill {
         return match known {
             Ok(None) => Ok(RestoreDestination::default()),
-            _ => Err(CommandError::user("there is a drill of this cluster already")
+            _ => Err(CommandError::user("a drill of this cluster already exists")
                 .with_hint(format!("`{}` removes it", drill_removal_command(session)))),
         };
     }
@@ -606,23 +607,23 @@ async fn find_destination(
             let is_stopped = survivors.found.iter().any(|machine| machine.is_stopped);
             let start = if is_stopped { "`raptor agent start` may start it; " } else { "" };
             return Err(found.into_iter().fold(error, CommandError::with_detail).with_hint(format!(
-                "{start}--drill tries the backup and leaves the cluster alone; --force creates a new \
-                 cluster without these machines and without what they wrote after {made_at}"
+                "{start}use --drill to test the backup without affecting the cluster, or --force to \
+                 create a new cluster without these machines and without what they wrote after {made_at}"
             )));
         }
         if let Err(error) = known {
             return Err(error
                 .with_detail(format!(
-                    "this home knows cluster {cluster}: members that are only switched off may have \
-                     newer data than the backup"
+                    "cluster {cluster} is known in this home directory: members that are merely switched \
+                     off may have newer data than the backup"
                 ))
-                .with_hint("--force restores anyway, without these members"));
+                .with_hint("add --force to restore anyway, without these members"));
         }
         return Ok(RestoreDestination::default());
     }
 
     if known.is_err() || !survivors.found.is_empty() || !survivors.unchecked.is_empty() {
-        session.note(&format!("lost: what cluster {cluster} wrote after {made_at}"));
+        session.note(&format!("lost: everything that cluster {cluster} wrote after {made_at}"));
     }
     for machine in &survivors.found {
         let fate = if options.destroy_old && machine.is_listed {
@@ -669,10 +670,10 @@ async fn check_may_overwrite(
         || backups::ancestors(&document).contains_key(&head.cluster_id);
     if !is_related {
         return Err(CommandError::user(format!(
-            "this home folder already has another cluster named {} (id {})",
+            "this home directory already has another cluster named {} (id {})",
             status.cluster, status.cluster_id
         ))
-        .with_hint("use another home folder: --home DIR"));
+        .with_hint("use another home directory: --home DIR"));
     }
     if force {
         return Ok(());
@@ -681,15 +682,15 @@ async fn check_may_overwrite(
     let members = connection.client.members().await?;
     let alive = members.iter().filter(|member| member.status == Status::Alive).count();
     Err(CommandError::user(format!(
-        "cluster {} is running: {alive} of {} members answer; its document has {} updates, \
-         the backup has {updates}",
+        "cluster {} is running: {alive} of {} members are reachable; its document has {} updates, the \
+         backup has {updates}",
         status.cluster,
         members.len(),
         status.document_updates,
     ))
     .with_hint(
-        "--drill tries the backup and leaves the cluster alone; --force replaces its document with the \
-         backup's",
+        "use --drill to test the backup without affecting the cluster, or --force to replace its document \
+         with the backup's",
     ))
 }
 
@@ -731,8 +732,8 @@ async fn read_backup(session: &Session, options: &RestoreOptions) -> Result<Back
     for other in passed_over {
         let other = hint_argument(backup_url(&options.target, &other));
         session.note(&format!(
-            "restoring the backup {name} of the cluster that was restored before. The original cluster went \
-             on with backups: `raptor restore {other}` takes its newest one"
+            "restoring the backup {name} of the cluster that was restored before. The original cluster \
+             continued to make backups: run `raptor restore {other}` to use its newest backup"
         ));
     }
 
@@ -741,7 +742,8 @@ async fn read_backup(session: &Session, options: &RestoreOptions) -> Result<Back
         match older.first() {
             Some(older) if *error != ArchiveError::WrongKey => {
                 let older = hint_argument(backup_url(&options.target, older));
-                rejected.with_hint(format!("`raptor restore {older}` uses the one before it"))
+                rejected
+                    .with_hint(format!("run `raptor restore {older}` to use the previous backup"))
             }
             _ => rejected,
         }
@@ -766,7 +768,9 @@ async fn read_backup(session: &Session, options: &RestoreOptions) -> Result<Back
              of the recovery key can write such a backup",
             archive.head.cluster
         );
-        return Err(CommandError::user(error).with_hint("--allow-unverified restores it anyway"));
+        return Err(
+            CommandError::user(error).with_hint("add --allow-unverified to restore it anyway")
+        );
     }
     Ok(Backup { name, archive, key })
 }
@@ -796,7 +800,9 @@ fn recovery_keys(
     }
     if keys.is_empty() {
         return Err(CommandError::user(format!("there is no recovery key at {}", path.display()))
-            .with_hint("name it with --key FILE; raptor created it together with the cluster"));
+            .with_hint(
+                "specify the key with --key FILE; raptor created it together with the cluster",
+            ));
     }
     Ok(keys)
 }

@@ -107,7 +107,7 @@ pub async fn find(session: &Session, archive: &Archive, key: &AgeIdentity) -> Su
         let check =
             timeout(CHECK_TIMEOUT, check_machine(login.as_ref(), **request_id, record)).await;
         check.unwrap_or_else(|_| {
-            SurvivorCheck::Unchecked(format!("{}: no answer in time", record.name))
+            SurvivorCheck::Unchecked(format!("{}: no response in time", record.name))
         })
     });
     let machines =
@@ -199,7 +199,7 @@ async fn check_machine(
 fn check_local(name: &str, home: &Path, host: Option<&str>) -> SurvivorCheck {
     let here = rustix::system::uname().nodename().to_string_lossy().into_owned();
     if let Some(host) = host.filter(|host| *host != here) {
-        return SurvivorCheck::Unchecked(format!("{name}: it is a process on the computer {host}"));
+        return SurvivorCheck::Unchecked(format!("{name}: it is a process on the host {host}"));
     }
     let path = home.display();
     // Of another user's machines, only the processes are visible.
@@ -248,7 +248,7 @@ async fn list_with_all_drivers(
     let requests = config.compute_types.keys().map(|compute_type| async {
         let request = list_with_driver(session, config, compute_type, Arc::clone(secrets), cluster);
         let listing = timeout(LIST_TIMEOUT, request).await;
-        let timed_out = |_| Err(anyhow!("no answer within {} s", LIST_TIMEOUT.as_secs()));
+        let timed_out = |_| Err(anyhow!("no response within {} s", LIST_TIMEOUT.as_secs()));
         DriverResult {
             compute_type: compute_type.clone(),
             listing: listing.unwrap_or_else(timed_out),
@@ -308,7 +308,7 @@ impl BackupLogin {
     ) -> Result<Self, CommandError> {
         let parent = std::env::temp_dir();
         let directory = input_file::private_folder(&parent)
-            .map_err(|error| CommandError::file("create a folder in", &parent, &error))?;
+            .map_err(|error| CommandError::file("create a directory in", &parent, &error))?;
         let settings = ExecutorSettings {
             concurrent: 1,
             identity_file: None,
@@ -388,7 +388,7 @@ impl BackupLogin {
         test_file.sudo = sudo;
         match host.run(test_file).await {
             Ok(output) if output.status == 0 => SurvivorCheck::Found(format!(
-                "{name} exists, but its agent does not answer ({destination})"
+                "{name} exists, but its agent is unreachable ({destination})"
             )),
             Ok(output) if output.status == 1 => SurvivorCheck::Gone,
             Ok(_) => SurvivorCheck::Unchecked(format!(
@@ -408,9 +408,9 @@ fn classify_login_failure(
     cause: &SshCause,
 ) -> SurvivorCheck {
     match cause {
-        SshCause::LoginRefused { .. } => {
-            SurvivorCheck::Found(format!("{name} answers, but refuses the login ({destination})"))
-        }
+        SshCause::LoginRefused { .. } => SurvivorCheck::Found(format!(
+            "{name} is reachable, but rejects the login ({destination})"
+        )),
         // Another machine now has this address.
         SshCause::HostKeyNotRecorded => SurvivorCheck::Gone,
         _ => SurvivorCheck::Unchecked(format!("{name} ({destination}): {}", chain(cause))),
@@ -443,7 +443,7 @@ async fn check_mesh_address(member: &MemberRecord) -> SurvivorCheck {
     }
     SurvivorCheck::Unchecked(match unresponsive {
         Some(address) => {
-            format!("{name}: {address} does not answer, but members never answer strangers")
+            format!("{name}: {address} does not respond, but members never respond to non-members")
         }
         None => format!("{name}: it is not running at its first address"),
     })

@@ -119,10 +119,10 @@ fn find_member(
         && let Some((old, _)) = named.clone().find(|(_, member)| member.stolen)
     {
         let error = CommandError::user(format!(
-            "{name_or_id} is the name of a stolen member, and of a later one"
+            "{name_or_id} is the name of both a stolen member and a newer member"
         ));
         return Err(error.with_hint(format!(
-            "name the first as {}, or the later one as {}",
+            "use {} for the stolen member, or {} for the newer member",
             old.short(),
             new.short()
         )));
@@ -179,7 +179,7 @@ impl<'g> Lockout<'g> {
         if node == connection.status.node {
             connection = agent::prefer_another(session, &connection).await.ok_or_else(|| {
                 CommandError::user(format!(
-                    "only {} answers, which is the stolen member",
+                    "only {} is reachable, and it is the stolen member",
                     member.name
                 ))
                 .with_hint("run this on another full member, or name one with --connect")

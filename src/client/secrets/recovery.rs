@@ -118,7 +118,7 @@ pub async fn confirm_saved(
 ) -> Result<PlannedChange<'_, WriteRequest, SecretChanged>, CommandError> {
     let public = find_recovery_key(session, &connection).await?.public.ok_or_else(|| {
         CommandError::user("the cluster has no recovery key")
-            .with_hint("`raptor secret recovery --new` creates one")
+            .with_hint("run `raptor secret recovery --new` to create one")
     })?;
     let changes = vec![fields::recovery_saved().set(&public)];
     let request = WriteRequest { note: "confirm a copy of the recovery key".to_owned(), changes };
@@ -165,7 +165,7 @@ async fn check_no_secret_is_lost(
     }
     let lost: Vec<&str> = lost.into_iter().map(Name::as_str).collect();
     let text = format!(
-        "a new recovery key could not read {}: no running member can, and the old key is not here",
+        "a new recovery key could not read {}: no running member can decrypt them, and the old key is not here",
         lost.join(", ")
     );
     Err(CommandError::user(text).with_hint(

@@ -150,9 +150,10 @@ pub async fn set(
     check_settable(&name)?;
     let document = connection.client.sections(&SECTIONS).await?;
     if secrets::is_of_revision(&document, &name) {
-        let error =
-            CommandError::user(format!("{name} has the values or the key of an app's revision"));
-        return Err(error.with_hint("change the app's file, and run `raptor deploy`"));
+        let error = CommandError::user(format!(
+            "{name} is managed by raptor: it holds the values or the key of an app's revision"
+        ));
+        return Err(error.with_hint("change the app's Compose file, and run `raptor deploy`"));
     }
     if record.select.keys().any(|key| key == "status") {
         return Err(CommandError::usage(
@@ -208,7 +209,7 @@ pub async fn rotate(
 
     if name.as_str() == PROOF_SECRET {
         let error = CommandError::user(format!("{name} is derived from the recovery key"));
-        return Err(error.with_hint("`raptor secret recovery --new` replaces both"));
+        return Err(error.with_hint("run `raptor secret recovery --new` to replace both"));
     }
     let records = secrets::records(&document);
     let known = records.get(&name).ok_or_else(|| unknown_secret(&name, &records))?;
@@ -294,9 +295,9 @@ pub async fn remove<'a>(
 /// Rejects the names of the secrets that raptor creates itself.
 fn check_settable(name: &Name) -> Result<(), CommandError> {
     let hint = match name.as_str() {
-        CLUSTER_KEY => "`raptor secret rotate cluster-ssh` replaces it",
-        POOL_KEY => "`raptor secret rotate pool-ssh` replaces it",
-        PROOF_SECRET => "`raptor secret recovery --new` replaces it",
+        CLUSTER_KEY => "run `raptor secret rotate cluster-ssh` to replace it",
+        POOL_KEY => "run `raptor secret rotate pool-ssh` to replace it",
+        PROOF_SECRET => "run `raptor secret recovery --new` to replace it",
         other if OWN_KEYS.contains(&other) => "choose another name",
         _ => return Ok(()),
     };
@@ -307,7 +308,8 @@ fn check_settable(name: &Name) -> Result<(), CommandError> {
 fn check_unmanaged(name: &Name, record: &SecretRecord) -> Result<(), CommandError> {
     if record.is_managed(name.as_str()) {
         let error = CommandError::user(format!("the members create the secret {name}"));
-        return Err(error.with_hint(format!("after `raptor secret rm {name}` they make a new one")));
+        return Err(error
+            .with_hint(format!("run `raptor secret rm {name}` to make them create a new value")));
     }
     Ok(())
 }
@@ -365,7 +367,7 @@ fn replace_value(
             let text = ask(&name)?;
             is_same = old.as_ref() == Some(&text);
             if is_quoted(&text) {
-                session.note("the value is in quotes, and they are stored with it");
+                session.note("the value is in quotes, which are stored as part of the secret");
             }
             Ok(text)
         };
@@ -404,7 +406,12 @@ async fn write(
 
 fn unknown_secret(name: &Name, records: &SecretRecords) -> CommandError {
     let known = records.keys().map(Name::as_str);
-    CommandError::unknown("secret", name.as_str(), known, "`raptor secret ls` lists them")
+    CommandError::unknown(
+        "secret",
+        name.as_str(),
+        known,
+        "run `raptor secret ls` to list the secrets",
+    )
 }
 
 /// Builds the rows of `raptor secret ls`.

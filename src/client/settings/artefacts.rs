@@ -113,7 +113,7 @@ fn find_artefact<'a>(
     artefacts.get(name.as_str()).ok_or_else(|| {
         let names: Vec<&str> = artefacts.keys().map(String::as_str).collect();
         let hint = match names.as_slice() {
-            [] => "`raptor artefact add FILE` adds one".to_owned(),
+            [] => "run `raptor artefact add FILE` to add one".to_owned(),
             names => format!("existing artefacts: {}", names.join(", ")),
         };
         CommandError::user(format!("there is no artefact {:?}", name.as_str())).with_hint(hint)
@@ -208,8 +208,8 @@ pub fn add(
 fn read_binary(file: &Path, bytes: Vec<u8>, target: Option<&str>) -> Result<Program, CommandError> {
     Program::read(bytes, target).map_err(|error| {
         CommandError::user(format!("{}: {error}", file.display())).with_hint(
-            "add raptor-ARCHITECTURE-linux.tar.gz of a release, or what `cargo build --release --target TARGET` \
-             makes in raptor's source: that is static, unless RUSTFLAGS is set",
+            "add raptor-ARCHITECTURE-linux.tar.gz from a release, or build raptor with `cargo build \
+             --release --target TARGET`, which produces a static binary unless RUSTFLAGS is set",
         )
     })
 }

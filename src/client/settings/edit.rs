@@ -178,7 +178,7 @@ fn check_numbers_are_exact(text: &str) -> Result<(), CommandError> {
     let error = CommandError::usage(format!(
         "the number {number} has too many digits to be stored exactly"
     ));
-    Err(error.with_hint("`raptor config set` keeps all digits"))
+    Err(error.with_hint("use `raptor config set`, which keeps all digits"))
 }
 
 /// Returns the smallest set of changes that turns `before` into `after`, so that concurrent changes to other

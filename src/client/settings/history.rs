@@ -20,12 +20,16 @@ pub async fn entry(client: &ApiClient, id: Option<String>) -> Result<HistoryEntr
         id
     } else {
         let latest = client.call(&GetDocumentLog { limit: Some(1), only_config: true }).await?;
-        latest.into_iter().next().ok_or_else(|| CommandError::user("nothing was changed yet"))?.id
+        latest
+            .into_iter()
+            .next()
+            .ok_or_else(|| CommandError::user("the configuration has not been changed yet"))?
+            .id
     };
 
     let entry = client.call(&GetDocumentEntry { id }).await;
     entry.map_err(|error| {
-        CommandError::from(error).with_hint("`raptor config log` lists the changes")
+        CommandError::from(error).with_hint("run `raptor config log` to list the changes")
     })
 }
 
@@ -50,8 +54,8 @@ pub async fn revert<'a>(
     };
     let changes: Option<Vec<FieldChange>> = changes.into_iter().map(relative_to_config).collect();
     let changes = changes.ok_or_else(|| {
-        CommandError::user(format!("{id} does not only change the configuration"))
-            .with_hint(format!("`raptor config diff {id}` shows what it changed"))
+        CommandError::user(format!("{id} changes more than the configuration"))
+            .with_hint(format!("run `raptor config diff {id}` to see what it changed"))
     })?;
 
     let note = note.unwrap_or_else(|| format!("revert {id}: {}", entry.note));

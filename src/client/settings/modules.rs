@@ -185,7 +185,7 @@ fn resolve_source(module: &str, home: &Home) -> Result<ModuleSource, CommandErro
         let directory = home.modules_folder();
         return Err(CommandError::user(format!("there is no module {module:?}")).with_hint(
             format!(
-                "use a folder, a name in {}, OWNER/REPOSITORY, or a git URL",
+                "use a directory, a name in {}, OWNER/REPOSITORY, or a git URL",
                 directory.display()
             ),
         ));
@@ -217,8 +217,8 @@ fn pack_modules(
         found_in(directory).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
     if found.is_empty() {
         return Err(CommandError::user(format!("there is no module in {source}")).with_hint(
-            "a module is a folder with module.toml; a repository may have several in \
-             provisioning/ and compute_types/",
+            "a module is a directory with module.toml; a repository may have several in provisioning/ and \
+             compute_types/",
         ));
     }
     let pack = |(name, kind, files)| {
@@ -244,8 +244,9 @@ fn without_credentials(url: &str) -> String {
 /// Clones a repository into a temporary directory and checks out `revision`. Returns the directory and the
 /// commit.
 fn clone_repository(url: &str, revision: Option<&str>) -> Result<(TempDir, String), CommandError> {
-    let directory = tempfile::tempdir()
-        .map_err(|error| CommandError::file("create", Path::new("a temporary folder"), &error))?;
+    let directory = tempfile::tempdir().map_err(|error| {
+        CommandError::file("create", Path::new("a temporary directory"), &error)
+    })?;
     let path = directory.path().display().to_string();
     // Run no hooks, neither the repository's nor the user's.
     let no_hooks = ["-c", "core.hooksPath=/dev/null", "-c", "protocol.ext.allow=never"];
@@ -277,9 +278,9 @@ fn git(arguments: &[&str], url: &str) -> Result<String, CommandError> {
         |reason: &str| CommandError::user(format!("git, {}: {reason}", without_credentials(url)));
     let mut command = Command::new("git");
     command.args(arguments).env("GIT_TERMINAL_PROMPT", "0");
-    let output = command
-        .output()
-        .map_err(|error| failed(&error.to_string()).with_hint("install git, or name a folder"))?;
+    let output = command.output().map_err(|error| {
+        failed(&error.to_string()).with_hint("install git, or specify a directory")
+    })?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }

@@ -120,7 +120,7 @@ pub async fn remind(session: &Session, may_offer: bool) -> Result<Option<Pending
     let current = Pending::find(session).await?;
     if current.edits != pending.edits {
         let error = CommandError::user(
-            "the file or the cluster has changed meanwhile, so nothing was applied",
+            "the file or the cluster has changed in the meantime, so nothing was applied",
         );
         return Err(error.with_hint("run the command again"));
     }

@@ -77,7 +77,7 @@ pub async fn remove<'a>(
             "rule",
             name.as_str(),
             known,
-            "`raptor rule ls` lists them",
+            "run `raptor rule ls` to list the rules",
         ));
     }
 
@@ -128,11 +128,11 @@ pub async fn scale<'a>(
     let all_expire =
         !records.is_empty() && records.values().all(|record| record.lifecycle.expires_at.is_some());
     if !has_ended && let Some(end) = rule.expires_at {
-        session.note(&format!("rule {name} and the machines that it creates end at {end}"));
+        session.note(&format!("rule {name} and the machines that it creates expire at {end}"));
     } else if all_expire {
         session.note(&format!(
-"warning: all machines have a lifetime, but rule {name} has none: it replaces them, and the cluster \
-             runs on. `raptor spawn --keep {count} --ttl TIME` adds a rule that ends"
+"warning: all machines expire, but rule {name} does not: it will replace them, and the cluster will keep \
+ running. Use `raptor spawn --keep {count} --ttl TIME` to add a rule that expires"
 ));
     }
 
@@ -213,7 +213,7 @@ async fn warn_of_unusable_clouds(session: &Session, config: &Config, rule: &Scal
         {
             let reason = error.on_one_line();
             session.note(&format!(
-                "the rule gets no {name} machines unless a member can create them; here: {reason}"
+                "the rule gets no {name} machines unless a member can create them; on this computer: {reason}"
             ));
         }
     }

@@ -123,9 +123,8 @@ pub fn check(session: &Session, file: Option<&Path>) -> Result<(), CommandError>
     match configuration::check_file(session, file.path()) {
         Ok(_) => Ok(()),
         Err(error) if file.path().exists() => Err(error),
-        Err(error) => {
-            Err(error.with_hint("without FILE, mutable_config.json of the home folder is checked"))
-        }
+        Err(error) => Err(error
+            .with_hint("without FILE, mutable_config.json in raptor's home directory is checked")),
     }
 }
 

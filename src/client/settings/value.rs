@@ -46,7 +46,7 @@ fn parse(path: &FieldPath, text: &str) -> Result<Json, CommandError> {
         (Some(_), _) => "a number",
     };
     Err(CommandError::usage(format!("{path} takes {expected}, not {text:?}"))
-        .with_hint("`raptor config schema` prints all valid settings"))
+        .with_hint("run `raptor config schema` to list the valid settings"))
 }
 
 /// Returns the JSON type of the setting at `path`. Returns `None` if the schema has no single type for it, as

@@ -195,8 +195,10 @@ pub(crate) fn validate_document(
             && path.keys().len() == 1
         {
             let message = format!("{path} cannot be null");
-            return Err(CommandError::config(message)
-                .with_hint(format!("`raptor config unset {}` removes it", hint_argument(path))));
+            return Err(CommandError::config(message).with_hint(format!(
+                "run `raptor config unset {}` to remove it",
+                hint_argument(path)
+            )));
         }
         let in_document = fields::config_change(change);
         change.check().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;

@@ -71,7 +71,7 @@ impl BinarySource {
                 "{name} runs raptor {build}, which is newer than {version}"
             ))
             .with_hint(format!(
-                "`raptor upgrade --to {}` upgrades the others to it",
+                "run `raptor upgrade --to {}` to upgrade the other members to that version",
                 hint_argument(build)
             )));
         }
@@ -197,14 +197,14 @@ impl BinarySearch<'_> {
 enum MissingBinary {
     #[error("that is not the name of an architecture")]
     InvalidArchitecture,
-    #[error("no file is for it")]
+    #[error("none of the given files is for this architecture")]
     NoFile,
     #[error(transparent)]
     Download(#[from] ClientError),
-    #[error("the member's copy has another SHA-256")]
+    #[error("the member's copy has a different SHA-256")]
     DamagedCopy,
     #[error(
-        "there is no release to download it from (the settings release.url and release.public_key)"
+        "there is no release to download it from (see the settings release.url and release.public_key)"
     )]
     NoRelease,
     #[error("{0:#}")]
@@ -229,8 +229,13 @@ fn missing_binary_error(
     error: &MissingBinary,
 ) -> CommandError {
     let names = names(members);
-    CommandError::user(format!("raptor {version} for {architecture} ({names}) is missing, so nothing was changed: {error}"))
-        .with_hint("`raptor upgrade --to FILE --to FILE` takes a program or a release's archive for each architecture")
+    CommandError::user(format!(
+        "raptor {version} for {architecture} ({names}) is missing, so nothing was changed: {error}"
+    ))
+    .with_hint(
+        "run `raptor upgrade --to FILE --to FILE` with a binary or a release archive for each \
+             architecture",
+    )
 }
 
 /// Reads the binaries in `files`, which must have the same version and different architectures.
@@ -245,7 +250,7 @@ fn read_files(session: &Session, files: &[PathBuf]) -> Result<TargetBinaries, Co
         let program = Program::read(bytes, None).map_err(|error| rejected(format!("{error:#}")))?;
         if !target.programs.is_empty() && program.version != target.version {
             return Err(rejected(format!(
-                "it is raptor {}, and the other is {}",
+                "it is raptor {}, but another file is raptor {}",
                 program.version, target.version
             )));
         }

@@ -129,7 +129,7 @@ pub(crate) async fn read_history(
     }
 
     for member in &list.silent {
-        session.note(&format!("warning: {member} does not answer, and may have more snapshots"));
+        session.note(&format!("warning: {member} is unreachable, and may have more snapshots"));
     }
     if rows.is_empty() {
         let used = app_volumes(&records(&client.app_sections().await?));
@@ -145,7 +145,7 @@ pub(crate) async fn read_history(
                 "volume",
                 volume,
                 known,
-                "`raptor volume ls` lists them",
+                "run `raptor volume ls` to list the volumes",
             ));
         }
     }
@@ -228,7 +228,7 @@ pub(crate) fn check_single_fork(rows: &[HistoryRow], word: &str) -> Result<(), C
         return Ok(());
     }
     Err(CommandError::user(format!("there are several forks: {}", abridged_list(names, NAMES_MAX)))
-        .with_hint("name one; `--as NEW` unpacks it, to see what it has"))
+        .with_hint("choose a fork; to inspect it first, unpack it with `--as NEW`"))
 }
 
 /// Fails if `word` names different snapshots. An unreachable member keeps a snapshot that was forgotten, and
@@ -273,9 +273,10 @@ pub(crate) fn no_snapshot(volume: &str, word: &str, target: Option<&String>) -> 
     );
     let from = target.map(|target| format!(" --from {target}")).unwrap_or_default();
     let place = if target.is_some() { "" } else { " on any reachable member" };
-    let unreachable = if target.is_some() { "" } else { ", and names the unreachable members" };
-    CommandError::user(format!("{volume} has no snapshot {what}{place}"))
-        .with_hint(format!("`raptor volume history {volume}{from}` lists them{unreachable}"))
+    let unreachable = if target.is_some() { "" } else { " and the unreachable members" };
+    CommandError::user(format!("{volume} has no snapshot {what}{place}")).with_hint(format!(
+        "run `raptor volume history {volume}{from}` to list the snapshots{unreachable}"
+    ))
 }
 
 #[cfg(test)]

@@ -101,7 +101,7 @@ pub async fn remove(
     if is_unchecked(&apps, &members, &volume) {
         session.note(&format!("warning: {name}{place} may have writes that exist nowhere else"));
         if !session.yes {
-            session.note("hint: `raptor status` says how to keep them");
+            session.note("hint: run `raptor status` to see how to keep them");
         }
     }
     let remark = match classify(&apps, &members, &volume) {
@@ -193,22 +193,24 @@ pub async fn create(
     });
 
     let is_pinned = uses.iter().any(|volume| !volume.placed_by.is_empty());
-    let mut question =
-        match copies.iter().find(|copy| is_pinned && !copy.apps.is_empty() && !is_here(copy)) {
-            Some(VolumeReport { node: Some(owner), error: None, .. }) => {
-                return Err(CommandError::user(format!(
+    let mut question = match copies
+        .iter()
+        .find(|copy| is_pinned && !copy.apps.is_empty() && !is_here(copy))
+    {
+        Some(VolumeReport { node: Some(owner), error: None, .. }) => {
+            return Err(CommandError::user(format!(
                     "the volume {name} exists on {owner}, and is in use"
                 ))
-                .with_hint("`raptor service move APP/SERVICE NAME` takes it along"));
-            }
-            Some(VolumeReport { error: Some(error), .. }) => {
-                let copy = if copies.iter().any(is_here) { "the copy" } else { "an empty one" };
-                Some(format!(
-                    "give up the volume {name} ({error}), and let its apps use {copy} on {node}"
-                ))
-            }
-            _ => None,
-        };
+                .with_hint("run `raptor service move APP/SERVICE NAME` to move the service together with its volume"));
+        }
+        Some(VolumeReport { error: Some(error), .. }) => {
+            let copy = if copies.iter().any(is_here) { "the copy" } else { "an empty volume" };
+            Some(format!(
+                "give up the volume {name} ({error}), and let its apps use {copy} on {node}"
+            ))
+        }
+        _ => None,
+    };
 
     let members = connection.client.members().await?;
     let new_owner = volumes::find_member(&members, &node)?.id;

@@ -109,17 +109,18 @@ pub(crate) fn find<'v>(
         (Some(VolumeReport { node, error: Some(error), .. }), None) => {
             let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
             Err(CommandError::user(format!("the volume {name}{place}: {error}")).with_hint(
-                "`raptor volume recover` starts from its copy, and `raptor volume create --node NAME` empty",
+                "run `raptor volume recover` to start from its copy, or `raptor volume create --node \
+                 NAME` to start with an empty volume",
             ))
         }
         (Some(volume), None) => Ok(volume),
         (Some(_), Some(_)) => {
             Err(CommandError::usage(format!("several members have a volume {name}"))
-                .with_hint("name the member: --node NAME"))
+                .with_hint("choose the member with --node NAME"))
         }
         (None, _) => {
             let known = volumes.iter().map(|volume| volume.name.as_str());
-            let hint = "`raptor volume ls` lists them";
+            let hint = "run `raptor volume ls` to list the volumes";
             let mut error = match node {
                 Some(node) if known.clone().any(|other| other == name) => {
                     CommandError::user(format!("{node} lists no volume {name}")).with_hint(hint)

@@ -76,7 +76,7 @@ pub(crate) async fn back_up(
         };
         match take(client, &request).await {
             Ok(receipt) => unsaved.extend(omissions(group, &receipt)),
-            Err(error) => unsaved.push(format!("{} has got no new snapshot: {error}", group.app)),
+            Err(error) => unsaved.push(format!("{} has no new snapshot: {error}", group.app)),
         }
     }
 
@@ -119,7 +119,7 @@ pub async fn back_up_volume(
     targets.retain(|name| target.as_ref().is_none_or(|wanted| wanted == name));
     if targets.is_empty() {
         let which = target.map(|name| format!(" with the name {name:?}")).unwrap_or_default();
-        return Err(CommandError::user(format!("no backup target{which} takes volumes")).with_hint(
+        return Err(CommandError::user(format!("no backup target{which} stores volumes")).with_hint(
             r#"`raptor config set backup.targets.nas '{"url": "sftp://me@nas/backups", "volumes": true}'`"#,
         ));
     }
@@ -172,7 +172,8 @@ pub(crate) async fn recover_all(
 ) -> Result<Recoveries, CommandError> {
     let request = FetchAppFiles { target: from.clone() };
     let errors =
-        until_interrupted("project folders and images", client.call(&request), interrupt).await?;
+        until_interrupted("project directories and images", client.call(&request), interrupt)
+            .await?;
     let mut all = Recoveries { recovered: Vec::new(), errors };
     for volume in lost_volumes(client).await? {
         let what = format!("{volume} to be unpacked");
@@ -209,8 +210,9 @@ pub async fn recover_lost(
     let lost = lost_volumes(&connection.client).await?;
     let target =
         node.map(|name| find_member(&members, &name).map(|member| member.id)).transpose()?;
-    let what =
-        [lost.as_slice(), &["missing project folders and images".to_owned()]].concat().join(", ");
+    let what = [lost.as_slice(), &["missing project directories and images".to_owned()]]
+        .concat()
+        .join(", ");
     let volume = format!("{what} from {from}");
     Ok(PlannedChange::new(VolumePlan { plan: "recover", volume: volume.clone() }, async move {
         confirm(session, &format!("recover {volume}")).await?;

@@ -32,7 +32,8 @@ pub fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
     if plan.is_resumption {
         lines.push(format!("{owner_name} keeps its data, and gives up its lease"));
         if previous.is_some() {
-            lines.push("Standby and witness may fail over until they hear of this. Then both sides write until they meet, and the standby's writes become a fork".to_owned());
+            lines.push("The standby and the witness may still fail over until they learn of this. In that case \
+                 both sides write until they reconnect, and the standby's writes become a fork".to_owned());
         }
         return lines;
     }
@@ -67,16 +68,19 @@ pub fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
         });
     }
     lines.extend(
-        plan.stranded.iter().map(|name| format!("{name} has no copy, so what uses it stays down")),
+        plan.stranded
+            .iter()
+            .map(|name| format!("{name} has no copy, so the services that use it stay down")),
     );
     if !plan.fits_placement {
-        lines.push(format!("The file places services elsewhere than on {owner_name}"));
+        lines.push(format!("The Compose file does not place these services on {owner_name}"));
     }
     if plan.owner != plan.previous_owner
         && let Some(previous) = previous
     {
         lines.push(format!(
-            "If {previous} still runs, both write until they meet; then its newer writes are kept as a fork"
+            "If {previous} still runs, both members write until they reconnect; then its newer writes are \
+             kept as a fork"
         ));
     }
     lines
@@ -101,12 +105,11 @@ fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<
         ));
     }
     if !unreachable.is_empty() && !plan.is_resumption {
-        lines.push(format!("members that do not answer may have a newer copy: {unreachable}"));
+        lines.push(format!("unreachable members may have a newer copy: {unreachable}"));
     }
     if !missing.is_empty() {
         lines.push(format!(
-            "no member that answers has the image {missing}; unless a registry has it, run `raptor deploy` \
-             afterwards"
+            "no reachable member has the image {missing}; unless a registry has it, run `raptor deploy` afterwards"
         ));
     }
     lines
@@ -207,7 +210,7 @@ impl PlannedRecovery {
 
     /// Returns the confirmation prompt that [`Self::perform`] shows first.
     pub fn question(&self) -> String {
-        format!("{}. Go on", self.lines.join(". "))
+        format!("{}. Continue", self.lines.join(". "))
     }
 
     /// Asks for confirmation, unpacks the copies, and waits until the services are ready.
@@ -228,7 +231,7 @@ impl PlannedRecovery {
             let request = FetchAppFiles { target };
             let fetching = client.call(&request);
             session.warn_all(
-                &until_interrupted("project folders and images", fetching, interrupt).await?,
+                &until_interrupted("project directories and images", fetching, interrupt).await?,
             );
         }
 
@@ -260,7 +263,9 @@ fn describe_result(Recovery { plan, restored }: &Recovery) -> Vec<String> {
             .iter()
             .map(|name| format!("{name} is on the same engine, and keeps its data")),
     );
-    lines.extend(restored.saved_as.iter().map(|name| format!("What was there is kept as {name}")));
+    lines.extend(
+        restored.saved_as.iter().map(|name| format!("The previous data was saved as {name}")),
+    );
     lines
 }
 

@@ -169,7 +169,7 @@ impl RestoreOptions {
             return named
                 .or_else(|| preferred.find_map(find_reachable))
                 .or_else(|| reachable().find(|member| !member.role.is_worker()))
-                .ok_or_else(|| CommandError::user("no member answers"));
+                .ok_or_else(|| CommandError::user("no member is reachable"));
         }
 
         // Each owner of a project directory has different paths of it.
@@ -188,10 +188,13 @@ impl RestoreOptions {
         }
 
         let volume = &self.volume;
-        let message =
-            format!("{volume} can go back only on the member that has it, while that answers");
+        let message = format!(
+            "{volume} can only be restored in place on the member that has it, and that member must \
+                 be reachable"
+        );
         Err(CommandError::user(message).with_hint(format!(
-            "`raptor volume recover {volume}` gives it to another; `--as NEW` unpacks the snapshot anywhere"
+            "run `raptor volume recover {volume}` to recover it on another member, or use `--as NEW` to \
+             unpack the snapshot anywhere"
         )))
     }
 
@@ -283,7 +286,7 @@ impl RestoreOptions {
         }
         if owners.len() > 1 {
             return Err(CommandError::usage(format!("several apps have a volume {}", self.volume))
-                .with_hint("name the member: --node NAME"));
+                .with_hint("choose the member with --node NAME"));
         }
 
         let Some(target) = owners.first() else { return Ok(Vec::new()) };
@@ -389,8 +392,11 @@ impl PlannedRestore {
             let restarts =
                 services.iter().map(|(app, service)| format!("; {app}/{service} restarts"));
             let restarts = restarts.collect::<Vec<_>>().concat();
-            confirm(session, &format!("restore {what} (what is there is saved first{restarts})"))
-                .await?;
+            confirm(
+                session,
+                &format!("restore {what} (the current data is saved first{restarts})"),
+            )
+            .await?;
         }
 
         let request = RestoreVolumes { restore: request, snapshot: snapshot.clone() };

@@ -61,7 +61,7 @@ pub async fn take(
 
     if history(session, &connection, &volume, None).await?.iter().any(|row| row.name == name) {
         return Err(CommandError::user(format!("{volume} has a snapshot {name} already"))
-            .with_hint(format!("`raptor volume forget {volume} {name}` deletes it")));
+            .with_hint(format!("run `raptor volume forget {volume} {name}` to delete it")));
     }
 
     let groups = groups_with(&connection.client.app_sections().await?, &volume)?;
@@ -82,9 +82,8 @@ pub async fn take(
 
                 let kept = receipt.holders;
                 if kept.iter().all(|holder| hosts.is_shared(*holder, group.owner)) {
-                    session.note(
-                        "warning: no other computer has the snapshot; `raptor status` says why",
-                    );
+                    session
+                        .note("warning: no other host has the snapshot; `raptor status` says why");
                 }
                 holders.extend(
                     members
@@ -212,7 +211,7 @@ pub async fn check(
                     None => format!("the former member {}", store.owner.short()),
                 };
                 let holder = holder.unwrap_or_default();
-                let what = format!("{holder} to read its store");
+                let what = format!("{holder} to read its repository");
                 let request = CheckStore { node, store, only_locates };
                 stores.push(CheckedStore {
                     check: announced(&what, connection.client.call(&request)).await?,

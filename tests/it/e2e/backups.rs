@@ -80,7 +80,7 @@ fn lost_cluster_is_restored_from_a_backup_and_the_recovery_key() {
     fs::copy(&key, &kept).unwrap();
     let restore = ["restore", place, "--key", kept.to_str().unwrap()];
     let alive = sandbox.raptor(restore).run().status(1);
-    alive.stderr_contains("error: cluster default is running: 3 of 3 members answer; ");
+    alive.stderr_contains("error: cluster default is running: 3 of 3 members are reachable; ");
 
     lose_everything(&sandbox, place);
     let output = sandbox.raptor(restore).arg("--dry-run").success();

@@ -24,7 +24,7 @@ fn two_jobs_in_one_home_never_meet_and_only_a_backup_keeps_a_key() {
         run.finish(CONVERGENCE_LIMIT).success().stderr_contains("the cluster of this CI job");
     }
     job("1", "spawn --ttl 1h --dry-run").success().stderr_contains("adding to the existing");
-    job("1", "scale 2 --dry-run").success().stderr_contains("but rule default has none");
+    job("1", "scale 2 --dry-run").success().stderr_contains("but rule default does not");
     job("1", "clean --yes").run().status(1).stderr_contains("removes all clusters");
     for _ in 0..2 {
         job("1", "destroy --all --yes").success();

@@ -146,7 +146,7 @@ fn change_of_the_configuration_can_be_shown_and_reverted_by_its_id() {
 
     for command in ["diff", "revert"] {
         let unknown = sandbox.raptor(["config", command, "none"]).run().status(1);
-        unknown.stderr_contains("`raptor config log` lists the changes");
+        unknown.stderr_contains("run `raptor config log` to list the changes");
     }
 }
 

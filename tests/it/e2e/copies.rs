@@ -82,7 +82,7 @@ volumes: {{data: {{x-raptor: {{{settings}}}}}}}
             if copy["copied_at"].is_string() { Ok(copy) } else { Err(copy) }
         });
         let (owner, standby) = (text(&copy["owner"]), text(&copy["standbys"][0]));
-        deployed.stderr_contains(&format!("no standby on another computer for {VOLUME}"));
+        deployed.stderr_contains(&format!("no standby on another host for {VOLUME}"));
         Self { shop, owner, standby }
     }
 

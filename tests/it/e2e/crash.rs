@@ -144,7 +144,7 @@ fn start_command_restarts_all_agents_after_a_reboot() {
         take_down(&sandbox, name);
     }
     let dead = sandbox.raptor(["members"]).run().status(1);
-    dead.stderr_contains("`raptor agent start` starts");
+    dead.stderr_contains("run `raptor agent start` to start");
     let plan = sandbox.raptor(["start", "--dry-run"]).success();
     assert_eq!(plan.stdout.lines().count(), 3, "{plan:?}");
     sandbox.raptor(["start"]).success().stdout_contains("local-3");

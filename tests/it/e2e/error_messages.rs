@@ -66,7 +66,7 @@ fn commands_without_a_cluster_explain_how_to_create_one() {
         let spawn =
             sandbox.raptor(["spawn", "--ttl", "1h", "--dry-run", "--compute-type", compute_type]);
         let run = spawn.run().status(status);
-        assert_eq!(run.stderr.contains("--ttl would not end"), status == 1, "{run:?}");
+        assert_eq!(run.stderr.contains("--ttl would have no effect"), status == 1, "{run:?}");
     }
     let dry = sandbox.raptor(["config", "set", "mesh.rings", "4", "--dry-run"]).success();
     dry.stdout_is("set mesh.rings to 4\n");
@@ -160,7 +160,7 @@ fn join_with_a_busy_port_fails_without_using_the_ticket() {
     let join =
         || sandbox.raptor(["--home", home.to_str().unwrap(), "join", "-"]).stdin(ticket.clone());
     join().run().status(1).stderr_contains(&format!(
-        ": failed: not joined\nerror: UDP port {} is in use (address {busy})\n  hint: choose another \
+        ": failed: not joined\nerror: UDP port {} is in use (address {busy})\n  hint: choose another address \
          with mesh.listen in mutable_config.json; port 0 means any free port\n",
         busy.port()
     ));
@@ -208,7 +208,7 @@ fn home_folder_without_write_permission_is_reported() {
     assert_eq!(
         set.stderr,
         format!(
-            "error: cannot write {named}/mutable_config.json: {denied}\n  hint: check who owns it, or choose another home folder with --home DIR\n"
+            "error: cannot write {named}/mutable_config.json: {denied}\n  hint: check who owns it, or choose another home directory with --home DIR\n"
         )
     );
     let agent = run(&["agent", "run"]).status(1);

@@ -307,7 +307,7 @@ fn port_passes_from_the_gateway_to_the_task_and_back() {
         let answer = get(shop.port).unwrap();
         assert!(answer.contains(word), "{answer}");
     }
-    let refusal = |owner| format!("web: port {port}/tcp already leads to {owner}/web");
+    let refusal = |owner| format!("web: port {port}/tcp is already used by {owner}/web");
     shop.deploy(&["--app", "blog"]).run().status(1).stderr_contains(&refusal("shop"));
     let file = std::fs::read_to_string(&path).unwrap();
     shop.write("compose.yaml", &file.replace(&format!("'{port}:8000'"), "'8000'"));

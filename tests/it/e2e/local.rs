@@ -239,6 +239,7 @@ fn interrupt_spawn(sandbox: &Sandbox, run: Running) -> BTreeSet<String> {
     run.signal(Signal::INT);
     let run = run.finish(Duration::from_secs(60)).status(130);
     assert!(!run.stderr.contains("no agent answers"), "{run:?}");
+    assert!(!run.stderr.contains("no agent is reachable"), "{run:?}");
     let members = sandbox.raptor(["members", "-o", "json"]).run();
     let members: Vec<Value> = serde_json::from_str(&members.stdout).unwrap_or_default();
     assert!(members.len() < 20, "nothing was interrupted: {run:?}");
@@ -359,7 +360,7 @@ fn dry_run_of_agent_commands_stops_and_starts_no_agent() {
 
     // With `--connect`, the command is about that agent only.
     let at = |place: &str, words: &[&str]| sandbox.raptor(["--connect", place]).args(words).run();
-    at("unix:/nosuch", &["agent", "stop"]).status(1).stderr_contains("no agent answers");
+    at("unix:/nosuch", &["agent", "stop"]).status(1).stderr_contains("no agent is reachable");
     at("unix:/nosuch", &["clean", "--yes"]).status(2).stderr_contains("about this computer");
     sandbox.raptor(["--home", &home, "agent", "status"]).success();
     let socket = format!("unix:{home}/agent/agent.sock");

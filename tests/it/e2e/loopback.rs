@@ -57,7 +57,7 @@ fn backups_are_written_and_read_over_sftp() {
     restore
         .run()
         .status(1)
-        .stderr_contains("error: cluster default is running: 1 of 1 members answer");
+        .stderr_contains("error: cluster default is running: 1 of 1 members are reachable");
     sshd.forget_client_key();
     let refused = sandbox.raptor(["backup", &place]).run().status(1);
     refused.stderr_contains("Permission denied");

@@ -194,12 +194,12 @@ fn prune_destroys_failed_members() {
 fn clean_removes_only_the_files_of_raptor() {
     let sandbox = Sandbox::new();
     let nothing = sandbox.raptor(["clean", "--yes"]).success();
-    assert!(nothing.stderr.starts_with("there is nothing of raptor in "), "{nothing:?}");
+    assert!(nothing.stderr.starts_with("raptor has no files in "), "{nothing:?}");
     sandbox.raptor(["config", "set", "mesh.rings", "4"]).success();
     sandbox.spawn(2);
     fs::write(sandbox.home().join("diary.txt"), "mine").unwrap();
     let run = sandbox.raptor(["clean", "--yes"]).success();
-    run.stderr_contains("nobody can open the clusters' backups without these keys");
+    run.stderr_contains("the clusters' backups cannot be restored without these keys");
     sandbox.wait_for_silence();
     let left = sandbox.files();
     assert_eq!(left.iter().filter(|file| file.starts_with("recovery")).count(), 1, "{left:?}");

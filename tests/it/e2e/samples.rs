@@ -195,7 +195,10 @@ fn app_that_a_newer_version_has_written_is_reported_and_its_tasks_are_left_alone
     write(vec![("scale.web", json!("half"))]);
     wait_for("cannot read the app shop (invalid type");
     write(vec![("scale.web", json!(1)), ("desired", app["desired"].clone())]);
-    shop.deploy(&[]).run().status(1).stderr_contains("cannot read all of the app shop");
+    shop.deploy(&[])
+        .run()
+        .status(1)
+        .stderr_contains("cannot read the whole definition of the app shop");
     write(vec![("revisions.newer", json!(revision))]);
     shop.deploy(&[]).success();
     assert_eq!(task(), before);

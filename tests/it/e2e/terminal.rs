@@ -44,7 +44,7 @@ fn ssh_command_opens_a_shell_on_a_member_without_sshd() {
             .run()
             .status(1)
             .stdout_is("")
-            .stderr_contains(&format!("error: no sshd answers on {node}\n"));
+            .stderr_contains(&format!("error: no sshd is reachable on {node}\n"));
         let planned = sandbox.raptor(["ssh", node, "--dry-run"]).success();
         planned.stdout_is(&format!("open a terminal on {node} through its agent\n"));
     }
@@ -116,7 +116,7 @@ fn long_wait_says_once_what_it_waits_for_unless_quiet() {
     let words = format!("--connect unix:{} members", socket.display());
     let told = on_a_terminal(&sandbox, &words).run().status(1);
     assert_eq!(told.stdout.matches("waiting for ").count(), 1, "{told:?}");
-    told.stdout_contains(&format!("waiting for unix:{} to answer", socket.display()));
+    told.stdout_contains(&format!("waiting for unix:{} to respond", socket.display()));
     let quiet = on_a_terminal(&sandbox, &format!("-q {words}")).run().status(1);
     assert!(!quiet.stdout.contains("waiting for "), "{quiet:?}");
 }

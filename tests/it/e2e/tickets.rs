@@ -121,7 +121,7 @@ fn ticket_with_several_uses_works_until_it_is_revoked() {
         let run = sandbox.raptor(["ticket", "revoke", word]).run().status(1);
         assert_eq!(
             run.stderr,
-            format!("error: {why}\n  hint: `raptor ticket ls` lists the valid tickets\n")
+            format!("error: {why}\n  hint: run `raptor ticket ls` to list the valid tickets\n")
         );
     }
 }

@@ -55,7 +55,7 @@ fn volume_comes_back_from_a_backup_target_and_outlives_its_app() {
     assert_eq!((&found["apps"][0], &found["driver"]), (&"shop".into(), &"folder".into()));
 
     let backup = ["volume", "backup", "shop_data"];
-    sandbox.raptor(backup).run().status(1).stderr_contains("no backup target takes volumes");
+    sandbox.raptor(backup).run().status(1).stderr_contains("no backup target stores volumes");
     let target = serde_json::json!({"url": sandbox.path().join("copies"), "volumes": true});
     sandbox.raptor(["config", "set", "backup.targets.nas", &target.to_string()]).success();
     for node in nodes {

@@ -135,7 +135,7 @@ fn deleted_file_is_data_removal_and_a_missing_path_is_no_change() {
     project.earlier.manifests.clear();
     project.write("data/c", "");
     assert!(project.deploy(mounts).changes.removes_data());
-    assert!(project.deploy("'./new:/n'").warnings[0].contains("starts empty"));
+    assert!(project.deploy("'./new:/n'").warnings[0].contains("starts as an empty directory"));
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn mounted_link_must_stay_in_the_project_folder() {
     assert_eq!(project.mount("a").path, "./releases/2/www");
     for mounts in ["'./out:/o:ro'", "'./out/hosts:/o'", "'./out/none:/o'"] {
         let error = project.try_deploy(mounts, &[]).unwrap_err();
-        assert!(error.message().contains("leads out"), "{mounts}");
+        assert!(error.message().contains("points outside"), "{mounts}");
     }
 }
 
@@ -209,7 +209,11 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
         ("build: {ssh: [b=key]}", ""),
         ("build: {secrets: [s]}", "secrets: {s: {file: key}}"),
     ] {
-        assert!(refusals(case, &[]).contains("leads out"), "{case:?}: {}", refusals(case, &[]));
+        assert!(
+            refusals(case, &[]).contains("points outside"),
+            "{case:?}: {}",
+            refusals(case, &[])
+        );
     }
     for service in ["build: in", "env_file: ../../private/key", "env_file: ../../own"] {
         assert_eq!(refusals((service, ""), &[]), "[]");
@@ -217,10 +221,10 @@ fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
     for link in ["repo/app/Dockerfile", "repo/app/.env"] {
         symlink(project.path("private/key"), project.path(link)).unwrap();
     }
-    assert!(refusals(("", ""), &[]).contains("leads out"));
+    assert!(refusals(("", ""), &[]).contains("points outside"));
     let named = [format!("{folder}/.env")];
     assert_eq!(refusals(("", ""), &named), "[]");
-    assert!(refusals(("build: .", ""), &named).contains("leads out"));
+    assert!(refusals(("build: .", ""), &named).contains("points outside"));
 }
 
 #[test]

@@ -178,7 +178,7 @@ async fn connection_error_names_every_unreachable_member_with_its_cause() {
     contexts.save(home.path()).unwrap();
 
     let error = open(&Session::new(home.path())).await.unwrap_err().render(false);
-    assert!(error.starts_with("error: no member of the cluster answers\n"), "{error}");
+    assert!(error.starts_with("error: no member of the cluster is reachable\n"), "{error}");
     assert!(error.contains("other.sock: it belongs to another cluster that is also named lab\n"));
     assert!(error.contains("gone.sock: ") && error.contains("No such file"), "{error}");
 }
@@ -250,16 +250,16 @@ fn unreachable_endpoints_are_listed_each_with_its_own_hint() {
         CommandError::from(ConnectError::AllUnreachable(vec![attempt("root@a", bare.clone())]));
     assert_eq!(
         one.render(false),
-        "error: no agent answers\n  - root@a: raptor is not installed there\n  \
-         hint: `raptor slave root@a` installs it\n"
+        "error: no agent is reachable\n  - root@a: raptor is not installed there\n  \
+         hint: run `raptor slave root@a` to install it\n"
     );
-    let silent = FailureCause::from("no answer within 20 s".to_owned());
+    let silent = FailureCause::from("no response within 20 s".to_owned());
     let both = vec![attempt("root@a", bare), attempt("root@b", silent)];
     let both = CommandError::from(ConnectError::AllUnreachable(both)).render(false);
     for line in [
-        "error: no member of the cluster answers\n",
-        "  - root@a: raptor is not installed there; `raptor slave root@a` installs it\n",
-        "  - root@b: no answer within 20 s\n",
+        "error: no member of the cluster is reachable\n",
+        "  - root@a: raptor is not installed there; run `raptor slave root@a` to install it\n",
+        "  - root@b: no response within 20 s\n",
         "USER@ADDRESS members`\n",
     ] {
         assert!(both.contains(line), "{line} in {both}");

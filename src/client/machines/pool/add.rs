@@ -120,11 +120,11 @@ fn logins(session: &Session, request: &NewHosts) -> Result<Vec<SshTarget>, Comma
             || !entry.labels.is_empty()
         {
             let error = CommandError::config(format!(
-                "{}: a spare host takes only dst, port and via",
+                "{}: a spare host accepts only dst, port and via",
                 path.display()
             ));
             return Err(error.with_hint(
-                "the rule that takes a host over sets its name, labels and server type",
+                "the rule that adds the host to the cluster sets its name, labels and server type",
             ));
         }
         let via = entry.via.map(|via| via.hosts().to_vec()).unwrap_or_default();
@@ -153,8 +153,9 @@ async fn candidates(
         if let Some(listed) = listed.filter(|listed| listed.destination.user != destination.user) {
             let error =
                 CommandError::user(format!("{name} is already listed as {}", listed.destination));
-            return Err(error
-                .with_hint(format!("`raptor pool rm {name}` takes the key away from that login")));
+            return Err(error.with_hint(format!(
+                "run `raptor pool rm {name}` to remove the pool's key from that login"
+            )));
         }
 
         login.destination.user.clone_from(&destination.user);
@@ -215,14 +216,15 @@ async fn add(
         host.host_keys = login.host_keys().await;
         if host.host_keys.is_empty() {
             let error = CommandError::user("ssh has not recorded the host's key");
-            return Err(error.with_hint("name the key with --host-key"));
+            return Err(error.with_hint("specify the key with --host-key"));
         }
 
         let inspection = login.inspect().await.map_err(|error| {
             explain(&error).with_hint("the login must be root, or have sudo without a password")
         })?;
         if inspection.is_installed {
-            let error = CommandError::user("raptor is installed there, so it is no spare host");
+            let error =
+                CommandError::user("raptor is installed there, so it cannot be a spare host");
             return Err(error.with_hint(
                 "remove it with `raptor destroy NODE`, or with `raptor clean` on that host",
             ));
@@ -265,9 +267,9 @@ async fn accepts_volumes(
 fn explain(error: &PoolError) -> CommandError {
     let PoolError::Ssh(failure) = error else { return CommandError::remote(chain(error)) };
     let hint = if matches!(failure.cause, SshCause::HostKeyNotRecorded) {
-        "if you have reinstalled the host, name its new key with --host-key".to_owned()
+        "if you have reinstalled the host, specify its new key with --host-key".to_owned()
     } else if error.state() == SpareState::Unreachable {
-        format!("{}; a host that does not exist yet is added with --host-key", failure.hint())
+        format!("{}; to add a host that does not exist yet, use --host-key", failure.hint())
     } else {
         failure.hint()
     };
@@ -294,7 +296,7 @@ async fn check_from_members(
             Some(report) => report.detail.as_str(),
             None => NOT_VISITED,
         };
-        result.details.push(format!("no member can take it over now: {obstacle}"));
+        result.details.push(format!("no member can add it to the cluster right now: {obstacle}"));
     }
     Ok(())
 }

@@ -117,7 +117,7 @@ pub async fn remove<'g>(
         if let Some(machine) = pool.machine_on(&name) {
             let error = CommandError::user(format!("{name} is in use as {}", machine.name));
             return Err(error.with_hint(format!(
-                "lower the rule that needs it; then `raptor destroy {}` returns it to the pool",
+                "lower the rule that needs it, then run `raptor destroy {}` to return it to the pool",
                 machine.name
             )));
         }
@@ -178,7 +178,7 @@ async fn listed_name(
             "spare host",
             &given,
             pool.hosts.keys().map(String::as_str),
-            "`raptor pool ls` lists them",
+            "run `raptor pool ls` to list the spare hosts",
         )
     })
 }

@@ -45,14 +45,15 @@ pub fn check<'k>(
         ));
     }
     if known.config.fleet.paused {
-        let error =
-            CommandError::user("the members take no spare host over while the fleet is paused");
-        return Err(error.with_hint("`raptor config set fleet.paused false` resumes it"));
+        let error = CommandError::user(
+            "spare hosts cannot be added to the cluster while the fleet is paused",
+        );
+        return Err(error.with_hint("run `raptor config set fleet.paused false` to resume it"));
     }
 
     known.connection.as_ref().map(|connection| &connection.client).ok_or_else(|| {
-        CommandError::user("only the members of a running cluster take spare hosts over")
-            .with_hint("`raptor slave USER@HOST` creates a cluster")
+        CommandError::user("spare hosts can only be added to a running cluster")
+            .with_hint("run `raptor slave USER@HOST` to create a cluster")
     })
 }
 
@@ -97,7 +98,8 @@ async fn assign_hosts(
     if usable.len() < count {
         let message =
             format!("not enough spare hosts are free: {count} needed, {} free", usable.len());
-        let hint = "`raptor pool ls` shows their state, and `raptor pool add USER@HOST` adds one";
+        let hint =
+            "run `raptor pool ls` to see their state, or `raptor pool add USER@HOST` to add a host";
         return Err(CommandError::user(message).with_hint(hint));
     }
 
@@ -141,7 +143,7 @@ async fn wait_for(
 ) -> Result<Vec<MachineResult>, CommandError> {
     let progress = session.ui.progress();
     for name in requested.values() {
-        progress.stage(name.as_str(), "a member is taking a spare host over");
+        progress.stage(name.as_str(), "a member is setting up a spare host");
     }
 
     let deadline = Instant::now() + timeout;
@@ -152,7 +154,7 @@ async fn wait_for(
             .map_err(|error| error.with_hint(CONTINUES))?;
         let step = if error.is_some() {
             progress.failed(name.as_str(), "not set up");
-            "take a spare host over"
+            "set up a spare host"
         } else {
             progress.done(name.as_str(), "joined");
             "joined"

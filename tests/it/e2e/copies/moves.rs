@@ -78,7 +78,7 @@ fn moves_and_a_drain_lose_no_write() {
     sandbox.raptor(["drain", first, "--undo"]).success();
     fs::create_dir(app.folder(first)).unwrap();
     fs::write(app.folder(first).join("stray"), "write").unwrap();
-    app.move_to(first).success().stderr_contains("is kept as the snapshot replaced-");
+    app.move_to(first).success().stderr_contains("was saved as the snapshot replaced-");
     app.wait_until_it_counts_on(first);
     assert!(!app.folder(first).join("stray").exists());
     assert_eq!(app.history().iter().filter(|row| row["kind"] == "before_restore").count(), 1);
@@ -114,7 +114,7 @@ fn move_that_loses_its_command_or_a_member_leaves_one_writer_with_all_data() {
         let command = caught();
         sandbox.kill_machine(node);
         fs::remove_file(&hold).unwrap();
-        command.finish(2 * LIMIT).status(1).stderr_contains("no write is lost");
+        command.finish(2 * LIMIT).status(1).stderr_contains("no data was lost");
         let home = sandbox.machine(node);
         sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();
         wait_until(LIMIT, "both members", || {

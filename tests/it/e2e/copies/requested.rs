@@ -26,7 +26,7 @@ fn snapshot_commands_claim_no_volume_and_no_protection_that_is_not_there() {
     shop.deploy(&[]).success();
     let snapshot = |volume, name| sandbox.raptor(["volume", "snapshot", volume, name]);
 
-    snapshot("shop_media", "whole").success().stderr_contains("no other computer has the snapshot");
+    snapshot("shop_media", "whole").success().stderr_contains("no other host has the snapshot");
     wait_until(LIMIT, "the warning", || {
         let status = sandbox.raptor(["status"]).run().stdout;
         if status.contains("no standby on another computer") { Ok(()) } else { Err(status) }

@@ -108,8 +108,8 @@ fn cli_reconnects_members_that_lost_each_other() {
     let alone = members_at(hosts[0]);
     assert_eq!(alone.stdout.matches(" alive ").count(), 1, "{alone:?}");
     alone.stderr_contains("one has no link to other members");
-    members_at(hosts[1]).stderr_contains("2 members do not reach each other");
-    members_at(hosts[2]).stderr_contains("3 members do not reach each other");
+    members_at(hosts[1]).stderr_contains("2 members cannot reach each other");
+    members_at(hosts[2]).stderr_contains("3 members cannot reach each other");
     wait_for_agreement(&hosts, 3);
     assert_eq!(names(&site.sandbox.wait_for_alive(3)), names(&before));
     assert_sound(&hosts);

@@ -17,7 +17,7 @@ fn slave_command_restarts_the_dead_agent_of_the_only_member() {
     site.slave(&["--label", "zone=home", &destination]).success();
     let before = site.sandbox.wait_for_alive(1);
     host.sh("pkill -9 -f 'agent (run|supervise)'");
-    site.sandbox.raptor(["members"]).run().status(1).stderr_contains("no agent answers");
+    site.sandbox.raptor(["members"]).run().status(1).stderr_contains("no agent is reachable");
     let finding = wait_for_finding(|| site.sandbox.raptor([""; 0]), "agent", "one");
     assert!(finding["command"].as_str().unwrap().starts_with("ssh -i "), "{finding}");
     // The command must log in without a terminal, and without the user's own known hosts.
@@ -25,8 +25,10 @@ fn slave_command_restarts_the_dead_agent_of_the_only_member() {
     site.sandbox.program("sh").args(["-c", &format!("{login} true")]).success();
     site.sandbox.raptor(["agent", "logs", "one"]).success().stdout_contains("the agent is running");
     let run = site.slave(&["--dry-run", &destination]).run().status(1);
-    run.stderr_contains("no agent answers");
-    site.slave(&[&destination]).success().stderr_contains("no member answers; starting its agent");
+    run.stderr_contains("no agent is reachable");
+    site.slave(&[&destination])
+        .success()
+        .stderr_contains("no member is reachable; starting its agent");
     let after = site.sandbox.wait_for_alive(1);
     assert_eq!(after[0]["id"], before[0]["id"]);
     assert_eq!(after[0]["labels"], json!({"zone": "home"}), "it forgot what it was");

@@ -88,7 +88,7 @@ fn machine_of_another_architecture_gets_the_program_of_the_release_or_an_artefac
     running.finish(WORK_LIMIT).success();
     let digest = shared_program(sandbox);
     let refused = sandbox.raptor(["config", "set", "release.url", "\"https://example.org\""]).run();
-    refused.status(1).stderr_contains("so the cluster cannot set it");
+    refused.status(1).stderr_contains("so it cannot be set for the whole cluster");
 
     // The archive as an artefact, on a computer that has neither the release nor a copy of the program.
     configure(sandbox, &json!({}));

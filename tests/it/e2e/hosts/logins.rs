@@ -171,13 +171,13 @@ fn sudo_password_is_asked_for_until_the_login_has_agent_access() {
 
     let slave = format!("slave -i {} {bob}", site.key.secret.display());
     let replies =
-        [(prompt.as_str(), "typo\r"), ("try again", "open sesame\r"), ("lasting access?", "n\r")];
+        [(prompt.as_str(), "typo\r"), ("try again", "open sesame\r"), ("permanent access?", "n\r")];
     converse(&slave, &replies).success().stdout_contains("equals root");
     site.sandbox.raptor(["members"]).run().status(1);
     converse("slave host", &[(&prompt, "\u{3}")]).status(130);
     converse("members", &[password]).success();
 
-    converse("slave host", &[password, ("lasting access?", "y\r")]).success();
+    converse("slave host", &[password, ("permanent access?", "y\r")]).success();
     site.sandbox.raptor(["members"]).success();
     site.sandbox.raptor(["members", "--ask-sudo-pass"]).stdin("of another host\n").success();
     assert!(!site.sandbox.raptor(["doctor"]).run().stdout.contains("cannot log in"));

@@ -202,7 +202,7 @@ fn members_with_restricted_link_modes_are_reached_through_others() {
     let shown = cluster.ask(0, &["-o", "wide", "mesh"]).success().stdout;
     assert!(shown.contains("leaf: it only links to its parent; best path through m"), "{shown}");
     let set = cluster.ask(0, &["config", "set", "mesh.link_mode", "\"outbound\""]).run();
-    set.status(1).stderr_contains("mesh.link_mode is set per machine");
+    set.status(1).stderr_contains("mesh.link_mode is a per-machine setting");
 }
 
 #[test]

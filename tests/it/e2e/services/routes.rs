@@ -100,7 +100,10 @@ fn options_of_a_route_hold_and_change_without_a_restart() {
     shop.write("users", "ann:first-password\n");
     write_file(&shop, "basic_auth: users, redirect_www: true");
     let refused = shop.deploy(&[]).run();
-    assert!(refused.stderr.contains("the certificate for www.shop.test is no use"), "{refused:?}");
+    assert!(
+        refused.stderr.contains("the certificate for www.shop.test cannot be used"),
+        "{refused:?}"
+    );
 
     write_certificate(&shop, &["shop.test", "www.shop.test"]);
     write_file(&shop, "basic_auth: users");

@@ -97,7 +97,7 @@ fn upgrade_survives_interruptions_keeps_the_tasks_and_reaches_a_member_that_was_
     let mut first = upgrade(sandbox, &next).start();
     first.wait_for_stderr("checking the new agent");
     first.signal(Signal::INT);
-    first.finish(LIMIT).status(130).stderr_contains("go on by themselves");
+    first.finish(LIMIT).status(130).stderr_contains("continues in the background");
     assert!(!runs(sandbox, "local-2", &next), "it has not waited for the first");
 
     let mut resumed = sandbox.raptor(["upgrade", "-o", "json"]).start();

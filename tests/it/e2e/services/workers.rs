@@ -85,7 +85,7 @@ fn own_file_refuses_commands_hooks_and_tasks_and_a_ticket_gives_its_role() {
         .raptor(["config", "set", "accept.tasks", "false"])
         .run()
         .status(1)
-        .stderr_contains("per machine");
+        .stderr_contains("per-machine");
     let marks = sandbox.path().join("marks");
     let hook = json!({"event": "cluster_change", "command": format!("echo $RAPTOR_HOME >>{}", marks.display())});
     sandbox.raptor(["config", "set", "hooks.mark", &hook.to_string()]).success();
