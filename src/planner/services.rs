@@ -1,4 +1,6 @@
-//! Services: from the file that a person wrote to the steps that run it. No I/O, no clock.
+//! Turns the revisions of an app into the steps that run it, and decides what happens to its data.
+//!
+//! Nothing here performs I/O or reads a clock.
 
 pub mod build_platform;
 pub mod changes;

@@ -1,4 +1,4 @@
-//! Chooses the processor that `build:` builds for. An image has one, and its tasks run only where it fits.
+//! Chooses the CPU architecture for which `build:` builds an image. Its tasks run only on compatible members.
 
 use std::collections::BTreeMap;
 
@@ -7,38 +7,40 @@ use raptor_model::ServiceSpec;
 use crate::services::plan::can_execute;
 use crate::services::survey::MemberInventory;
 
+/// The platform to build an image for, as returned by [`choose`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct BuildPlatform {
-    /// The value of `docker build --platform`; none if the flag is not needed.
+    /// The value for `docker build --platform`, or `None` if the flag is not needed.
     pub platform: Option<String>,
+    /// A message that names the members which cannot run the image natively, if there are any.
     pub warning: Option<String>,
 }
 
-/// `own` is the architecture of the engine that builds, as Docker names it. `last` is the service in the
-/// running revision. Its architecture is kept, because its data is on such a member. Otherwise `own` comes
-/// first, as it needs no emulator, and then the one that most members have.
+/// Chooses the architecture for which to build the image of `service`.
+///
+/// `builder` is the architecture of the engine that builds, as Docker names it. `running` is the service in the
+/// running revision. An explicit `platform` in the Compose file always wins. Next comes the architecture of
+/// `running`, because its data is on such a member. Then comes `builder`, which needs no emulator, and finally the
+/// architecture that most members have.
 pub fn choose(
     service: &ServiceSpec,
-    last: Option<&ServiceSpec>,
-    own: &str,
+    running: Option<&ServiceSpec>,
+    builder: &str,
     members: &[MemberInventory],
 ) -> BuildPlatform {
-    let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for member @ MemberInventory { name, inventory, .. } in members {
-        let architecture = inventory.as_ref().and_then(|it| it.docker_architecture.as_deref());
-        let Some(architecture) = architecture else { continue };
+    let mut members_by_architecture: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for member in members {
+        let Some(inventory) = &member.inventory else { continue };
+        let Some(architecture) = inventory.docker_architecture.as_deref() else { continue };
         if service.placement.allows(&member.attributes(), architecture) {
-            names.entry(architecture).or_default().push(name.as_str());
+            members_by_architecture.entry(architecture).or_default().push(member.name.as_str());
         }
     }
-    let left_out = |image: &str| {
-        let others = names.iter().filter(|(member, _)| !can_execute(member, image));
-        let others = others.map(|(member, names)| format!("{} ({member})", names.join(", ")));
-        Some(others.collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty())
-    };
+
     let mut options = service.engine_options.iter();
     if let Some(named) = options.find_map(|option| option.strip_prefix("--platform=")) {
-        let warning = left_out(named.split('/').nth(1).unwrap_or(named)).map(|members| {
+        let architecture = named.split('/').nth(1).unwrap_or(named);
+        let warning = incompatible_members(&members_by_architecture, architecture).map(|members| {
             format!(
                 "`platform: {named}` needs an emulator on {members}; without `platform`, it \
                  runs only where it fits"
@@ -46,21 +48,44 @@ pub fn choose(
         });
         return BuildPlatform { platform: Some(named.to_owned()), warning };
     }
-    let was_last = |it: &str| last.is_some_and(|last| last.placement.architectures.contains(it));
-    // A member that answers too slowly must not change the processor.
+
+    let mut candidates: Vec<&str> = members_by_architecture.keys().copied().collect();
+    // A member that responds too slowly must not change the architecture.
     let is_unsure = members.iter().any(|member| member.is_alive && member.inventory.is_none());
-    let kept =
-        last.filter(|_| is_unsure).into_iter().flat_map(|last| &last.placement.architectures);
-    let candidates = names.keys().copied().chain(kept.map(String::as_str));
-    let best = candidates.max_by_key(|it| (was_last(it), *it == own, names.get(it).map(Vec::len)));
+    if is_unsure && let Some(running) = running {
+        candidates.extend(running.placement.architectures.iter().map(String::as_str));
+    }
+
+    let best = candidates.into_iter().max_by_key(|architecture| {
+        let is_running =
+            running.is_some_and(|running| running.placement.architectures.contains(*architecture));
+        let member_count = members_by_architecture.get(architecture).map(Vec::len);
+        (is_running, *architecture == builder, member_count)
+    });
     let Some(best) = best else { return BuildPlatform::default() };
-    let warning = left_out(best).map(|members| {
+
+    let warning = incompatible_members(&members_by_architecture, best).map(|members| {
         format!(
             "it is built for {best}, so it will not run on {members}; the placement constraint \
              `node.platform.arch == NAME` chooses the processor"
         )
     });
-    BuildPlatform { platform: (best != own).then(|| format!("linux/{best}")), warning }
+    let platform = if best == builder { None } else { Some(format!("linux/{best}")) };
+    BuildPlatform { platform, warning }
+}
+
+/// Lists the members that cannot run an image, such as `m1, m3 (arm64)`. Returns `None` if all members can.
+fn incompatible_members(
+    members_by_architecture: &BTreeMap<&str, Vec<&str>>,
+    image_architecture: &str,
+) -> Option<String> {
+    let mut groups = Vec::new();
+    for (architecture, names) in members_by_architecture {
+        if !can_execute(architecture, image_architecture) {
+            groups.push(format!("{} ({architecture})", names.join(", ")));
+        }
+    }
+    if groups.is_empty() { None } else { Some(groups.join(", ")) }
 }
 
 #[cfg(test)]
@@ -71,7 +96,7 @@ mod tests {
     use super::*;
     use crate::services::survey::Inventory;
 
-    /// An empty architecture stands for a member without Docker.
+    /// Creates one member for each architecture. An empty string stands for a member without Docker.
     fn members(architectures: &[&str]) -> Vec<MemberInventory> {
         let member = |(number, architecture): (u8, &&str)| MemberInventory {
             role: Role::Full,
@@ -80,7 +105,8 @@ mod tests {
             labels: raptor_model::Labels::new(),
             is_alive: true,
             inventory: Some(Inventory {
-                docker_architecture: Some((*architecture).to_owned()).filter(|it| !it.is_empty()),
+                docker_architecture: Some((*architecture).to_owned())
+                    .filter(|name| !name.is_empty()),
                 ..Inventory::default()
             }),
         };

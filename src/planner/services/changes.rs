@@ -1,4 +1,4 @@
-//! What a new revision changes, for the person who deploys it.
+//! Describes what a new revision changes, for the user who deploys it.
 
 use std::collections::BTreeSet;
 
@@ -9,27 +9,35 @@ use serde_json::Value;
 
 use crate::services::desired::targets;
 
+/// The effect of a deploy on one service, as a line of the printed plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceChange {
+    /// The name of the service in the Compose file.
     pub service: String,
+    /// Whether the service is added, updated, kept or removed.
     pub change: ChangeKind,
-    /// What differs, in a few words each.
+    /// Short descriptions of the differences, such as `image a:1 -> a:2`.
     pub details: Vec<String>,
     /// The number of tasks after the update. Only [`changes_with_order`] takes `service scale` into account.
     pub replicas: u32,
 }
 
+/// How a service differs between the old and the new revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangeKind {
+    /// Only the new revision has the service.
     Add,
+    /// Both revisions have the service, with different definitions.
     Update,
+    /// Both revisions define the service identically.
     Keep,
+    /// Only the old revision has the service.
     Remove,
 }
 
 impl ChangeKind {
-    /// Its mark in the printed plan.
+    /// Returns the character that precedes a service in the printed plan, such as `+` for an added service.
     pub fn mark(self) -> char {
         match self {
             Self::Add => '+',
@@ -40,26 +48,38 @@ impl ChangeKind {
     }
 }
 
+/// Compares two revisions service by service. `old` is `None` for an app's first deploy.
+///
+/// The result has the services of `new`, followed by the removed services.
 pub fn changes(old: Option<&AppSpec>, new: &AppSpec) -> Vec<ServiceChange> {
-    let before = |name: &String| old.and_then(|old| old.services.get(name));
-    let kept = new.services.iter().map(|(name, service)| {
-        let (change, details) = match before(name) {
-            None => (ChangeKind::Add, vec![what_runs(service)]),
+    let mut changes = Vec::new();
+    for (name, service) in &new.services {
+        let (change, details) = match old.and_then(|old| old.services.get(name)) {
+            None => (ChangeKind::Add, vec![describe_runtime(service)]),
             Some(old) if old == service => (ChangeKind::Keep, vec!["unchanged".to_owned()]),
             Some(old) => (ChangeKind::Update, differences(old, service)),
         };
-        let replicas = count(service.replicas);
-        ServiceChange { service: name.clone(), change, details, replicas }
-    });
-    let removed = old.into_iter().flat_map(|old| old.services.keys());
-    let removed = removed.filter(|name| !new.services.contains_key(*name)).map(|name| {
-        let details = vec!["removed; its volumes stay".to_owned()];
-        ServiceChange { service: name.clone(), change: ChangeKind::Remove, details, replicas: 0 }
-    });
-    kept.chain(removed).collect()
+        let replicas = replica_count(service.replicas);
+        changes.push(ServiceChange { service: name.clone(), change, details, replicas });
+    }
+
+    for name in old.into_iter().flat_map(|old| old.services.keys()) {
+        if !new.services.contains_key(name) {
+            let details = vec!["removed; its volumes stay".to_owned()];
+            changes.push(ServiceChange {
+                service: name.clone(),
+                change: ChangeKind::Remove,
+                details,
+                replicas: 0,
+            });
+        }
+    }
+    changes
 }
 
-/// Also says in which order the planner replaces tasks, where it does. It replaces none of `jobs`.
+/// Compares two revisions like [`changes`], and adds whether the old task stops before its replacement starts.
+///
+/// The services in `jobs` get no such detail, because the planner does not replace their tasks.
 pub fn changes_with_order(
     record: &AppRecord,
     old: Option<&AppSpec>,
@@ -67,7 +87,8 @@ pub fn changes_with_order(
     jobs: &BTreeSet<String>,
 ) -> Vec<ServiceChange> {
     let planned = |spec: &AppSpec| targets(record, spec, &|_| String::new());
-    let (before, after) = (old.map(planned).unwrap_or_default(), planned(new));
+    let before = old.map(planned).unwrap_or_default();
+    let after = planned(new);
     let mut found = changes(old, new);
 
     // The number from `service scale` applies until the file names a number.
@@ -80,14 +101,16 @@ pub fn changes_with_order(
         }
     }
 
-    for ServiceChange { service, details, .. } in
-        found.iter_mut().filter(|it| it.change == ChangeKind::Update && !jobs.contains(&it.service))
-    {
+    for ServiceChange { service, change, details, .. } in &mut found {
+        if *change != ChangeKind::Update || jobs.contains(service) {
+            continue;
+        }
+
         let name = service.as_str();
         let Some((target, spec)) = after.get(name).zip(new.services.get(name)) else { continue };
-        if before.get(name).is_some_and(|it| it.fingerprint != target.fingerprint) {
+        if before.get(name).is_some_and(|old| old.fingerprint != target.fingerprint) {
             details.push(if target.is_stop_first {
-                format!("old task stops first: {}", why_stop_first(spec))
+                format!("old task stops first: {}", stop_first_reason(spec))
             } else {
                 "new task first".to_owned()
             });
@@ -96,22 +119,25 @@ pub fn changes_with_order(
     found
 }
 
-fn count(replicas: Replicas) -> u32 {
+fn replica_count(replicas: Replicas) -> u32 {
     match replicas {
         Replicas::Count(count) => count,
         Replicas::Unset | Replicas::Global => 1,
     }
 }
 
-fn what_runs(service: &ServiceSpec) -> String {
+/// Describes the image or the command line of a service. The command of a sealed (encrypted) service is hidden.
+fn describe_runtime(service: &ServiceSpec) -> String {
     match &service.runtime {
         Runtime::Docker { image, .. } => {
             format!("image {}", ImageReference::parse(image).short())
         }
         Runtime::Process => {
-            let words = service.command.iter().flatten().filter(|_| service.sealed.is_none());
-            let provider = service.plugin.as_ref().map_or("process", Name::as_str);
-            words.fold(provider.to_owned(), |text, word| format!("{text} {word}"))
+            let mut words = vec![service.plugin.as_ref().map_or("process", Name::as_str)];
+            if service.sealed.is_none() {
+                words.extend(service.command.iter().flatten().map(String::as_str));
+            }
+            words.join(" ")
         }
     }
 }
@@ -125,12 +151,15 @@ fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
         let [old, new] = [old, new].map(|image| ImageReference::parse(image).short());
         details.push(format!("image {old} -> {new}"));
     }
-    // The values may be long or private, so that only their names are shown.
+
+    // The values may be long or private, so only the names of the fields are shown.
     let to_value = |service: &ServiceSpec| serde_json::to_value(service).unwrap_or(Value::Null);
-    let (old_fields, new_fields) = (to_value(old), to_value(new));
+    let old_fields = to_value(old);
+    let new_fields = to_value(new);
     let (Value::Object(old_fields), Value::Object(new_fields)) = (&old_fields, &new_fields) else {
         return details;
     };
+
     let names: BTreeSet<&String> = old_fields.keys().chain(new_fields.keys()).collect();
     for name in names.into_iter().filter(|name| !["runtime", "sealed"].contains(&name.as_str())) {
         if old_fields.get(name) == new_fields.get(name) {
@@ -147,7 +176,11 @@ fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
                 changed.dedup();
                 format!("environment {}", changed.join(" "))
             }
-            "replicas" => format!("replicas {} -> {}", count(old.replicas), count(new.replicas)),
+            "replicas" => format!(
+                "replicas {} -> {}",
+                replica_count(old.replicas),
+                replica_count(new.replicas)
+            ),
             "hash_key" => match &new.hash_key {
                 Some(key) => format!("balance by the hash of {key}"),
                 None => "balance by load".to_owned(),
@@ -158,8 +191,8 @@ fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
     details
 }
 
-/// Why two tasks of a service cannot run side by side.
-fn why_stop_first(service: &ServiceSpec) -> &'static str {
+/// Explains to the user why the old and the new task of a service cannot run side by side.
+fn stop_first_reason(service: &ServiceSpec) -> &'static str {
     if service.update.order == Some(UpdateOrder::StopFirst) {
         "`update_config` says so"
     } else if service.exclusive {
@@ -189,8 +222,8 @@ mod tests {
 
     #[test]
     fn every_service_of_both_revisions_is_named_with_its_change() {
-        let (mut old, mut new) =
-            (app("a:1", &["db", "gone", "web"]), app("a:1", &["db", "web", "x"]));
+        let mut old = app("a:1", &["db", "gone", "web"]);
+        let mut new = app("a:1", &["db", "web", "x"]);
         let web = new.services.get_mut("web").unwrap();
         web.runtime = Runtime::Docker { image: "a:2".to_owned(), pull: PullPolicy::Missing };
         web.environment.insert("TZ".to_owned(), "UTC".to_owned());
@@ -220,7 +253,8 @@ mod tests {
 
     #[test]
     fn order_is_that_of_the_planner() {
-        let (old, mut record) = (app("a:1", &["db"]), AppRecord::default());
+        let old = app("a:1", &["db"]);
+        let mut record = AppRecord::default();
         let volume = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/d".to_owned() };
         record.ownership.unnamed_volumes.insert("v".to_owned(), volume);
         let details = |new: &AppSpec| {

@@ -1,4 +1,5 @@
-//! Copies of volumes: which are made, which snapshots stay, how safe each is, and what a recovery does.
+//! Plans the replication of volumes: which volumes are copied, which snapshots are kept, how well each volume is
+//! protected, and what a recovery does.
 
 mod failover;
 mod project_paths;
@@ -21,11 +22,13 @@ use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 use crate::services::desired::volume_name;
 use crate::services::volumes::{AppVolume, histories_of, project_volume, volumes_of};
 
+pub(crate) use failover::keep_tasks_until_release;
 pub use failover::{
-    SilentOwner, asked_failover, failover, is_fresh, keep_tasks_until_release, lease_terms,
-    may_fail_over, needs_lease, plan_failover, shared_volume, tenure,
+    SilentOwner, asked_failover, failover, is_fresh, lease_terms, may_fail_over, needs_lease,
+    plan_failover, shared_volume, tenure,
 };
-pub use project_paths::{authored_paths, paths_on, split_by_path};
+pub(crate) use project_paths::split_by_path;
+pub use project_paths::{authored_paths, paths_on};
 pub use protection::{
     MissingCopy, assess_protection, missing_copies, protecting_standbys, unprotected_snapshots,
 };
@@ -36,114 +39,142 @@ pub use retention::{Retention, is_past_grace, retain, unreplaced_copies};
 pub use status::{CopyMember, assess};
 pub use workers::{UploadRefusal, WorkerUpload, holders_for_workers};
 
-pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(300);
+/// The time between two snapshots, unless the Compose file sets `every`.
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(300);
+
+/// The longest time for which a snapshot may pause tasks, unless the Compose file sets a limit.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
 
-/// Added to two intervals: a short one may be less than an upload takes.
+/// The extra time for an upload before a copy counts as late. Two short intervals may be less than an upload takes.
 const UPLOAD_TIME: Duration = Duration::from_secs(20);
 
-/// The copied volumes of one app on one member. They share each snapshot, so that a database fits its
-/// uploads.
+/// The replicated volumes of one app on one member.
+///
+/// Each snapshot covers all of them, so that a database stays consistent with the files that users have uploaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeGroup {
+    /// The name of the app.
     pub app: String,
+    /// The member that has the current data and takes the snapshots.
     pub owner: NodeId,
+    /// The volumes in the group. There is at least one.
     pub volumes: Vec<AppVolume>,
-    /// One for each of them.
+    /// The copy policy of each entry of `volumes`, in the same order.
     policies: Vec<CopyPolicy>,
 }
 
 impl VolumeGroup {
-    /// The most that one of the volumes wants.
+    /// Returns the number of standbys that the group needs: the highest `copies` among its volumes, or 1 by default.
     pub fn copies(&self) -> usize {
-        self.policies.iter().filter_map(|it| it.copies).max().unwrap_or(1) as usize
+        self.policies.iter().filter_map(|policy| policy.copies).max().unwrap_or(1) as usize
     }
 
-    /// The shortest that one of them wants. One that names none wants the default.
+    /// Returns the shortest snapshot interval among the volumes. A volume without `every` counts as five minutes.
     pub fn interval(&self) -> Duration {
-        let wanted = |it: &CopyPolicy| it.every_ms.map_or(DEFAULT_INTERVAL, Duration::from_millis);
-        self.policies.iter().map(wanted).min().unwrap_or(DEFAULT_INTERVAL)
+        let interval =
+            |policy: &CopyPolicy| policy.every_ms.map_or(DEFAULT_INTERVAL, Duration::from_millis);
+        self.policies.iter().map(interval).min().unwrap_or(DEFAULT_INTERVAL)
     }
 
-    /// An older copy is late.
+    /// Returns the age above which a standby's copy is reported as late.
     fn age_max(&self) -> Duration {
         self.interval().saturating_mul(2).saturating_add(UPLOAD_TIME)
     }
 
-    /// The longest that the file names for one of them.
+    /// Returns for how long a snapshot may pause tasks: the highest limit among the volumes, or one second by default.
     pub fn pause_max(&self) -> Duration {
-        let named = self.policies.iter().filter_map(|it| it.pause_ms).max();
-        named.map_or(DEFAULT_PAUSE, Duration::from_millis)
+        let longest_ms = self.policies.iter().filter_map(|policy| policy.pause_ms).max();
+        longest_ms.map_or(DEFAULT_PAUSE, Duration::from_millis)
     }
 
+    /// Returns the names of the services that mount any volume of the group.
     pub fn services(&self) -> BTreeSet<&String> {
         self.volumes.iter().flat_map(|volume| &volume.services).collect()
     }
 }
 
-/// `key` is empty for a volume that the file does not declare.
+/// Returns the copy policy of the volume `key`, completed with the app's defaults.
+///
+/// `key` is empty for a volume that the Compose file does not declare.
 fn policy_in(spec: &AppSpec, key: &str) -> CopyPolicy {
-    let of = |key: &str| spec.copy_policies.get(key).copied().unwrap_or_default();
-    of(key).or(of(""))
+    let declared = |key: &str| spec.copy_policies.get(key).copied().unwrap_or_default();
+    declared(key).or(declared(""))
 }
 
+/// Returns the first current revision that declares `volume`. Any revision matches a volume without a key.
 fn declaring_spec<'a>(record: &'a AppRecord, volume: &AppVolume) -> Option<&'a AppSpec> {
-    record.current_specs().find(|it| volume.key.is_empty() || it.volumes.contains_key(&volume.key))
+    record
+        .current_specs()
+        .find(|spec| volume.key.is_empty() || spec.volumes.contains_key(&volume.key))
 }
 
+/// Returns the copy policy of `volume`, or the default policy if no current revision declares the volume.
 pub fn policy(record: &AppRecord, volume: &AppVolume) -> CopyPolicy {
     declaring_spec(record, volume).map(|spec| policy_in(spec, &volume.key)).unwrap_or_default()
 }
 
+/// The reason that [`exclusion_reason`] gives for a volume whose replication the user has switched off.
 const SWITCHED_OFF: &str = "`copies: 0`";
 
-/// Why the volume `key` is not copied; none if it is.
-fn exclusion(spec: &AppSpec, key: &str) -> Option<&'static str> {
+/// Returns why the volume `key` is not replicated, or `None` if it is replicated.
+fn exclusion_reason(spec: &AppSpec, key: &str) -> Option<&'static str> {
     match spec.volumes.get(key) {
         Some(volume) if volume.external => Some("external"),
         Some(volume) if volume.driver.is_some() || !volume.driver_options.is_empty() => {
             Some("it has a driver or its options")
         }
-        _ => (policy_in(spec, key).copies == Some(0)).then_some(SWITCHED_OFF),
+        _ if policy_in(spec, key).copies == Some(0) => Some(SWITCHED_OFF),
+        _ => None,
     }
 }
 
-/// Why raptor neither copies nor moves a volume, whatever its file asks for.
-pub(super) fn unmanaged(record: &AppRecord, volume: &AppVolume) -> Option<&'static str> {
-    exclusion(declaring_spec(record, volume)?, &volume.key).filter(|why| *why != SWITCHED_OFF)
+/// Returns why raptor can neither copy nor move `volume`, whatever its copy policy says. Returns `None` if raptor can.
+pub(super) fn unmanaged_reason(record: &AppRecord, volume: &AppVolume) -> Option<&'static str> {
+    exclusion_reason(declaring_spec(record, volume)?, &volume.key)
+        .filter(|reason| *reason != SWITCHED_OFF)
 }
 
 fn is_copied(record: &AppRecord, volume: &AppVolume) -> bool {
     !volume.placed_by.is_empty()
-        && declaring_spec(record, volume).is_some_and(|it| exclusion(it, &volume.key).is_none())
+        && declaring_spec(record, volume)
+            .is_some_and(|spec| exclusion_reason(spec, &volume.key).is_none())
 }
 
-/// The data that a file names, each with the reason why it is not copied, if it is not.
+/// Lists the volumes and written paths of a Compose file by name.
+///
+/// The value is the reason why the data is not replicated, or `None` if it is replicated.
 pub fn copied_data(spec: &AppSpec) -> BTreeMap<String, Option<&'static str>> {
     let mut data = BTreeMap::new();
     for (name, service) in &spec.services {
         for mount in &service.mounts {
-            let (name, why) = match &mount.source {
+            let (name, mut reason) = match &mount.source {
                 MountSource::Volume { name: key, .. } if !key.is_empty() => {
-                    (volume_name(spec, key), exclusion(spec, key))
+                    (volume_name(spec, key), exclusion_reason(spec, key))
                 }
                 _ if !mount.is_local_data() => continue,
                 MountSource::HostPath { path } => (path.clone(), Some("a folder of the machine")),
-                MountSource::Project { .. } => (project_volume(&spec.name), exclusion(spec, "")),
-                _ => (format!("{} of {name}", mount.target), exclusion(spec, "")),
+                MountSource::Project { .. } => {
+                    (project_volume(&spec.name), exclusion_reason(spec, ""))
+                }
+                _ => (format!("{} of {name}", mount.target), exclusion_reason(spec, "")),
             };
-            let is_global = service.replicas == Replicas::Global;
-            data.insert(name, why.or(is_global.then_some("of a global service")));
+            if reason.is_none() && service.replicas == Replicas::Global {
+                reason = Some("of a global service");
+            }
+            data.insert(name, reason);
         }
     }
     data
 }
 
+/// Groups the replicated volumes of an app by their owner. Volumes that have no owner yet are left out.
 pub fn volume_groups(app: &str, record: &AppRecord) -> Vec<VolumeGroup> {
+    if record.ownership.volumes.is_empty() {
+        return Vec::new();
+    }
+
     let mut groups = BTreeMap::new();
-    let volumes =
-        if record.ownership.volumes.is_empty() { Vec::new() } else { volumes_of(app, record) };
-    for volume in volumes.into_iter().filter(|volume| is_copied(record, volume)) {
+    for volume in volumes_of(app, record).into_iter().filter(|volume| is_copied(record, volume)) {
         let Some(owner) = volume.node else { continue };
         let group = groups.entry(owner).or_insert_with(|| VolumeGroup {
             app: app.to_owned(),
@@ -157,18 +188,20 @@ pub fn volume_groups(app: &str, record: &AppRecord) -> Vec<VolumeGroup> {
     groups.into_values().collect()
 }
 
+/// Returns the replicated volumes of an app on `owner`, or `None` if that member owns none.
 pub fn volume_group(app: &str, record: &AppRecord, owner: NodeId) -> Option<VolumeGroup> {
     volume_groups(app, record).into_iter().find(|group| group.owner == owner)
 }
 
-/// The epoch in which a volume is with its present owner.
+/// Returns the epoch of the current generation of `volume`, or 0 if the volume has no history.
 pub fn epoch(record: &AppRecord, volume: &AppVolume) -> u64 {
     let generations = volume.placed_by.iter().filter_map(|key| record.generation(key));
     generations.map(|generation| generation.epoch).max().unwrap_or(0)
 }
 
-/// Whether a move or a recovery has given a volume of `service` to another member than `node`. `names` are
-/// the volumes of its task.
+/// Returns whether a move or a recovery has given a volume of `service` to a member other than `node`.
+///
+/// `names` are the volumes that the service's task on `node` mounts.
 pub fn is_given_away(
     (app, record): (&str, &AppRecord),
     (service, names): (&str, &[String]),
@@ -183,6 +216,7 @@ pub fn is_given_away(
         })
 }
 
+/// Returns all past and current generations of `volume`.
 fn generations<'a>(
     record: &'a AppRecord,
     volume: &'a AppVolume,
@@ -192,7 +226,7 @@ fn generations<'a>(
     histories.flat_map(|history| history.generations.values())
 }
 
-/// The volumes of an app that `node` has owned, and that another member owns now.
+/// Returns the volumes of an app that `node` once owned, and that another member owns now.
 pub fn lost_volumes(app: &str, record: &AppRecord, node: NodeId) -> Vec<AppVolume> {
     let volumes = volumes_of(app, record);
     let is_lost = |volume: &&AppVolume| {
@@ -203,7 +237,7 @@ pub fn lost_volumes(app: &str, record: &AppRecord, node: NodeId) -> Vec<AppVolum
     volumes.iter().filter(is_lost).cloned().collect()
 }
 
-/// The hashes of earlier states of an app's volumes from which the current data descends.
+/// Returns the content hashes of the earlier states from which the current data of an app's volumes descends.
 pub fn superseded_contents(record: &AppRecord) -> BTreeSet<String> {
     record
         .ownership
@@ -215,19 +249,29 @@ pub fn superseded_contents(record: &AppRecord) -> BTreeSet<String> {
         .collect()
 }
 
-/// Whether a snapshot of the present owner is from after it has got the volume. It may have had it before.
+/// Returns whether the current owner took `snapshot` after it last received `volume`.
+///
+/// The owner may also have snapshots from an earlier period in which it owned the volume.
 fn is_of_present_data(record: &AppRecord, volume: &AppVolume, snapshot: &Snapshot) -> bool {
     let arrivals = generations(record, volume).filter(|generation| {
         let is_resumption = generation.previous_owner == Some(generation.owner);
         !is_resumption
     });
-    let arrival = arrivals.filter(|it| Some(it.owner) == volume.node).map(|it| it.epoch).max();
-    snapshot.volumes.get(&volume.name).is_some_and(|it| it.epoch >= arrival.unwrap_or(0))
+    let arrival_epoch = arrivals
+        .filter(|arrival| Some(arrival.owner) == volume.node)
+        .map(|arrival| arrival.epoch)
+        .max();
+    snapshot
+        .volumes
+        .get(&volume.name)
+        .is_some_and(|taken| taken.epoch >= arrival_epoch.unwrap_or(0))
 }
 
-/// The snapshot from which a volume is recovered. One of its present data beats all of earlier owners, and a
-/// later epoch an earlier one, whatever the clocks say. For a project directory, the snapshot has at least one
-/// of the paths; see [`split_by_path`].
+/// Returns the snapshot from which `volume` would be recovered, with its repository, or `None` if there is no copy.
+///
+/// Undamaged snapshots come first. Among them, a snapshot of the current data beats all snapshots of earlier owners,
+/// and a later epoch beats an earlier epoch, whatever the clocks say. For a project directory, the snapshot has at
+/// least one of the written paths, but perhaps not all (see `split_by_path`).
 pub fn latest_copy<'a>(
     record: &AppRecord,
     volume: &AppVolume,
@@ -239,6 +283,7 @@ pub fn latest_copy<'a>(
             && (is_owner(store)
                 || generations(record, volume).any(|former| former.owner == store.id.owner))
     });
+
     let histories =
         volume.placed_by.iter().filter_map(|key| record.ownership.data.histories.get(key));
     let first_epoch = histories.map(VolumeHistory::first_epoch).min().unwrap_or(0);
@@ -247,7 +292,8 @@ pub fn latest_copy<'a>(
             && snapshot.volumes.get(&volume.name).is_some_and(|taken| taken.epoch >= first_epoch)
     };
     let is_project = volume.placed_by.iter().any(|key| key.starts_with('.'));
-    // Of equals, the last one wins.
+
+    // `max_by_key` returns the last of equal elements, which is the newest snapshot of a repository.
     let latest = stores.filter_map(|store| {
         let usable = store.snapshots.iter().filter(is_usable).filter(|snapshot| {
             !is_project
@@ -256,14 +302,16 @@ pub fn latest_copy<'a>(
         Some((store, usable.max_by_key(|snapshot| !snapshot.is_damaged)?))
     });
     latest.max_by_key(|(store, snapshot)| {
-        let epoch = snapshot.volumes.get(&volume.name).map(|it| it.epoch);
+        let epoch = snapshot.volumes.get(&volume.name).map(|taken| taken.epoch);
         let is_present = is_owner(store) && is_of_present_data(record, volume, snapshot);
         (!snapshot.is_damaged, is_present, epoch, snapshot.current_at)
     })
 }
 
-/// A restored document may be older than a move or a recovery. This lets the stores of the later owner pass
-/// for those of the one that it knows. Only for stores of a backup target, which members have checked.
+/// Attributes the repositories of a volume's later owner to the owner that `apps` records.
+///
+/// A restored document may be older than a move or a recovery, and would otherwise ignore the newest snapshots.
+/// Call this only for the repositories of a backup target, which members have checked.
 pub fn accept_later_owners(apps: &AppRecords, stores: &mut [StoreReport]) {
     for (app, record) in apps {
         for volume in volume_groups(app, record).iter().flat_map(|group| &group.volumes) {
@@ -274,14 +322,17 @@ pub fn accept_later_owners(apps: &AppRecords, stores: &mut [StoreReport]) {
                 continue;
             }
 
-            let known = latest_copy(record, volume, &*stores).map(|(_, it)| it.current_at);
+            let newest_known =
+                latest_copy(record, volume, &*stores).map(|(_, snapshot)| snapshot.current_at);
             let is_later = |snapshot: &Snapshot| {
                 let taken = snapshot.volumes.get(&volume.name);
-                Some(snapshot.current_at) > known
-                    && taken.is_some_and(|it| it.epoch > epoch(record, volume))
+                Some(snapshot.current_at) > newest_known
+                    && taken.is_some_and(|taken| taken.epoch > epoch(record, volume))
             };
-            for store in stores.iter_mut().filter(|it| it.id.app == *app) {
-                if let Some(owner) = volume.node.filter(|_| store.snapshots.iter().any(is_later)) {
+            for store in stores.iter_mut().filter(|store| store.id.app == *app) {
+                if let Some(owner) = volume.node
+                    && store.snapshots.iter().any(is_later)
+                {
                     store.id.owner = owner;
                 }
             }
@@ -289,22 +340,27 @@ pub fn accept_later_owners(apps: &AppRecords, stores: &mut [StoreReport]) {
     }
 }
 
-/// The standbys or predecessors of unreachable owners, and the members with snapshots that never expire. Each
-/// comes with what it has, for people. No rule may remove these.
-pub fn last_copies(apps: &AppRecords, answers: impl Fn(NodeId) -> bool) -> Vec<(NodeId, String)> {
+/// Returns the members that no rule may remove because they may have the last copy of some data.
+///
+/// These are the standbys or predecessors of unreachable owners, and the members with snapshots that never expire.
+/// Each member comes with a description of that data for the user.
+pub fn last_copies(
+    apps: &AppRecords,
+    is_reachable: impl Fn(NodeId) -> bool,
+) -> Vec<(NodeId, String)> {
     let mut copies = Vec::new();
     for (app, record) in apps {
         for (owner, standbys) in
-            record.ownership.standbys.iter().filter(|(owner, _)| !answers(**owner))
+            record.ownership.standbys.iter().filter(|(owner, _)| !is_reachable(**owner))
         {
             let others = standbys.iter().filter(|node| *node != owner);
             copies.extend(others.map(|node| (*node, format!("the last copy of {app}'s data"))));
         }
 
-        // A move leaves the old files of a volume without copies behind.
+        // A volume without standbys still has the old files that a move has left behind.
         for (key, history) in &record.ownership.data.histories {
             if let Some(owner) = history.owner()
-                && !answers(owner)
+                && !is_reachable(owner)
                 && !record.ownership.standbys.contains_key(&owner)
                 && let Some(former) = history.lineage().find(|earlier| earlier.owner != owner)
             {

@@ -9,7 +9,7 @@ use raptor_model::{AppRecords, Name, NodeId, Problem, Reason, Subject};
 
 use crate::services::volumes::volumes_of;
 
-/// The volumes of `app` that remain to be deleted. `apps` includes the removed apps.
+/// Returns the volumes of the removed `app` that remain to be deleted. `apps` must include the removed apps.
 pub fn pending_deletions(apps: &AppRecords, app: &str) -> Vec<PendingDeletion> {
     let mut pending = Vec::new();
     for (name, record) in apps {

@@ -1,4 +1,4 @@
-//! What must run of an app: from its revisions and what people have set by hand.
+//! Derives the desired state of an app's services from its revisions and from what users have set by hand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,19 +17,21 @@ use sha2::{Digest, Sha256};
 use crate::services::copies::needs_lease;
 use crate::services::plan::{Condition, HostResource, JobKind, Need, ServiceTarget};
 
-/// Docker's defaults for a health check without numbers.
-const INTERVAL_MS: u64 = 30_000;
-const RETRIES: u32 = 3;
+/// Docker's default interval between two health checks.
+const DEFAULT_CHECK_INTERVAL_MS: u64 = 30_000;
 
-/// How long the first new task of an update is watched.
-const MONITOR: Duration = Duration::from_secs(2);
+/// Docker's default number of failed health checks after which a container is unhealthy.
+const DEFAULT_CHECK_RETRIES: u32 = 3;
+
+/// How long the first new task of a rolling update is monitored, unless the Compose file sets `monitor`.
+const DEFAULT_MONITOR: Duration = Duration::from_secs(2);
 
 /// How long a task without any check must run to be ready.
 const SETTLING_TIME: Duration = Duration::from_secs(1);
 
 const FINGERPRINT_DIGITS: usize = 16;
 
-/// The app as it runs: each command that must run before a service is a service that runs once.
+/// Returns `spec` with each `pre_start` command turned into a job on which its service depends.
 pub fn with_jobs(spec: &AppSpec) -> AppSpec {
     let mut spec = spec.clone();
     let mut jobs = BTreeMap::new();
@@ -38,40 +40,48 @@ pub fn with_jobs(spec: &AppSpec) -> AppSpec {
         let mut last = None;
         for (index, command) in std::mem::take(&mut service.pre_start).iter().enumerate() {
             let job = format!("{name}.pre-start-{}", index + 1);
-            let mut task = job_of(service, command);
+            let mut task = pre_start_job(service, command);
             task.depends_on.clone_from(&needs);
-            task.depends_on.extend(last.replace(job.clone()).map(completed));
+            if let Some(previous) = last.replace(job.clone()) {
+                task.depends_on.insert(previous, completion_dependency());
+            }
             jobs.insert(job, task);
         }
-        service.depends_on.extend(last.map(completed));
+        if let Some(last) = last {
+            service.depends_on.insert(last, completion_dependency());
+        }
     }
     spec.services.extend(jobs);
     spec
 }
 
-fn completed(job: String) -> (String, Dependency) {
+fn completion_dependency() -> Dependency {
     let condition = DependencyCondition::CompletedSuccessfully;
-    (job, Dependency { condition, ..Dependency::default() })
+    Dependency { condition, ..Dependency::default() }
 }
 
-/// True for a service that [`with_jobs`] has added.
+/// Returns whether `service` names a job that [`with_jobs`] has made from a `pre_start` command.
 pub fn is_pre_start(service: &str) -> bool {
     service.contains(".pre-start-")
 }
 
-/// The service of the file for which this one runs: itself, unless [`is_pre_start`].
+/// Returns the service to which a `pre_start` job belongs, such as `db` for `db.pre-start-1`.
+///
+/// Any other name is returned unchanged.
 pub fn owning_service(service: &str) -> &str {
     service.split_once(".pre-start-").map_or(service, |(owner, _)| owner)
 }
 
-/// None for a server. `spec` has passed [`with_jobs`].
+/// Returns why the service `name` is a job, or `None` if it is a long-running server or does not exist.
+///
+/// `spec` must be the result of [`with_jobs`].
 pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &str) -> Option<JobKind> {
     let dependents: Vec<&Dependency> =
         spec.services.values().filter_map(|other| other.depends_on.get(name)).collect();
     classify_job(app, name, spec.services.get(name)?, &dependents)
 }
 
-/// `dependents` are the dependencies of other services on this service.
+/// Returns why `service` is a job, or `None` for a server. `dependents` are other services' dependencies on it.
 fn classify_job(
     app: &AppRecord,
     name: &str,
@@ -87,25 +97,35 @@ fn classify_job(
     if service.schedule.is_some() {
         return Some(JobKind::Scheduled);
     }
-    (app.observed.observed_jobs.contains_key(name) && may_be_job(app, name, service))
-        .then_some(JobKind::Observed)
+    if app.observed.observed_jobs.contains_key(name) && may_be_job(app, name, service) {
+        return Some(JobKind::Observed);
+    }
+    None
 }
 
-/// A server whose ports the file does not name also ends with status 0 when somebody stops it.
+/// Returns whether an exit with status 0 would show that `service` is a job.
+///
+/// A service that has listened on a port is a server, even if the Compose file names no ports. Such a server also
+/// exits with status 0 when somebody stops it.
 fn may_be_job(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
     !is_server(service) && !has_listened(app, name, service)
 }
 
-/// Identifies what a service does across its images. None for one that has ports or is always restarted,
-/// which is a server whatever its program does.
+/// Returns a hash of the entrypoint and command of `service`, which identifies what it does across images.
+///
+/// Returns `None` for a service that has ports or is always restarted, because that is a server whatever it runs.
 pub fn command_hash(service: &ServiceSpec) -> Option<String> {
-    (!is_server(service)).then(|| digest(&json!([service.entrypoint, service.command])))
+    if is_server(service) {
+        return None;
+    }
+    Some(digest(&json!([service.entrypoint, service.command])))
 }
 
 fn is_server(service: &ServiceSpec) -> bool {
     has_ports(service) || service.restart.condition == RestartCondition::Always
 }
 
+/// Returns whether a task with the same command has been seen listening on a port.
 fn has_listened(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
     app.observed.servers.get(name).is_some_and(|hash| command_hash(service).as_ref() == Some(hash))
 }
@@ -114,7 +134,8 @@ fn has_ports(service: &ServiceSpec) -> bool {
     !service.ports.is_empty() || !service.expose.is_empty()
 }
 
-fn job_of(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSpec {
+/// Builds the job that runs a `pre_start` command of `service` once, with the service's mounts but without its ports.
+fn pre_start_job(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSpec {
     let mut job = service.clone();
     if let (Runtime::Docker { image, .. }, Some(other)) = (&mut job.runtime, &command.image) {
         image.clone_from(other);
@@ -138,8 +159,9 @@ fn job_of(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSpec {
     job
 }
 
-/// What the planner must reach for one revision. `secret_version` names the current value of a secret: a new
-/// one restarts the tasks that use it.
+/// Returns the desired state of each service of the revision `spec`, by service name.
+///
+/// `secret_version` identifies the current value of a secret. A new version restarts the tasks that use the secret.
 pub fn targets(
     app: &AppRecord,
     spec: &AppSpec,
@@ -150,7 +172,8 @@ pub fn targets(
         dependents_by_service.entry(name).or_default().push(dependency);
     }
 
-    let target = |(name, service): (&String, &ServiceSpec)| {
+    let mut targets = BTreeMap::new();
+    for (name, service) in &spec.services {
         let dependents = dependents_by_service.get(name).map_or(&[][..], Vec::as_slice);
         let unnamed = unnamed_volumes(app, name, service);
         let target = ServiceTarget {
@@ -175,14 +198,14 @@ pub fn targets(
             has_data: service.has_local_data() || !unnamed.is_empty(),
             has_healthcheck: service.has_healthcheck(),
             slot_binds: unnamed,
-            lacking: lacking(app, service),
+            lacking: members_lacking_paths(app, service),
             moved_to: app.intent.moved.get(name).copied(),
             job: classify_job(app, name, service, dependents),
             may_be_job: may_be_job(app, name, service),
         };
-        (name.clone(), target)
-    };
-    spec.services.iter().map(target).collect()
+        targets.insert(name.clone(), target);
+    }
+    targets
 }
 
 /// Returns true if an old task of the service must stop before its successor starts.
@@ -191,7 +214,7 @@ pub fn stops_first(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
         || (service.update.order.is_none() && !unnamed_volumes(app, name, service).is_empty())
 }
 
-/// The recorded unnamed volumes of each slot, but for those that another mount has replaced.
+/// Returns the recorded unnamed volumes of a service by slot, except those that another mount has replaced.
 fn unnamed_volumes(
     app: &AppRecord,
     name: &str,
@@ -214,7 +237,8 @@ fn unnamed_volumes(
     slots
 }
 
-fn lacking(app: &AppRecord, service: &ServiceSpec) -> BTreeSet<NodeId> {
+/// Returns the members that lack an absolute path which `service` mounts.
+fn members_lacking_paths(app: &AppRecord, service: &ServiceSpec) -> BTreeSet<NodeId> {
     let paths = service.mounts.iter().filter_map(|mount| match &mount.source {
         MountSource::HostPath { path } => app.ownership.host_paths.get(path),
         _ => None,
@@ -222,7 +246,9 @@ fn lacking(app: &AppRecord, service: &ServiceSpec) -> BTreeSet<NodeId> {
     paths.flat_map(|path| &path.lacking).copied().collect()
 }
 
-/// A service that others need only with `required: false` fails no deploy, as under Compose.
+/// Returns what happens if an update of `service` fails.
+///
+/// As in Compose, a service on which others depend only with `required: false` does not fail a deploy.
 fn failure_action(service: &ServiceSpec, dependents: &[&Dependency]) -> FailureAction {
     let is_optional = !dependents.is_empty() && dependents.iter().all(|need| !need.required);
     match service.update.failure_action {
@@ -231,7 +257,9 @@ fn failure_action(service: &ServiceSpec, dependents: &[&Dependency]) -> FailureA
     }
 }
 
-/// A number set by hand counts more than the file's. `deploy` removes it if the file has one.
+/// Returns the number of tasks that a service must have.
+///
+/// A number from `service scale` overrides the Compose file. `deploy` removes that number if the file has one.
 fn replicas(app: &AppRecord, name: &str, service: &ServiceSpec) -> u32 {
     if app.is_stopped(name) {
         return 0;
@@ -243,7 +271,9 @@ fn replicas(app: &AppRecord, name: &str, service: &ServiceSpec) -> u32 {
     app.intent.scale.get(name).copied().unwrap_or(in_file)
 }
 
-/// Identifies what a task runs. It leaves out what can change while the task runs.
+/// Returns a hash of everything that requires new tasks of the service `name` when it changes.
+///
+/// Settings that can change while a task runs, such as the number of replicas, are left out.
 pub fn fingerprint(
     app: &AppRecord,
     spec: &AppSpec,
@@ -254,7 +284,8 @@ pub fn fingerprint(
         spec.services.get(name).into_iter().flat_map(|service| &service.depends_on);
     let restarted_with = restarted_with.filter(|(_, dependency)| dependency.restart);
     let names = std::iter::once(name).chain(restarted_with.map(|(other, _)| other.as_str()));
-    let contents: Vec<Value> = names.map(|name| content(app, spec, name, secret_version)).collect();
+    let contents: Vec<Value> =
+        names.map(|name| fingerprint_input(app, spec, name, secret_version)).collect();
     digest(&Value::from(contents)).into()
 }
 
@@ -272,7 +303,8 @@ fn digest(value: &Value) -> String {
     digits
 }
 
-fn content(
+/// Returns the settings of one service that [`fingerprint`] hashes.
+fn fingerprint_input(
     app: &AppRecord,
     spec: &AppSpec,
     name: &str,
@@ -297,6 +329,7 @@ fn content(
     }
     // A task does not notice another route to a port that it has.
     task.ports.dedup();
+
     let volumes: Vec<_> = service
         .mounts
         .iter()
@@ -309,12 +342,15 @@ fn content(
     let secrets: BTreeMap<&str, String> =
         versioned_secrets(service).map(|secret| (secret, secret_version(secret))).collect();
     let content = json!([task, volumes, networks, secrets, app.intent.restarts.get(name)]);
-    // A fence knows a task by what it was started with.
+
+    // The fence identifies a task by what it was started with, so a task must restart when it begins to need a lease.
     if needs_lease(spec, service) { json!([content, "lease"]) } else { content }
 }
 
-/// What binds a service to one member. A path that it only reads binds it to the written ones that it
-/// overlaps. It is no key itself: a recorded path counts as written.
+/// Returns the data and the exclusive rights that tie all tasks of a service to one member.
+///
+/// A read-only path ties the service to the written paths that it overlaps. The read-only path itself is not
+/// returned, because every path in the app's record counts as written.
 fn binds(
     app: &AppRecord,
     spec: &AppSpec,
@@ -328,19 +364,22 @@ fn binds(
         match mounted_data(spec, mount) {
             Some(HostResource::Folder(path)) => {
                 let now = spec.services.values().flat_map(|other| written_keys(spec, other));
-                // Who has an absolute path that nobody writes, each deploy asks anew.
+                // An absolute path that is no longer written binds nothing: each deploy asks which members have it.
                 let earlier =
                     app.ownership.volumes.keys().filter(|key| key.starts_with('.')).cloned();
                 let written = now.chain(earlier).filter(|key| paths_overlap(key, &path));
                 binds.extend(written.map(HostResource::Folder));
             }
-            volume => binds.extend(volume),
+            Some(volume) => {
+                binds.insert(volume);
+            }
+            None => {}
         }
     }
     binds
 }
 
-/// The named volume, or the path on a member, to which a mount leads.
+/// Returns the named volume or the path on a member that `mount` refers to, or `None` for any other mount.
 pub(super) fn mounted_data(spec: &AppSpec, mount: &Mount) -> Option<HostResource> {
     match &mount.source {
         MountSource::HostPath { path } | MountSource::Project { path, is_written: true, .. } => {
@@ -350,24 +389,32 @@ pub(super) fn mounted_data(spec: &AppSpec, mount: &Mount) -> Option<HostResource
     }
 }
 
-/// The keys of the named volumes and the paths that a service writes.
+/// Returns the ownership keys of the named volumes and the paths that a service writes.
 pub(super) fn written_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<String> {
     let mounts = service.mounts.iter().filter(|mount| mount.is_local_data());
     mounts.filter_map(|mount| Some(mounted_data(spec, mount)?.key())).collect()
 }
 
-/// The data that a task writes, and the ports on which it listens itself.
+/// Returns the resources that a task occupies: the data that it writes, its host ports, and its exclusive right to run.
 fn holds(spec: &AppSpec, name: &str, service: &ServiceSpec) -> BTreeSet<HostResource> {
     let data = service.mounts.iter().filter(|mount| mount.is_local_data());
-    let data = data.filter_map(|mount| mounted_data(spec, mount));
-    let ports = service.ports.iter().map(|port| port.target).chain(service.expose.iter().copied());
-    let ports = ports.filter(|_| service.owns_host_port()).map(HostResource::Port);
-    let exclusive = service.exclusive.then(|| HostResource::Exclusive(name.to_owned()));
-    let has_unknown_ports = service.may_open_host_ports() && !service.owns_host_port();
-    let unknown = has_unknown_ports.then_some(HostResource::UnknownPorts);
-    data.chain(ports).chain(unknown).chain(exclusive).collect()
+    let mut resources: BTreeSet<HostResource> =
+        data.filter_map(|mount| mounted_data(spec, mount)).collect();
+
+    if service.owns_host_port() {
+        let ports =
+            service.ports.iter().map(|port| port.target).chain(service.expose.iter().copied());
+        resources.extend(ports.map(HostResource::Port));
+    } else if service.may_open_host_ports() {
+        resources.insert(HostResource::UnknownPorts);
+    }
+    if service.exclusive {
+        resources.insert(HostResource::Exclusive(name.to_owned()));
+    }
+    resources
 }
 
+/// Returns the name on a member of the volume that the Compose file calls `key`: its `name`, or else `APP_KEY`.
 pub fn volume_name(spec: &AppSpec, key: &str) -> String {
     let own = spec.volumes.get(key).and_then(|volume| volume.name.clone());
     own.unwrap_or_else(|| format!("{}_{key}", spec.name))
@@ -387,7 +434,9 @@ fn needs(spec: &AppSpec, service: &ServiceSpec) -> Vec<Need> {
     known.map(need).collect()
 }
 
-/// Without a port or a check, a task is ready as soon as it runs. One that fails at once is not.
+/// Returns for how long a task must run before it counts as ready.
+///
+/// A task without a port or a health check would otherwise be ready at once, even if it fails right away.
 fn settling_time(service: &ServiceSpec) -> Duration {
     let is_checked = match service.healthcheck.test {
         HealthTest::Default | HealthTest::Disabled => service.readiness_port().is_some(),
@@ -396,19 +445,19 @@ fn settling_time(service: &ServiceSpec) -> Duration {
     if is_checked { Duration::ZERO } else { SETTLING_TIME }
 }
 
-/// For how long a new task must stay ready until it counts as working.
+/// Returns for how long a new task must stay ready before it counts as working.
 pub fn watch_time(service: &ServiceSpec) -> Duration {
     monitor_time(service).max(settling_time(service))
 }
 
 fn monitor_time(service: &ServiceSpec) -> Duration {
-    service.update.monitor_ms.map_or(MONITOR, Duration::from_millis)
+    service.update.monitor_ms.map_or(DEFAULT_MONITOR, Duration::from_millis)
 }
 
-/// When Docker would call a task unhealthy.
+/// Returns the time after which Docker would call a task unhealthy that never passes `check`.
 fn ready_timeout(check: &Healthcheck) -> Duration {
-    let tries = u64::from(check.retries.unwrap_or(RETRIES).max(1));
-    let interval = check.interval_ms.unwrap_or(INTERVAL_MS);
+    let tries = u64::from(check.retries.unwrap_or(DEFAULT_CHECK_RETRIES).max(1));
+    let interval = check.interval_ms.unwrap_or(DEFAULT_CHECK_INTERVAL_MS);
     let start = check.start_period_ms.unwrap_or_default();
     Duration::from_millis(start.saturating_add(interval.saturating_mul(tries)).max(1_000))
 }

@@ -32,22 +32,22 @@ pub use listing::{FoundVolume, VolumeListing};
 pub use loss::{Loss, LossReason};
 pub use staleness::Contact;
 
-/// What the removal of some members means for the cluster's data.
+/// The consequences for the cluster's data of removing some members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvacuationPlan {
     /// The moves that must finish before any member is removed.
     pub moves: Vec<DataMove>,
-    /// What is given up even after those moves. Only `--force` accepts a loss.
+    /// The data that is lost even after those moves. Only `--force` accepts a loss.
     pub losses: Vec<Loss>,
     /// The volumes that would have to start again from an older copy if the members were removed right now.
     pub orphans: Vec<Orphan>,
-    /// For each leaving member, the stores that can be deleted from its machine without losing a last copy.
+    /// For each leaving member, the repositories that can be deleted from its machine without losing a last copy.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub redundant_stores: BTreeMap<NodeId, BTreeSet<StoreId>>,
 }
 
 impl EvacuationPlan {
-    /// Whether the members can be removed right now without giving up any data.
+    /// Returns whether the members can be removed right now without losing any data.
     pub fn is_complete(&self) -> bool {
         self.moves.is_empty() && self.losses.is_empty()
     }
@@ -69,7 +69,9 @@ impl EvacuationPlan {
 /// The app's services wait until the operator recovers the volumes. `Display` prints the command for that.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Orphan {
+    /// The name of the app.
     pub app: String,
+    /// The removed member that owns the volumes.
     pub owner: NodeId,
     /// The volume to name in `volume recover`, which also recovers the app's other volumes of this owner.
     pub volume: String,
@@ -101,7 +103,7 @@ pub fn orphans(
                 latest_copy(record, volume, remaining).is_some()
             });
 
-            // A standby that has not listed its stores may still have a copy.
+            // A standby that has not listed its repositories may still have a copy.
             let presumed = if has_standby { group.volumes.first() } else { None };
             if let Some(volume) = copied.or(presumed) {
                 orphans.push(Orphan {
@@ -115,18 +117,21 @@ pub fn orphans(
     orphans
 }
 
-/// Everything that the plan is based on.
+/// The members that are to be removed, and the state of the cluster from which an [`EvacuationPlan`] is made.
 #[derive(Debug, Clone, Default)]
 pub struct Departure {
-    /// The members that go, including evicted members whose machines go.
+    /// The names of the members to remove, including evicted members whose machines are destroyed.
     pub leaving: BTreeMap<NodeId, Name>,
     /// All apps, including removed apps.
     pub apps: AppRecords,
+    /// The records of all machines.
     pub machines: MachineRecords,
-    /// The members that have listed their stores.
+    /// The members that have listed their repositories.
     pub reachable: BTreeSet<NodeId>,
-    /// See [`Contact::members_with_unknown_data`].
+    /// The unreachable members that may have data which `apps` does not show. See
+    /// [`Contact::members_with_unknown_data`].
     pub with_unknown_data: BTreeSet<NodeId>,
+    /// The snapshot repositories that the reachable members have listed.
     pub stores: Vec<StoreReport>,
     /// The volumes of each member that was asked. The caller must ask the reachable members that leave, and
     /// [`Self::owners_to_ask`]. The volumes of an owner without an entry count as unavailable.
@@ -138,6 +143,7 @@ pub struct Departure {
 }
 
 impl Departure {
+    /// Determines which data moves, which data is lost, and which repositories can be deleted.
     pub fn plan(&self) -> EvacuationPlan {
         let mut losses = BTreeSet::new();
         for (node, name) in &self.leaving {
@@ -171,8 +177,9 @@ impl Departure {
         redundant
     }
 
+    /// Returns whether each snapshot in `store` is also on a remaining member, or expires and has a surviving original.
     fn is_redundant(&self, store: &StoreReport) -> bool {
-        // A store whose catalog cannot be read looks empty.
+        // A repository whose catalog cannot be read looks empty.
         if store.snapshots.is_empty() {
             return store.notice.is_none();
         }
@@ -192,7 +199,9 @@ impl Departure {
         })
     }
 
-    /// Whether the files of a volume still exist after the removal. An added machine keeps its volumes.
+    /// Returns whether the files of a volume still exist after the removal.
+    ///
+    /// A machine that was added with `raptor slave` keeps its volumes.
     fn original_survives(&self, app: &str, volume: &str) -> bool {
         let Some(record) = self.apps.get(app) else { return false };
         record.ownership.volumes.iter().any(|(key, owner)| {
@@ -206,8 +215,9 @@ impl Departure {
         })
     }
 
-    /// Whether `target` will exist long enough to take the data of `source`. Another command may be removing
-    /// it, or it may have a lifetime while `source` has none.
+    /// Returns whether `target` will exist long enough to take the data of `source`.
+    ///
+    /// This is false if another command is removing `target`, or if `target` expires and `source` does not.
     pub fn outlasts(&self, target: NodeId, source: NodeId) -> bool {
         let lifecycle = |node| {
             let machine = self.machines.values().find(|machine| machine.node == Some(node))?;
@@ -239,7 +249,7 @@ impl Departure {
         self.stores.iter().filter(|store| self.stays(store.holder))
     }
 
-    /// The undamaged snapshots that `owner` has taken of `app`, and that remain after the removal.
+    /// Returns the undamaged snapshots that `owner` has taken of `app`, and that remain after the removal.
     fn staying_snapshots(&self, app: &str, owner: NodeId) -> impl Iterator<Item = &Snapshot> {
         self.staying_stores()
             .filter(move |store| store.id.app == app && store.id.owner == owner)
@@ -247,12 +257,12 @@ impl Departure {
             .filter(|snapshot| !snapshot.is_damaged)
     }
 
-    /// Whether the files of a volume are known to be on its owner.
+    /// Returns whether `owner` has confirmed that it still has the files of `volume`.
     fn has_original(&self, owner: NodeId, volume: &str) -> bool {
         self.volumes.get(&owner).is_some_and(|listing| listing.confirms(volume))
     }
 
-    /// The reachable members that must list their volumes, because a leaving member may have a copy of one.
+    /// Returns the reachable owners that must list their volumes, because a leaving member may have a copy of one.
     pub fn owners_to_ask(&self) -> BTreeSet<NodeId> {
         let mut owners = BTreeSet::new();
         for (app, record) in &self.apps {
@@ -274,8 +284,9 @@ impl Departure {
     }
 }
 
-/// The volumes that no service mounts any more, after `service rm` or a deploy without them. Only the fields
-/// that [`latest_copy`] needs are set.
+/// Returns the volumes that no service mounts any more, after `service rm` or a deploy without them.
+///
+/// Only the fields that [`latest_copy`] needs are set.
 fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
     let mounted = volumes_of(app, record);
     let is_kept = |key: &str| {
@@ -295,7 +306,7 @@ fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
     record.ownership.volumes.iter().filter(|(key, _)| is_kept(key)).map(volume).collect()
 }
 
-/// Collects the losses of one member.
+/// A member that is to be removed. Its `check_` methods add the data that would be lost to `losses`.
 struct LeavingMember<'a> {
     departure: &'a Departure,
     node: NodeId,
@@ -304,7 +315,7 @@ struct LeavingMember<'a> {
 }
 
 impl<'a> LeavingMember<'a> {
-    fn lose(&mut self, app: Option<&str>, data: &str, reason: LossReason) {
+    fn record_loss(&mut self, app: Option<&str>, data: &str, reason: LossReason) {
         self.losses.insert(Loss {
             member: self.name.clone(),
             app: app.map(str::to_owned),
@@ -327,12 +338,12 @@ impl<'a> LeavingMember<'a> {
         owned.map(|(_, name)| name).collect()
     }
 
-    /// Checks the data that apps and modules have on the member now.
+    /// Records a loss for the current data of apps and modules on the member, unless a move takes it away.
     fn check_owned_data(&mut self) {
         for (app, record) in &self.departure.apps {
             for name in self.owned_data(app, record) {
                 if !self.departure.is_moved(app, self.node, &name) {
-                    self.lose(Some(app), &name, self.why_not_moved(app, record, &name));
+                    self.record_loss(Some(app), &name, self.loss_reason(app, record, &name));
                 }
             }
         }
@@ -340,12 +351,12 @@ impl<'a> LeavingMember<'a> {
         for machine in self.machines() {
             if let Some(module) = machine.rest.get(MODULE_DATA).and_then(|module| module.as_str()) {
                 let why = "raptor does not manage the data of modules".to_owned();
-                self.lose(Some(module), "volumes", LossReason::Unmovable { why });
+                self.record_loss(Some(module), "volumes", LossReason::Unmovable { why });
             }
         }
     }
 
-    fn why_not_moved(&self, app: &str, record: &AppRecord, name: &str) -> LossReason {
+    fn loss_reason(&self, app: &str, record: &AppRecord, name: &str) -> LossReason {
         let unmovable = |why: &str| LossReason::Unmovable { why: why.to_owned() };
         if !self.is_reachable() {
             return LossReason::Unreachable;
@@ -377,12 +388,12 @@ impl<'a> LeavingMember<'a> {
         unmovable(why.map_or("no service takes it to a member that stays", String::as_str))
     }
 
-    /// Checks the files that no app uses: those of removed apps, of a former owner, and of `restore --as`.
+    /// Records a loss for the files that no app uses: those of removed apps, of a former owner, and of `restore --as`.
     fn check_unused_data(&mut self) {
         let departure = self.departure;
         let listing = departure.volumes.get(&self.node);
         if listing.is_some_and(|listing| listing.may_hide_unused) {
-            self.lose(None, "unknown volumes", LossReason::Unlisted);
+            self.record_loss(None, "unknown volumes", LossReason::Unlisted);
         }
 
         let mut unused = BTreeMap::<String, Option<&str>>::new();
@@ -417,7 +428,7 @@ impl<'a> LeavingMember<'a> {
                 let is_unavailable =
                     history.owner().is_some_and(|owner| !departure.has_original(owner, &name));
                 if has_files && is_unavailable && !self.is_on_shared_engine(&name) {
-                    self.lose(Some(app), &name, LossReason::LastFiles);
+                    self.record_loss(Some(app), &name, LossReason::LastFiles);
                 }
 
                 let lacks_fork = history.check(last).is_some_and(|check| {
@@ -430,7 +441,7 @@ impl<'a> LeavingMember<'a> {
                     .iter()
                     .any(|leftover| leftover.key == key && leftover.generation.owner == self.node);
                 if (is_unchecked || lacks_fork) && !self.lacks(&name) {
-                    self.lose(Some(app), &name, LossReason::FormerOwner);
+                    self.record_loss(Some(app), &name, LossReason::FormerOwner);
                 }
             }
             for name in self.owned_data(app, record) {
@@ -442,18 +453,18 @@ impl<'a> LeavingMember<'a> {
             if !self.is_on_shared_engine(&name) {
                 let reason =
                     if self.is_reachable() { LossReason::Unused } else { LossReason::Unreachable };
-                self.lose(app, &name, reason);
+                self.record_loss(app, &name, reason);
             }
         }
     }
 
-    /// Whether the member has listed a volume of this name, even an empty volume.
+    /// Returns whether the member has listed a volume of this name, even an empty volume.
     fn lists(&self, name: &str) -> bool {
         let listing = self.departure.volumes.get(&self.node);
         listing.is_some_and(|listing| listing.contains(name))
     }
 
-    /// Whether the member has confirmed that it has no volume of this name.
+    /// Returns whether the member has confirmed that it has no volume of this name.
     fn lacks(&self, name: &str) -> bool {
         self.departure
             .volumes
@@ -461,7 +472,7 @@ impl<'a> LeavingMember<'a> {
             .is_some_and(|listing| listing.is_complete && !listing.contains(name))
     }
 
-    /// Whether a member that stays has the very same Docker volume.
+    /// Returns whether a remaining member has the very same Docker volume, because it shares the engine.
     fn is_on_shared_engine(&self, name: &str) -> bool {
         let engine = |node: &NodeId| {
             let found = &self.departure.volumes.get(node)?.found;
@@ -472,7 +483,8 @@ impl<'a> LeavingMember<'a> {
         own.is_some() && staying.any(|node| engine(node) == own)
     }
 
-    /// Checks the copies of volumes whose owner is unreachable, is gone, or has lost the files.
+    /// Records a loss if the member may have the last copy of a volume whose owner is unreachable, is gone, or has
+    /// lost the files.
     fn check_last_copies(&mut self) {
         for (app, record) in &self.departure.apps {
             let copied = volume_groups(app, record).into_iter().flat_map(|group| group.volumes);
@@ -486,7 +498,7 @@ impl<'a> LeavingMember<'a> {
                     } else {
                         LossReason::LastCopy
                     };
-                    self.lose(Some(app), &volume.name, reason);
+                    self.record_loss(Some(app), &volume.name, reason);
                 }
             }
         }
@@ -512,8 +524,9 @@ impl<'a> LeavingMember<'a> {
         })
     }
 
-    /// Checks the members that run in a worker's Docker engine. The worker may lie, so its report stops the
-    /// removal instead of moving the data of those members.
+    /// Records a loss for each member that runs in the Docker engine of this worker.
+    ///
+    /// The worker may lie, so its report stops the removal instead of moving the data of those members.
     fn check_guests_of_worker(&mut self) {
         let departure = self.departure;
         let Some(engine) = departure.worker_engines.get(&self.node) else { return };
@@ -530,19 +543,23 @@ impl<'a> LeavingMember<'a> {
 
         for machine in departure.machines.values() {
             if is_in_engine(machine) && machine.node.is_some_and(|node| departure.stays(node)) {
-                self.lose(None, machine.name.as_str(), LossReason::Guest);
+                self.record_loss(None, machine.name.as_str(), LossReason::Guest);
             }
         }
     }
 
-    /// Checks the snapshots that only an operator may delete, including forks.
+    /// Records a loss for each named snapshot or fork that no remaining member has. Only an operator may delete these.
     fn check_named_snapshots(&mut self) {
         let departure = self.departure;
         let node = self.node;
         if !self.is_reachable() {
             for (app, record) in &departure.apps {
                 if record.ownership.snapshot_holders.contains(&node) {
-                    self.lose(Some(app), "named snapshots or forks", LossReason::Unreachable);
+                    self.record_loss(
+                        Some(app),
+                        "named snapshots or forks",
+                        LossReason::Unreachable,
+                    );
                 }
             }
         }
@@ -557,7 +574,7 @@ impl<'a> LeavingMember<'a> {
                 };
                 for volume in snapshot.volumes.keys().filter(|volume| !is_elsewhere(volume)) {
                     let snapshot = snapshot.label().to_owned();
-                    self.lose(Some(app), volume, LossReason::OnlySnapshot { snapshot });
+                    self.record_loss(Some(app), volume, LossReason::OnlySnapshot { snapshot });
                 }
             }
         }

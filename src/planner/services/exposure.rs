@@ -1,4 +1,4 @@
-//! Where a published port is open, and what a deploy must ask before it opens one to the internet.
+//! Decides where a published port is open, and what a deploy must ask before it opens a port to the internet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,23 +9,28 @@ use raptor_model::{AppRecord, AppSpec, NodeId};
 
 use crate::certificates::is_private_host;
 
-/// One service on one member.
+/// The facts that decide how one member opens the published ports of one service.
 #[derive(Debug, Clone, Copy)]
 pub struct Site<'a> {
+    /// The member's name and addresses.
     pub network: &'a MemberNetwork,
+    /// The service's ports that a user has allowed this member to open to the internet, if any.
     pub consent: Option<&'a PortConsent>,
+    /// Whether the member runs a task of the service.
     pub runs_service: bool,
 }
 
-/// How a member opens a port.
+/// The reach with which a member opens a published port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Opening {
+    /// The clients that may connect to the port.
     pub scope: Scope,
-    /// True if only consent is missing for [`Scope::Public`].
+    /// Whether the scope would be [`Scope::Public`] if a user had consented.
     pub lacks_consent: bool,
 }
 
 impl<'a> Site<'a> {
+    /// Looks up the site of `service` on the member `node` in the app's record.
     pub fn of(
         record: &'a AppRecord,
         service: &str,
@@ -43,13 +48,15 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// None: the member does not open the port.
+    /// Returns how the member opens `port`, or `None` if it does not open the port at all.
     pub fn opening(&self, port: &PublishedPort) -> Option<Opening> {
-        let (limits, network) = (&port.limits, self.network);
+        let limits = &port.limits;
+        let network = self.network;
         let is_named = limits.members.is_empty() || limits.members.contains(&network.name);
         if !is_named || (limits.is_host_mode && !self.runs_service) {
             return None;
         }
+
         let address = port.host_ip.filter(|address| !address.is_unspecified());
         let is_agreed = self.consent.is_some_and(|consent| {
             let is_as_then = consent.was_public || network.public_addresses().next().is_none();
@@ -66,14 +73,14 @@ impl<'a> Site<'a> {
         Some(Opening { scope, lacks_consent: false })
     }
 
-    /// The known public addresses that lead to the port's socket.
+    /// Returns the known public addresses at which clients reach the socket of `port`.
     fn public_addresses(&self, port: &PublishedPort) -> BTreeSet<IpAddr> {
         let leads = |public: &IpAddr| match port.host_ip {
             Some(own) if own.is_unspecified() => own.is_ipv4() == public.is_ipv4(),
             Some(own) => own == *public,
             None => true,
         };
-        // A member publishes only some of its addresses.
+        // A member announces only some of its addresses, so `host_ip` may be missing from them.
         let named = port.host_ip.filter(|own| !own.is_unspecified() && is_public(*own));
         self.network.public_addresses().filter(leads).chain(named).collect()
     }
@@ -83,10 +90,13 @@ fn host(port: &PublishedPort) -> Option<&str> {
     port.http.as_ref().map(|http| http.host.as_str()).filter(|host| !host.is_empty())
 }
 
-/// The port as its clients know it. Consent is recorded under this name.
+/// Formats a port as its clients know it, such as `5432/tcp` or `https://example.com`.
+///
+/// Consent is recorded under this label.
 pub(super) fn label(port: &PublishedPort) -> String {
     let Some(http) = &port.http else {
-        let number = port.published.map_or(format!("any:{}", port.target), |it| it.to_string());
+        let number =
+            port.published.map_or(format!("any:{}", port.target), |number| number.to_string());
         return format!("{number}/{}", port.protocol);
     };
     let scheme = if http.https { "https" } else { "http" };
@@ -94,7 +104,7 @@ pub(super) fn label(port: &PublishedPort) -> String {
     format!("{scheme}://{}{number}{}", host(port).unwrap_or("*"), http.path)
 }
 
-/// Groups the ports that members open.
+/// Summarises the ports that members open. Members that open the same ports in the same way share an entry.
 pub fn open_ports<'a>(
     ports: impl IntoIterator<Item = (Site<'a>, &'a PublishedPort)>,
 ) -> Vec<OpenPorts> {
@@ -102,14 +112,21 @@ pub fn open_ports<'a>(
     for (site, port) in ports {
         let Some(Opening { scope, lacks_consent }) = site.opening(port) else { continue };
         let mut public = site.public_addresses(port);
-        public.retain(|_| scope == Scope::Public || lacks_consent);
-        let way = (scope, port.host_ip, lacks_consent && !public.is_empty());
-        by_member.entry((way, &site.network.name, public)).or_default().push(label(port));
+        if scope != Scope::Public && !lacks_consent {
+            public.clear();
+        }
+        let binding = Binding {
+            scope,
+            address: port.host_ip,
+            awaits_consent: lacks_consent && !public.is_empty(),
+        };
+        by_member.entry((binding, &site.network.name, public)).or_default().push(label(port));
     }
+
     let mut groups = BTreeMap::new();
-    for ((way, member, public), ports) in by_member {
-        let (scope, address, awaits_consent) = way;
-        let group = groups.entry((ports.clone(), way)).or_insert_with(|| OpenPorts {
+    for ((binding, member, public), ports) in by_member {
+        let Binding { scope, address, awaits_consent } = binding;
+        let group = groups.entry((ports.clone(), binding)).or_insert_with(|| OpenPorts {
             ports,
             members: Vec::new(),
             address,
@@ -123,8 +140,18 @@ pub fn open_ports<'a>(
     groups.into_values().collect()
 }
 
-/// A port that `spec` adds to those of the `old` revision, and that another of the `apps` has already: its
-/// service, the port as in `8080/tcp`, and the other's `APP/SERVICE`. Routes of HTTP may share a port.
+/// The properties that ports must share to appear in the same entry of [`open_ports`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Binding {
+    scope: Scope,
+    address: Option<IpAddr>,
+    awaits_consent: bool,
+}
+
+/// Finds a port that `spec` adds to those of the `old` revision, and that another of the `apps` already publishes.
+///
+/// Returns the service in `spec`, the port as in `8080/tcp`, and the other app's service as `APP/SERVICE`. HTTP
+/// routes may share a port, and so do not conflict.
 pub fn taken_port<'a>(
     old: Option<&AppSpec>,
     spec: &'a AppSpec,
@@ -135,10 +162,14 @@ pub fn taken_port<'a>(
         let is_rival = |(_, other): &(&str, &PublishedPort)| needs_same_socket(port, other);
         let (app, (other, held)) =
             others.clone().find_map(|app| Some((app, ports(app).find(is_rival)?)))?;
-        // Two deploys at once have both got it. The owner must still be able to update each app.
-        let is_old = old.into_iter().flat_map(ports).any(|(_, it)| needs_same_socket(it, held));
+
+        // Two concurrent deploys may both have got the port. The user must still be able to update each app.
+        if old.into_iter().flat_map(ports).any(|(_, old_port)| needs_same_socket(old_port, held)) {
+            return None;
+        }
+
         let number = format!("{}/{}", port.published?, port.protocol);
-        (!is_old).then(|| (service, number, format!("{}/{other}", app.name)))
+        Some((service, number, format!("{}/{other}", app.name)))
     })
 }
 
@@ -147,11 +178,13 @@ fn ports(app: &AppSpec) -> impl Iterator<Item = (&str, &PublishedPort)> {
     services.flat_map(|(name, service)| service.ports.iter().map(|port| (name.as_str(), port)))
 }
 
-/// False where that depends on the placement of tasks.
+/// Returns whether two ports certainly conflict on some member. Returns `false` if that depends on task placement.
 fn needs_same_socket(one: &PublishedPort, other: &PublishedPort) -> bool {
     let address = |port: &PublishedPort| {
-        let is_loopback = port.limits.scope == Some(Scope::Loopback);
-        port.host_ip.or(is_loopback.then_some(Ipv4Addr::LOCALHOST.into()))
+        if port.host_ip.is_none() && port.limits.scope == Some(Scope::Loopback) {
+            return Some(Ipv4Addr::LOCALHOST.into());
+        }
+        port.host_ip
     };
     let shares_address = match (address(one), address(other)) {
         (Some(one), Some(other)) if one != other => {
@@ -159,6 +192,7 @@ fn needs_same_socket(one: &PublishedPort, other: &PublishedPort) -> bool {
         }
         _ => true,
     };
+
     let is_everywhere =
         |port: &PublishedPort| port.limits.members.is_empty() && !port.limits.is_host_mode;
     // Only one member has such an address.
@@ -173,6 +207,7 @@ fn needs_same_socket(one: &PublishedPort, other: &PublishedPort) -> bool {
         || !one.limits.is_host_mode
             && !other.limits.is_host_mode
             && one.limits.members.iter().any(|member| other.limits.members.contains(member));
+
     one.published.is_some_and(|number| number != 0)
         && (one.published, one.protocol) == (other.published, other.protocol)
         && (one.http.is_none() || other.http.is_none())
@@ -180,19 +215,21 @@ fn needs_same_socket(one: &PublishedPort, other: &PublishedPort) -> bool {
         && shares_member
 }
 
-/// What a deploy does to the ports of an app.
+/// The effect of a deploy on the published ports of an app.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExposurePlan {
-    /// By service, after the deploy.
+    /// The ports that are open after the deploy, by service name.
     pub open: BTreeMap<String, Vec<OpenPorts>>,
-    /// The entries of [`raptor_model::AppIntent::public_ports`] that change.
+    /// The entries of [`raptor_model::AppIntent::public_ports`] that change, by service and member.
     pub consents: BTreeMap<(String, NodeId), PortConsent>,
-    /// What a person must agree to, such as `db 5432/tcp on b (203.0.113.5)`.
+    /// The public ports to which the user must consent, such as `db 5432/tcp on b (203.0.113.5)`.
     pub questions: Vec<String>,
 }
 
-/// `record` is the app as it will be placed, and `old` the revision that runs. Unless `can_ask` is set,
-/// private host names stay closed instead of being asked about.
+/// Determines which ports a deploy of `spec` opens, and which of them need the user's consent.
+///
+/// `record` is the app as it will be placed, and `old` is the running revision. If `can_ask` is false, routes for
+/// private host names stay closed to the internet, and the user is not asked about them.
 pub fn plan_exposure(
     record: &AppRecord,
     old: Option<&AppSpec>,
@@ -202,8 +239,10 @@ pub fn plan_exposure(
 ) -> ExposurePlan {
     let mut plan = ExposurePlan::default();
     for (name, service) in spec.services.iter().filter(|(_, service)| !service.ports.is_empty()) {
-        let old = old.and_then(|old| old.services.get(name)).map_or(&[][..], |it| &it.ports);
-        let (mut asked, mut sites) = (Vec::new(), Vec::new());
+        let old_ports =
+            old.and_then(|old| old.services.get(name)).map_or(&[][..], |old| &old.ports);
+        let mut asked = Vec::new();
+        let mut sites = Vec::new();
         for (node, network) in members {
             let site = Site::of(record, name, *node, network);
             let mut consent = site.consent.cloned().unwrap_or_default();
@@ -215,13 +254,17 @@ pub fn plan_exposure(
                 if !site.opening(port).is_some_and(|opening| opening.lacks_consent) {
                     continue;
                 }
-                let (is_public, is_plain) =
-                    (!site.public_addresses(port).is_empty(), host(port).is_none());
-                // As under Compose. But a member that has taken the service over was not the owner's choice.
+
+                let is_public = !site.public_addresses(port).is_empty();
+                let is_plain = host(port).is_none();
+                // As in Compose, a port is open where its service runs. But the user has not chosen a member that
+                // has since taken over the service.
                 let is_expected =
-                    site.runs_service && !(is_public && (!is_plain || old.contains(port)));
+                    site.runs_service && !(is_public && (!is_plain || old_ports.contains(port)));
                 let is_asked = !is_expected && is_public && (is_plain || can_ask);
-                asked.extend(is_asked.then_some((site, port)));
+                if is_asked {
+                    asked.push((site, port));
+                }
                 if is_asked || (is_expected && is_plain) {
                     consent.ports.insert(label(port));
                     consent.was_public |= is_public;
@@ -231,7 +274,9 @@ pub fn plan_exposure(
                 plan.consents.insert((name.clone(), *node), consent);
             }
         }
-        plan.questions.extend(open_ports(asked).iter().map(|it| format!("{name} {}", it.place())));
+
+        plan.questions
+            .extend(open_ports(asked).iter().map(|ports| format!("{name} {}", ports.place())));
         let after = sites.into_iter().map(|(node, site, port)| {
             let consent = plan.consents.get(&(name.clone(), node)).or(site.consent);
             (Site { consent, ..site }, port)

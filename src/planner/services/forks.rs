@@ -21,17 +21,19 @@ use crate::services::volumes::{
 pub struct Leftover<'a> {
     app: &'a str,
     record: &'a AppRecord,
-    /// The key in [`raptor_model::DataOwnership::volumes`].
+    /// The volume's key in [`raptor_model::DataOwnership::volumes`].
     pub key: &'a String,
     /// The name of the volume.
     pub name: String,
+    /// All generations of the volume.
     pub history: &'a VolumeHistory,
-    /// The generation that wrote the files. Its owner has them.
+    /// The generation that wrote the files. The owner of that generation still has them.
     pub generation: &'a Generation,
+    /// The generation that the app uses now.
     pub current: &'a Generation,
 }
 
-/// The leftovers of all volumes of an app, on all members.
+/// Returns the unchecked files that former owners have of an app's volumes, on all members.
 pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
     let mut found = Vec::new();
     for (key, history) in &record.ownership.data.histories {
@@ -74,7 +76,7 @@ pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
     found
 }
 
-/// The leftovers of an app on one member.
+/// Returns the unchecked files that `member` has as a former owner of an app's volumes.
 pub fn leftovers_on<'a>(app: &'a str, record: &'a AppRecord, member: NodeId) -> Vec<Leftover<'a>> {
     let mut found = leftovers(app, record);
     found.retain(|leftover| leftover.generation.owner == member);
@@ -82,7 +84,7 @@ pub fn leftovers_on<'a>(app: &'a str, record: &'a AppRecord, member: NodeId) -> 
 }
 
 /// Returns whether `member` has a leftover of the app.
-pub fn has_leftover(app: &str, record: &AppRecord, member: NodeId) -> bool {
+pub(crate) fn has_leftover(app: &str, record: &AppRecord, member: NodeId) -> bool {
     !leftovers_on(app, record, member).is_empty()
 }
 
@@ -142,7 +144,7 @@ fn oldest_first(history: &VolumeHistory) -> Vec<&Generation> {
     generations
 }
 
-/// `generation`, followed by the generations that have received all of its writes.
+/// Returns `generation`, followed by the later generations that have received all of its writes.
 fn with_successors<'a>(
     history: &'a VolumeHistory,
     generation: &'a Generation,
@@ -157,8 +159,9 @@ fn with_successors<'a>(
 }
 
 impl Leftover<'_> {
-    /// Whether the former owner has since received other paths of the same project directory. It saved the
-    /// old files at that time.
+    /// Returns whether the former owner has since received other paths of the same project directory as `volume`.
+    ///
+    /// The former owner saved the old files at that time.
     fn is_reused_as(&self, volume: &AppVolume) -> bool {
         // A path that was added during a concurrent recovery has the epoch of the old files.
         let mut generations = volume.placed_by.iter().filter_map(|key| self.record.generation(key));
@@ -167,22 +170,23 @@ impl Leftover<'_> {
             && generations.all(|generation| generation.epoch > self.generation.epoch)
     }
 
-    /// Whether one of `apps` has since moved or recovered its current data into this volume.
-    pub fn is_current_data_of<'r>(&self, apps: impl Iterator<Item = &'r AppRecord>) -> bool {
+    /// Returns whether one of `apps` has since moved or recovered its current data into the leftover's volume.
+    pub(crate) fn is_current_data_of<'r>(&self, apps: impl Iterator<Item = &'r AppRecord>) -> bool {
         apps.filter_map(|record| record.generation(&self.name)).any(|current| {
             current.owner == self.generation.owner && current.previous_owner.is_some()
         })
     }
 
-    /// The volume as the app uses it, if raptor takes snapshots of it. Only then does the former owner
-    /// compare its files and save them as a fork.
+    /// Returns the volume as the app uses it now, or `None` if raptor takes no snapshots of it.
+    ///
+    /// The former owner compares its files and saves them as a fork only if there are snapshots.
     pub fn copied_volume(&self) -> Option<AppVolume> {
         let mut volumes =
             volume_groups(self.app, self.record).into_iter().flat_map(|group| group.volumes);
         volumes.find(|volume| volume.placed_by.contains(self.key))
     }
 
-    /// The time of the snapshot from which the current data was recovered, if this owner took it.
+    /// Returns the time of the snapshot from which the current data was recovered, if the former owner took it.
     fn recovered_until(&self) -> Option<Timestamp> {
         self.history.lineage().find_map(|later| match &later.origin {
             DataOrigin::Snapshot { parent, current_at, .. } if *parent == self.generation.id() => {
@@ -196,7 +200,9 @@ impl Leftover<'_> {
 /// A member of the cluster that may once have owned a volume.
 #[derive(Debug, Clone)]
 pub struct FormerOwner {
+    /// The member's name, for messages.
     pub name: Name,
+    /// Whether the member responds, and so can compare its old files with the current data.
     pub is_reachable: bool,
 }
 
@@ -286,7 +292,7 @@ pub fn lost_fork_problems(
     problems
 }
 
-/// Whether a user has restored every volume of `fork`, and the app still continues from that data.
+/// Returns whether a user has restored every volume of `fork`, and the app still continues from that data.
 pub fn is_adopted(app: &str, record: &AppRecord, fork: &Snapshot) -> bool {
     fork.volumes.keys().all(|volume| {
         let keys: Vec<&String> =
@@ -318,24 +324,30 @@ pub fn unpacking_remedy<'a>(
     )
 }
 
-/// For each volume and epoch of a store, the [`Snapshot::taken_at`] of the newest snapshot that has become
-/// a fork. Without this, forgetting that fork would turn the snapshot before it into the next fork.
+/// The [`Snapshot::taken_at`] of the newest snapshot in a repository that has become a fork, by volume and epoch.
+///
+/// Without this record, deleting that fork would turn the snapshot before it into the next fork.
 pub type ForkedUntil = BTreeMap<String, BTreeMap<u64, Timestamp>>;
 
-/// Decides which snapshots of one store hold writes that the current data lacks.
+/// A search of one repository for snapshots with writes that the current data lacks.
 pub struct StoreReview<'a> {
+    /// The repository to search.
     pub store: &'a StoreId,
     /// The name of the member that took the snapshots.
     pub owner_name: &'a str,
+    /// The record of the repository's app, with the histories of its volumes.
     pub record: &'a AppRecord,
+    /// The members that respond now.
     pub reachable: &'a BTreeSet<NodeId>,
 }
 
+/// The decision about a snapshot with writes that the current data seems to lack.
 enum Verdict {
     /// The writes are in the current data or in another fork, or a user has given them up.
     Accounted,
     /// A former owner is about to save the same or later writes as a fork.
     Pending,
+    /// The snapshot may have the only copy of the writes, so it must become a fork.
     Fork,
 }
 
@@ -370,8 +382,12 @@ impl StoreReview<'_> {
                     }
                     match self.judge_missing_writes(history, generation, &leftovers) {
                         Verdict::Accounted => {}
-                        Verdict::Pending => drop(pending.insert(name.clone())),
-                        Verdict::Fork => drop(diverged.insert(name.clone())),
+                        Verdict::Pending => {
+                            pending.insert(name.clone());
+                        }
+                        Verdict::Fork => {
+                            diverged.insert(name.clone());
+                        }
                     }
                 }
             }
@@ -381,7 +397,7 @@ impl StoreReview<'_> {
             if others.any(|name| self.awaits_recovery(name)) {
                 pending.append(&mut diverged);
             } else if !diverged.is_empty() {
-                self.mark(snapshot, forked);
+                self.convert_to_fork(snapshot, forked);
             }
         }
         pending
@@ -412,7 +428,7 @@ impl StoreReview<'_> {
         if leftovers.iter().any(will_be_checked) { Verdict::Pending } else { Verdict::Fork }
     }
 
-    fn mark(&self, snapshot: &mut Snapshot, forked: &mut ForkedUntil) {
+    fn convert_to_fork(&self, snapshot: &mut Snapshot, forked: &mut ForkedUntil) {
         for (name, volume) in &snapshot.volumes {
             let until = forked.entry(name.clone()).or_default().entry(volume.epoch).or_default();
             *until = snapshot.taken_at.max(*until);
@@ -425,7 +441,7 @@ impl StoreReview<'_> {
     }
 }
 
-/// Whether the current data has the writes of a snapshot that was taken at `time` during `generation`.
+/// Returns whether the current data has the writes of a snapshot that was taken at `time` during `generation`.
 fn has_writes(
     history: &VolumeHistory,
     generation: &Generation,

@@ -1,9 +1,11 @@
 //! The rules that keep two members from writing one volume after a failover (decision 42).
 //!
-//! The owner runs the tasks while its [`LeaseHolder`] has a lease. Either grantor renews it. A failover
-//! needs both to store that they renew it no more, which each does only after a time without requests that is
-//! longer than the lease. To change anything, the owner gets one grantor to store that it will never agree to
-//! a failover under the old lease, and then begins a new one.
+//! The owner runs its tasks only while its [`LeaseHolder`] has a lease. Either of the two grantors, the standby and
+//! the witness, can renew the lease. A failover requires both grantors to record durably that they will not renew
+//! it again. A grantor does that only after it has had no request for longer than the lease lasts.
+//!
+//! To change the terms, the owner first has one grantor record that it will never agree to a failover under the old
+//! lease. Then the owner begins a new lease.
 
 #[cfg(test)]
 mod simulation;
@@ -14,77 +16,97 @@ use raptor_model::Moment;
 use raptor_model::lease::{Lease, LeaseAction, LeaseState, LeaseTerms};
 use serde::{Deserialize, Serialize};
 
-/// The expiry while there is no lease: then nobody can take the data.
-pub const NEVER: Moment = Moment::at(Duration::from_millis(u64::MAX));
+/// The expiry time while the owner has no lease. No failover is possible then, so the tasks may run indefinitely.
+const NEVER: Moment = Moment::at(Duration::from_millis(u64::MAX));
 
-/// What the owner keeps on its disk.
+/// The state of a lease that the volume's owner keeps on its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HolderRecord {
-    /// That of its last lease.
+    /// The serial number of the owner's latest lease.
     pub serial: u64,
-    /// None if that has ended.
+    /// The terms of the latest lease, or `None` if that lease has been released or abandoned.
     pub terms: Option<LeaseTerms>,
 }
 
+/// The owner's side of the lease protocol, which determines until when its tasks may run.
 #[derive(Debug, Clone, Default)]
 pub struct LeaseHolder {
     record: HolderRecord,
     expiry: Moment,
-    /// A grantor has revoked the lease. With the other one's release, a new lease has both again.
+    /// Whether a grantor has revoked the lease. The owner then asks for a release, so that it can begin a new lease
+    /// which both grantors renew.
     is_revoked: bool,
 }
 
 impl LeaseHolder {
-    /// `expiry` is what an earlier agent has told the fence since the boot.
+    /// Restores a holder from its stored record.
+    ///
+    /// `expiry` is the time that an earlier agent has given to the fence since the machine booted, if any.
     pub fn new(record: HolderRecord, expiry: Option<Moment>) -> Self {
         Self { record, expiry: expiry.unwrap_or_default(), is_revoked: false }
     }
 
+    /// Returns the state that must be stored on disk.
     pub fn record(&self) -> HolderRecord {
         self.record
     }
 
+    /// Returns the current lease, even if it has expired, or `None` if there is no lease.
     pub fn lease(&self) -> Option<Lease> {
         Some(Lease { serial: self.record.serial, terms: self.record.terms? })
     }
 
-    /// What must be on the disk before [`Self::begin`]. `serial_min` helps if an earlier record was lost.
+    /// Returns the record of a new lease on `terms`, or `None` while the holder still has a lease.
+    ///
+    /// The record must be on disk before the call to [`Self::begin`]. `serial_min` is the lowest serial number to
+    /// use, which matters if an earlier record was lost.
     pub fn propose(&self, terms: LeaseTerms, serial_min: u64) -> Option<HolderRecord> {
+        if self.record.terms.is_some() {
+            return None;
+        }
+
         let serial = self.record.serial.saturating_add(1).max(serial_min);
-        self.record.terms.is_none().then_some(HolderRecord { serial, terms: Some(terms) })
+        Some(HolderRecord { serial, terms: Some(terms) })
     }
 
-    /// A new lease needs no answer: no grantor has begun to wait. The fence must know the new expiry before a
-    /// request goes out.
+    /// Begins the lease that [`Self::propose`] has returned.
+    ///
+    /// The lease is valid without a response, because no grantor has begun to wait for its expiry. The fence must
+    /// know the new expiry before the first request is sent.
     pub fn begin(&mut self, record: HolderRecord, now: Moment) {
         *self = Self::new(record, record.terms.map(|terms| now + terms.duration()));
     }
 
-    /// Ends the lease without a release, because its tenure is over or a person has removed its grantors.
+    /// Gives up the lease without a release, because its tenure is over or a user has removed its grantors.
     pub fn abandon(&mut self) {
         self.record.terms = None;
     }
 
-    /// What to ask both grantors, if the owner should have a lease on the terms `wanted`.
+    /// Returns the request to send to both grantors, or `None` if there is no lease.
+    ///
+    /// The request renews the lease if it has the terms `wanted` and is not revoked. Otherwise it releases the lease.
     pub fn request(&self, wanted: Option<LeaseTerms>) -> Option<(Lease, LeaseAction)> {
         let lease = self.lease()?;
         let is_kept = !self.is_revoked && wanted == Some(lease.terms);
         Some((lease, if is_kept { LeaseAction::Renew } else { LeaseAction::Release }))
     }
 
-    /// `asked_at` is when the request went out. The grantor has waited only since some time after that.
-    pub fn take_answer(&mut self, lease: Lease, asked_at: Moment, answer: LeaseState) {
+    /// Applies a grantor's response to a request about `lease`. A response about any other lease is ignored.
+    ///
+    /// A renewal counts from `asked_at`, when the request was sent. That is safe, because the grantor has begun to
+    /// wait only after that time.
+    pub fn take_answer(&mut self, lease: Lease, asked_at: Moment, response: LeaseState) {
         if self.lease() != Some(lease) {
             return;
         }
-        match answer {
+        match response {
             LeaseState::Granted => self.expiry = self.expiry.max(asked_at + lease.terms.duration()),
             LeaseState::Released => self.abandon(),
             LeaseState::Revoked => self.is_revoked = true,
         }
     }
 
-    /// Until when the tasks may run.
+    /// Returns the time until which the tasks may run. Without a lease, that time never comes.
     pub fn expiry(&mut self, now: Moment) -> Moment {
         let Some(terms) = self.record.terms else { return NEVER };
         // An agent that died may not have told the fence of a new lease.
@@ -93,19 +115,28 @@ impl LeaseHolder {
     }
 }
 
-/// What a grantor keeps on its disk for one owner and app. A change must be there before it is told.
+/// The state of a lease that a grantor keeps on its disk, for one owner and app.
+///
+/// A change must be on disk before the grantor tells any other member about it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrantorRecord {
+    /// The newest lease that the grantor has heard of.
     pub lease: Lease,
+    /// Whether the grantor has granted, released or revoked that lease.
     pub state: LeaseState,
 }
 
 impl GrantorRecord {
-    /// The record after a request; its state is the answer. None if the request is outdated.
+    /// Returns the record to store after an owner's request, or `None` if the request is outdated.
+    ///
+    /// The state in the returned record is the response to the owner.
     pub fn after(stored: Option<Self>, lease: Lease, action: LeaseAction) -> Option<Self> {
-        let same_app =
-            |it: &Self| it.lease.terms.tenure.app_created_at == lease.terms.tenure.app_created_at;
-        let state = match stored.filter(same_app).filter(|it| it.lease.serial >= lease.serial) {
+        let same_or_newer = stored.filter(|stored| {
+            let is_same_app =
+                stored.lease.terms.tenure.app_created_at == lease.terms.tenure.app_created_at;
+            is_same_app && stored.lease.serial >= lease.serial
+        });
+        let state = match same_or_newer {
             Some(stored) if stored.lease != lease => return None,
             Some(stored) if stored.state != LeaseState::Granted => stored.state,
             _ if action == LeaseAction::Release => LeaseState::Released,
@@ -114,17 +145,28 @@ impl GrantorRecord {
         Some(Self { lease, state })
     }
 
-    /// The record with which it agrees to a failover; none if it must not. `silence` is the time since it has
-    /// granted the lease, or since its agent has started: the one before may have granted it just then.
+    /// Returns the record with which the grantor agrees to a failover, or `None` if it must not agree.
+    ///
+    /// `silence` is the time since the grantor last granted the lease. It counts at most from the start of the
+    /// grantor's agent, because the previous agent may have granted the lease just before.
     pub fn revoked(self, lease: Lease, silence: Duration) -> Option<Self> {
-        let may = self.lease == lease && self.state != LeaseState::Released;
-        (may && silence >= lease.terms.failover())
-            .then_some(Self { lease, state: LeaseState::Revoked })
+        let is_revocable = self.lease == lease && self.state != LeaseState::Released;
+        if is_revocable && silence >= lease.terms.failover() {
+            Some(Self { lease, state: LeaseState::Revoked })
+        } else {
+            None
+        }
     }
 
-    /// For the witness alone, if the owner is back and the failover has not happened.
+    /// Returns the record that grants a revoked lease again, or `None` if the lease is not revoked or `silence` is
+    /// shorter than the failover timeout.
+    ///
+    /// Only the witness may call this, and only if the owner is back and the failover has not happened.
     pub fn reinstated(self, silence: Duration) -> Option<Self> {
-        let may = self.revoked(self.lease, silence) == Some(self);
-        may.then_some(Self { state: LeaseState::Granted, ..self })
+        if self.revoked(self.lease, silence) == Some(self) {
+            Some(Self { state: LeaseState::Granted, ..self })
+        } else {
+            None
+        }
     }
 }

@@ -1,6 +1,6 @@
-//! Plans the next steps of each app on all members, from what is desired and what runs. Pure.
+//! Plans the next steps of each app on all members, by comparing the desired state with the running tasks.
 //!
-//! Nothing of a plan is remembered: after a crash the next plan continues from the tasks that are there.
+//! The planner keeps no state. After a crash, the next plan continues from the tasks that exist.
 
 mod brake;
 mod drain;
@@ -29,7 +29,7 @@ use raptor_model::{Attempt, AttemptFailure, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::services::plan::fetches::FetchGate;
-use crate::services::plan::placement::{Placer, replicas};
+use crate::services::plan::placement::{Placer, replica_members};
 use crate::services::plan::rollout::{Rollout, retire};
 use crate::services::plan::task_index::TaskIndex;
 
@@ -47,46 +47,86 @@ pub use view::{
     ProgramState, ServiceTarget, TaskState, TaskView, Traffic,
 };
 
+/// The reason for waiting of a service whose update has failed with `failure_action: pause`.
 const PAUSED: &str = "its failed update is paused, as the file says; deploy again to go on";
 
+/// The reason for waiting of a service whose new task is late but must not be stopped. See [`failure::is_spared`].
 const SPARED: &str = "it runs and has data, so raptor waits for it; a `healthcheck` sets a limit";
 
-/// One step. The coordinator performs all steps of a plan and then plans again.
+/// One action of a [`ServicePlan`]. The coordinator performs all steps of a plan and then plans again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
 pub enum Step {
     /// Downloads the image and the files for a task while its predecessor still runs.
-    Fetch { service: String, slot: u32, revision: Revision, node: NodeId },
-    Start {
+    Fetch {
+        /// The service of the future task.
         service: String,
-        /// Its number within the service, from 1.
+        /// The replica number of the future task, starting at 1.
         slot: u32,
+        /// The revision that names the image and the files.
         revision: Revision,
+        /// The member that downloads them, and is expected to run the task.
         node: NodeId,
     },
-    /// Starts the program of a [`TaskState::Held`] task again.
-    Resume { task: String, node: NodeId },
-    /// Sends no new requests to a task.
-    Drain { task: String, node: NodeId },
-    /// Ends a task and removes it.
-    Stop { task: String, node: NodeId },
-    /// Keeps the program of a task from beginning, unless its member has already told the runtime to start it.
-    Cancel { task: String, node: NodeId },
+    /// Creates a task and starts it.
+    Start {
+        /// The service of the new task.
+        service: String,
+        /// The replica number of the new task within its service, starting at 1.
+        slot: u32,
+        /// The revision that defines the new task.
+        revision: Revision,
+        /// The member that runs the new task.
+        node: NodeId,
+    },
+    /// Restarts the process of a [`TaskState::Held`] task.
+    Resume {
+        /// The id of the task to resume.
+        task: String,
+        /// The member that has the task.
+        node: NodeId,
+    },
+    /// Stops routing new requests to a task.
+    Drain {
+        /// The id of the task to drain.
+        task: String,
+        /// The member that runs the task.
+        node: NodeId,
+    },
+    /// Terminates a task and removes it.
+    Stop {
+        /// The id of the task to stop.
+        task: String,
+        /// The member that has the task.
+        node: NodeId,
+    },
+    /// Prevents the process of a task from starting, unless its member has already told the runtime to start it.
+    Cancel {
+        /// The id of the task to cancel.
+        task: String,
+        /// The member that has the task.
+        node: NodeId,
+    },
     /// Records that a revision is ready.
-    Accept { revision: Revision },
-    /// Records that an attempt did not become ready.
+    Accept {
+        /// The revision that becomes the app's last good revision.
+        revision: Revision,
+    },
+    /// Records that a deploy attempt did not become ready.
     Fail {
+        /// The attempt that has failed.
         attempt: Attempt,
-        /// The task that shows why, and its member. None if no member can run one.
+        /// The id and the member of the task that shows the failure, or `None` if there is no such task.
         #[serde(skip_serializing_if = "Option::is_none")]
         task: Option<(String, NodeId)>,
+        /// The service that has failed, and the reason.
         #[serde(flatten)]
         failure: AttemptFailure,
     },
 }
 
 impl Step {
-    /// The member that gets an order for it.
+    /// Returns the member that performs this step, or `None` if the step only changes the document.
     pub fn node(&self) -> Option<NodeId> {
         match self {
             Self::Fetch { node, .. }
@@ -100,41 +140,50 @@ impl Step {
     }
 }
 
+/// A service that cannot make progress now, and the reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Waiting {
+    /// The name of the service within its app.
     pub service: String,
+    /// An explanation for the user, such as `waits until db is ready`.
     pub reason: String,
 }
 
+/// The next steps for the services of one app, and the changes to the document that go with them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct ServicePlan {
+    /// The revision towards which the steps lead. It is empty if that revision is missing or unreadable.
     pub revision: Revision,
+    /// The steps that are due now.
     pub steps: Vec<Step>,
-    /// The members on which the steps create data, by [`HostResource::key`]. This must be recorded before
-    /// the steps are performed.
+    /// The members on which the steps create data, by [`HostResource::key`]. These entries must be in the document
+    /// before the steps are performed.
     pub volumes: BTreeMap<String, NodeId>,
-    /// The members that keep room for replicas which are about to move, by service and slot.
+    /// The members that reserve memory and ports for replicas which are about to move, by service and slot.
     #[serde(skip)]
     pub reservations: BTreeMap<(String, u32), NodeId>,
-    /// The runs of jobs that begin or have changed. This, too, must be recorded first.
+    /// The job runs that begin or have changed. They must be in the document before the steps are performed.
     #[serde(skip)]
     pub job_runs: JobRuns,
-    /// The entries of [`AppView::moves`] that must be removed from the document.
+    /// The entries of [`AppView::moves`] that must be removed from the document, with their outcomes.
     #[serde(skip)]
     pub ended_moves: BTreeMap<String, MoveOutcome>,
-    /// The services that have turned out to be jobs.
+    /// The services that have turned out to be jobs, because all their tasks have exited with status 0.
     pub observed_jobs: BTreeSet<String>,
-    /// The services with several replicas on one member, of which another member could take one.
+    /// The services with several replicas on one host, of which another member could take one.
     pub uneven: BTreeSet<String>,
+    /// The services that cannot make progress now. A service may appear with several reasons.
     pub waiting: Vec<Waiting>,
     /// The number of tasks that each service must have.
     pub replicas: BTreeMap<String, u32>,
-    /// True if all tasks of the revision are ready and no other takes requests.
+    /// Whether all tasks of the revision are ready, and no other task takes requests.
     pub is_complete: bool,
-    /// The same, but for services that the last good revision has, too, and that cannot become ready now.
+    /// Whether the revision can be accepted. Unlike `is_complete`, this ignores services that cannot become ready
+    /// now if the deploy has not changed them, or if it may continue without them.
     pub is_settled: bool,
 }
 
+/// Plans the next steps of one app. `members` must already have the load of the other apps (see [`with_load`]).
 pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     let changed_runs = jobs::observe(view, members);
     let mut view = Cow::Borrowed(view);
@@ -146,6 +195,7 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     for service in ended_moves.keys() {
         view.to_mut().moves.remove(service);
     }
+
     let view = &*view;
     let revision = view.target();
     let Some(services) = view.revisions.get(revision) else { return ServicePlan::default() };
@@ -161,10 +211,11 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     jobs::discover(&tasks, &mut plan);
     jobs::cancel_withdrawn(view, &mut plan);
     if view.takeover.is_some() && view.failed.contains(&view.desired) {
-        // Compose's containers get their data back.
+        // The takeover has failed. All tasks stop, so that Compose's containers get their data back.
         plan_removed(view, &BTreeMap::new(), &mut plan);
         return ServicePlan { is_complete: false, is_settled: view.tasks.is_empty(), ..plan };
     }
+
     let observed_runs = plan.job_runs.clone();
     let mut placer = Placer::new(view, members);
     let mut gate = FetchGate::new(view, members);
@@ -172,24 +223,28 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     for service in services {
         plan_service(&tasks, members, service, may_start, &mut placer, &mut gate, &mut plan);
     }
+
     let failed_fetch = gate.finish(&mut plan);
     let may_fail = view.is_attempt() && !view.is_member_missing;
-    // Tasks that end may make room.
+    // Stopping tasks may free memory or ports, so a shortage counts only when nothing is changing.
     let is_at_rest = plan.steps.is_empty() && !view.tasks.iter().any(TaskView::is_ending);
     plan.is_settled &= !may_fail || placer.shortage.is_none();
     let shortage = if is_at_rest { placer.shortage } else { None };
     let obstacle = failed_fetch.or(shortage);
     if may_fail && let Some(failure) = failure::find(view, members, obstacle) {
-        // Nothing else is done for an attempt that has failed. The next plan leads back.
-        (plan.is_complete, plan.is_settled) = (false, false);
+        // Nothing else is done for a failed attempt. The next plan begins the rollback.
+        plan.is_complete = false;
+        plan.is_settled = false;
         return ServicePlan { steps: vec![failure], job_runs: observed_runs, ..plan };
     }
+
     plan.volumes = placer.volumes;
     for ((service, slot), node) in placer.reservations {
         plan.reservations.insert((service.to_owned(), slot), node);
     }
     plan_removed(view, services, &mut plan);
     plan_resumes(view, &mut plan);
+
     let is_new = view.last_good.as_ref() != Some(revision);
     if plan.is_settled && is_new {
         plan.steps.push(Step::Accept { revision: revision.clone() });
@@ -197,6 +252,7 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     plan
 }
 
+/// Adds the steps and the reasons for waiting of one service to `plan`.
 fn plan_service<'a>(
     tasks: &TaskIndex<'a>,
     members: &'a MemberViews,
@@ -218,36 +274,50 @@ fn plan_service<'a>(
     }
     if let Some(reason) = jobs::blocker(tasks, name, target) {
         wait(plan, reason);
-        (plan.is_complete, plan.is_settled) = (false, false);
+        plan.is_complete = false;
+        plan.is_settled = false;
         return;
     }
+
     let missing_need = target.needs.iter().find(|need| !is_met(need, view));
     let rollout = Rollout {
         name,
         revision: view.target(),
         target,
-        good: view.good_service(name).map(|good| &good.fingerprint),
+        good_fingerprint: view.good_service(name).map(|good| &good.fingerprint),
         tasks: tasks.of_service(name).to_vec(),
-        foreign: foreign_holders(tasks, name, target),
+        blocking_tasks: blocking_tasks(tasks, name, target),
         can_start: may_start && missing_need.is_none(),
         view,
         members,
     };
-    let (is_complete, is_stuck) = match target.job {
-        Some(kind) => jobs::plan(&rollout, kind, placer, gate, plan),
-        None => (rollout.plan(placer, gate, plan), rollout.is_stuck(&plan.waiting)),
+    let Progress { is_complete, is_stuck } = if let Some(kind) = target.job {
+        jobs::plan(&rollout, kind, placer, gate, plan)
+    } else {
+        let is_complete = rollout.plan(placer, gate, plan);
+        Progress { is_complete, is_stuck: rollout.is_stuck(&plan.waiting) }
     };
-    if let Some(need) = missing_need.filter(|_| !is_complete) {
+
+    if !is_complete && let Some(need) = missing_need {
         wait(plan, need.to_string());
     }
     let is_late = |task: &TaskView| failure::is_spared(view, task) && task.has_given_up(target);
     if view.is_attempt() && rollout.tasks.iter().copied().any(is_late) {
         wait(plan, SPARED.to_owned());
     }
-    // A service that the deploy does not change is not to blame for it.
+
+    // A service that the deploy does not change must not delay the deploy.
     let waits = missing_need.is_some() && target.job.is_none() && !view.is_changed(name);
     plan.is_complete &= is_complete;
     plan.is_settled &= is_complete || is_stuck || waits || gate.is_stuck(name);
+}
+
+/// How far one service or job is with reaching its desired state.
+struct Progress {
+    /// Whether the service has all its tasks, or the job needs no further waiting.
+    is_complete: bool,
+    /// Whether the service cannot become ready now, and the deploy continues without it.
+    is_stuck: bool,
 }
 
 /// Starts the tasks that their engine has left stopped after a boot, in the order of their dependencies.
@@ -265,8 +335,9 @@ fn plan_resumes(view: &AppView, plan: &mut ServicePlan) {
     }
 }
 
-/// Stops the tasks of services that the revision does not have. They stay until it is ready, so that a
-/// failed update has changed nothing.
+/// Stops the tasks of services that are not in `services`.
+///
+/// Those tasks keep running until the new revision is ready, so that a failed update has changed nothing.
 fn plan_removed(
     view: &AppView,
     services: &BTreeMap<String, ServiceTarget>,
@@ -278,8 +349,11 @@ fn plan_removed(
             continue;
         }
         if is_ready || task.traffic != Traffic::Open {
-            let step = retire(task).filter(|step| !plan.steps.contains(step));
-            plan.steps.extend(step);
+            if let Some(step) = retire(task)
+                && !plan.steps.contains(&step)
+            {
+                plan.steps.push(step);
+            }
             let is_over = task.traffic != Traffic::Open || !task.is_alive();
             plan.is_complete &= is_over;
             plan.is_settled &= is_over;
@@ -287,9 +361,10 @@ fn plan_removed(
     }
 }
 
-/// Tasks that hold data or ports of `target`, and must end first: those of removed services, and the old
-/// ones of a service for which `target` prepares that data.
-fn foreign_holders<'a>(
+/// Returns the tasks that occupy data or ports of the service `name`, and must stop before it starts.
+///
+/// These are the tasks of removed services, and the old tasks of a service for which the job `name` prepares that data.
+fn blocking_tasks<'a>(
     tasks: &TaskIndex<'a>,
     name: &str,
     target: &ServiceTarget,
@@ -309,6 +384,7 @@ fn foreign_holders<'a>(
     tasks.outdated.iter().copied().filter(is_holder).collect()
 }
 
+/// Returns whether the dependency `need` is satisfied, so that the dependent service may start.
 fn is_met(need: &Need, view: &AppView) -> bool {
     let Some(target) = view.service(&need.service) else { return true };
     if target.job.is_some() {
@@ -325,8 +401,10 @@ fn is_met(need: &Need, view: &AppView) -> bool {
         })
 }
 
-/// The next steps of each app. Each plan knows what the other apps run, and what the plans before it start.
-/// `members` have no load yet.
+/// Plans the next steps of each app, by app name.
+///
+/// Each plan accounts for the tasks of the other apps, and for those that earlier plans start. `members` must have
+/// no load yet.
 pub fn plan_all(
     views: &BTreeMap<String, AppView>,
     members: &MemberViews,
@@ -334,7 +412,7 @@ pub fn plan_all(
     let mut members = with_load(members, views.values());
     let mut plans = BTreeMap::new();
     for (name, view) in views {
-        let mut replicas = replicas(view);
+        let mut replicas = replica_members(view);
         remove_load(&mut members, view, &replicas);
         let plan = plan(view, &members);
         for ((service, slot), node) in &plan.reservations {
@@ -351,14 +429,14 @@ pub fn plan_all(
     plans
 }
 
-/// The members with the tasks of `apps`, and with the memory that these reserve.
+/// Returns a copy of `members` whose task counts and reserved memory include the replicas of `apps`.
 pub fn with_load<'a>(
     members: &MemberViews,
     apps: impl Iterator<Item = &'a AppView>,
 ) -> MemberViews {
     let mut members = members.clone();
     for view in apps {
-        add_load(&mut members, view, &replicas(view));
+        add_load(&mut members, view, &replica_members(view));
     }
     members
 }

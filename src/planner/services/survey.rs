@@ -1,6 +1,6 @@
-//! The survey before a deploy: which of the app's data the members have already, and what follows from it.
+//! Finds out before a deploy which of the app's data the members already have, and decides what follows from that.
 //!
-//! A member that does not answer is unknown. It never counts as one that has nothing.
+//! The data of an unreachable member is unknown. Such a member is never treated as having no data.
 
 mod continuity;
 mod host;
@@ -22,30 +22,35 @@ use crate::services::desired::{mounted_data, written_keys};
 pub use host::{HostFirewall, PortBinding};
 pub use takeover::{TakeoverError, find_takeover, use_in_place};
 
-/// `POST /v1/survey`: what every member is asked.
+/// The request that every member gets before a deploy, as the body of `POST /v1/survey`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Survey {
+    /// The name of the app to deploy.
     pub app: String,
-    /// By their keys in [`raptor_model::DataOwnership::volumes`].
+    /// The volumes and paths to look for, by their keys in [`raptor_model::DataOwnership::volumes`].
     pub data: BTreeMap<String, DataKind>,
-    /// Whether a decision depends on the answers. Otherwise a slow member is not waited for.
+    /// Whether a decision depends on the responses. If not, the deploy does not wait for a slow member.
     pub is_needed: bool,
-    /// Whether to look at the volumes and containers of the Docker engines.
+    /// Whether the members must inspect the volumes and containers of their Docker engines.
     pub asks_engines: bool,
-    /// The identity of the deploy's folder: boot id, device and inode.
+    /// The identity of the deploy's project directory, made of the boot id, the device and the inode.
     pub folder_id: Option<String>,
-    /// The SHA-256 of its first Compose file.
+    /// The SHA-256 hash of the deploy's first Compose file.
     pub file_digest: Option<String>,
 }
 
+/// The kind of storage behind a mount, which tells a member where to look for the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DataKind {
+    /// A named volume of a container, which the Docker engine keeps.
     DockerVolume,
+    /// A named volume of a process, which is a directory that raptor manages.
     FolderVolume,
+    /// An absolute path on the member.
     HostPath,
-    /// A written path of the project folder.
+    /// A path in the project directory that a service writes.
     ProjectPath,
 }
 
@@ -55,123 +60,158 @@ impl DataKind {
     }
 }
 
+/// A member, together with its response to a [`Survey`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInventory {
+    /// The id of the member.
     pub node: NodeId,
+    /// The member's name, for messages and placement rules.
     pub name: Name,
+    /// The member's labels, for placement rules.
     pub labels: Labels,
+    /// Whether this is a full member or a worker, whose response is not always trusted.
     #[serde(default)]
     pub role: Role,
+    /// Whether the cluster considers the member reachable, even if it has not responded to the survey in time.
     pub is_alive: bool,
-    /// None if it does not answer.
+    /// The member's response, or `None` if it has not responded.
     pub inventory: Option<Inventory>,
 }
 
-/// One member's answer to a [`Survey`].
+/// One member's response to a [`Survey`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Inventory {
-    /// The same for members that share their files and their engine.
+    /// An id of the member's host. It is equal for members that share their files and their Docker engine.
     pub computer: String,
+    /// Whether the member has inspected its Docker engine.
     pub engine: EngineState,
-    /// Why its engine cannot run tasks, with the remedy.
+    /// The reason why the member's engine cannot run tasks, with the remedy, or `None` if it has no such problem.
     pub unsupported_engine: Option<String>,
-    /// Only read if there are `projects` to take over.
+    /// The kinds of firewall rules on the host. The member reads them only if there are `projects` to take over.
     pub firewall: HostFirewall,
-    /// Its processor, as Docker names it; none without Docker.
+    /// The member's architecture as Docker names it, or `None` if it has no Docker engine.
     pub docker_architecture: Option<String>,
-    /// The data that is there: what was asked for, and all project paths that services have written.
+    /// The data on the member, by ownership key. It covers the requested data and all written project paths.
     pub found: BTreeMap<String, Found>,
-    /// Of that, the volumes that Compose has made.
+    /// The volumes in [`Self::found`] that Docker Compose has created.
     pub compose_volumes: BTreeSet<String>,
     /// The volumes in [`Self::found`] that somebody has deleted and created again since an app used them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub replaced_volumes: BTreeSet<String>,
-    /// The running containers that write some of it, and are no tasks of this cluster.
+    /// The running containers that write some of the requested data, and are not tasks of this cluster.
     pub writers: Vec<Container>,
-    /// Those with the app's name or the deploy's folder, and the one that it has taken over before.
+    /// The Compose projects with the app's name or project directory, and any project that the app took over before.
     pub projects: Vec<ComposeProject>,
     /// True while Compose's containers are stopped for a takeover that is neither accepted nor undone.
     pub is_taking_over: bool,
 }
 
+/// The outcome of a member's attempt to inspect its Docker engine for a survey.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EngineState {
+    /// The survey did not ask about the engine.
     #[default]
     NotAsked,
+    /// The engine has responded, so the inventory includes its volumes and containers.
     Answered,
+    /// The member has no engine, and therefore no Docker volumes.
     NotInstalled,
+    /// The engine or its member did not respond, so it may have any volume.
     Unknown,
 }
 
+/// The contents of a volume or path that exists on a member. `Data` is greater than `Empty`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Found {
+    /// The volume or directory exists, but has no files.
     Empty,
-    /// Also what cannot be looked into.
+    /// The volume or path has data, or cannot be inspected.
     Data,
 }
 
+/// A Docker Compose project on a member, which a deploy may take over.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComposeProject {
+    /// The name of the project in Compose.
     pub name: String,
+    /// The project directory on the member.
     pub folder: String,
+    /// Whether `folder` is the very directory from which the user deploys. See [`Survey::folder_id`].
     pub is_same_folder: bool,
+    /// Whether the project's Compose file has the same content as the deploy's. See [`Survey::file_digest`].
     pub has_same_file: bool,
+    /// Whether an earlier deploy of this app has taken over the project.
     pub was_taken_over: bool,
-    /// Running or stopped; without those of `docker compose run`.
+    /// The project's running and stopped containers, except those of `docker compose run`.
     pub containers: Vec<Container>,
     /// The ports that these containers publish. `None` if the project has no containers.
     #[serde(default)]
     pub ports: Option<BTreeSet<PortBinding>>,
 }
 
+/// A container on a member that is not a task of this cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Container {
+    /// The container's id in the Docker engine.
     pub id: String,
+    /// The container's name, for messages.
     pub name: String,
+    /// The reference of the image from which the container was created.
     pub image: String,
+    /// Whether the container runs now, as opposed to being stopped.
     pub is_running: bool,
-    /// Compose's service and number; empty and 0 for other containers.
+    /// The container's Compose service, or an empty string if Compose did not create it.
     pub service: String,
+    /// The replica number that Compose gave the container, or 0 if Compose did not create it.
     pub number: u32,
+    /// The volumes and host paths that the container mounts.
     pub mounts: Vec<ContainerMount>,
 }
 
+/// A volume or host path that a [`Container`] mounts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerMount {
-    /// The name of a volume, or an absolute path.
+    /// The name of a volume, or an absolute path on the host.
     pub source: String,
+    /// The path inside the container.
     pub target: String,
+    /// Whether the mount is writable.
     pub is_written: bool,
 }
 
 impl Container {
-    /// Whether it runs and can write this volume or absolute path. Tools that mount all of `/` do not count.
+    /// Returns whether the container is running and can write the volume or absolute path `key`.
+    ///
+    /// A mount of all of `/`, as some tools have, does not count.
     pub fn writes(&self, key: &str) -> bool {
-        let is_it = |mount: &ContainerMount| {
+        let writes_key = |mount: &ContainerMount| {
             mount.is_written && mount.source != "/" && paths_overlap(&mount.source, key)
         };
-        self.is_running && key != "/" && self.mounts.iter().any(is_it)
+        self.is_running && key != "/" && self.mounts.iter().any(writes_key)
     }
 }
 
 impl Survey {
-    /// The questions before `spec` is deployed. It has no evidence for a takeover yet.
+    /// Creates the survey for a deploy of `spec`.
+    ///
+    /// The caller adds `folder_id` and `file_digest`, by which members recognise a Compose project to take over.
     pub fn new(spec: &AppSpec, record: &AppRecord) -> Self {
-        let mut claims = claims(spec, record);
-        claims.retain(|_, claim| claim.is_new || claim.kind == DataKind::HostPath);
+        let mut data_uses = data_uses(spec, record);
+        data_uses.retain(|_, data_use| data_use.is_new || data_use.kind == DataKind::HostPath);
         let has_containers = spec.services.values().any(is_container);
-        let is_needed = claims.values().any(|claim| claim.is_new)
+        let is_needed = data_uses.values().any(|data_use| data_use.is_new)
             || (has_containers && record.observed.last_good.is_none());
         let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good));
         let reads_new_path = read_paths(spec).any(|(_, new)| {
             good.into_iter().flat_map(read_paths).all(|(_, old)| old.path != new.path)
         });
+
         Self {
             app: spec.name.clone(),
-            data: claims.into_iter().map(|(key, claim)| (key, claim.kind)).collect(),
+            data: data_uses.into_iter().map(|(key, data_use)| (key, data_use.kind)).collect(),
             is_needed: is_needed || reads_new_path,
             asks_engines: is_needed && has_containers,
             ..Self::default()
@@ -188,6 +228,7 @@ impl MemberInventory {
         self.inventory.as_ref().is_some_and(|inventory| inventory.replaced_volumes.contains(key))
     }
 
+    /// Returns whether it is unknown if the member has data of this kind, because it or its engine did not respond.
     fn is_silent(&self, kind: DataKind) -> bool {
         match kind {
             DataKind::DockerVolume => self.engine() == EngineState::Unknown,
@@ -205,71 +246,85 @@ impl MemberInventory {
 
     fn shares_computer(&self, other: &Self) -> bool {
         let both = self.inventory.as_ref().zip(other.inventory.as_ref());
-        both.is_some_and(|(one, other)| one.computer == other.computer)
+        both.is_some_and(|(own, other)| own.computer == other.computer)
     }
 
     pub(super) fn attributes(&self) -> MemberAttributes {
-        let (name, labels) = (self.name.clone(), self.labels.clone());
-        MemberAttributes { id: self.node, name, role: self.role, labels }
+        MemberAttributes {
+            id: self.node,
+            name: self.name.clone(),
+            role: self.role,
+            labels: self.labels.clone(),
+        }
     }
 
-    /// Whether its answer counts for `spec`. A worker could claim to have the data of any app, and so get
-    /// the app.
+    /// Returns whether the member's response may influence the deploy of `spec`.
+    ///
+    /// A worker counts only if the placement rules allow it. It could otherwise claim to have the data of any app,
+    /// and so get that app's tasks.
     pub fn has_say(&self, spec: &AppSpec) -> bool {
         let member = self.attributes();
-        !self.role.is_worker() || spec.services.values().any(|it| it.placement.allows(&member, ""))
+        !self.role.is_worker()
+            || spec.services.values().any(|service| service.placement.allows(&member, ""))
     }
 
-    /// Its processor is not known here, and is taken to fit.
+    /// Returns whether the placement rules and the member's engine allow `service`. Any architecture is assumed to fit.
     fn may_run(&self, service: &ServiceSpec) -> bool {
         service.placement.allows(&self.attributes(), "")
             && (self.engine() != EngineState::NotInstalled || !is_container(service))
     }
 }
 
-/// What a deploy knows.
+/// The inputs from which [`plan_data`] decides where the data of a deploy is.
 pub struct Situation<'a> {
+    /// The revision to deploy.
     pub spec: &'a AppSpec,
-    /// For a new app, only the data that an earlier app of the same name has left.
+    /// The app's record. For a new app, it has only the data that an earlier app of the same name has left.
     pub record: &'a AppRecord,
     /// All apps, including removed apps.
     pub apps: &'a AppRecords,
-    /// The result of [`crate::services::volumes::other_data`].
+    /// The members and names of the data outside this app's record. See [`crate::services::volumes::other_data`].
     pub other_data: &'a BTreeSet<(NodeId, String)>,
-    /// Of several that share a computer, the first is chosen.
+    /// The members with their responses. Of several members on one host, the first is chosen for that host's data.
     pub members: &'a [MemberInventory],
+    /// The takeover that this deploy begins or continues, as [`find_takeover`] returns it.
     pub takeover: Option<&'a Takeover>,
-    /// The result of [`use_in_place`].
+    /// The absolute paths that replace project paths after a takeover, as [`use_in_place`] returns them.
     pub in_place: &'a BTreeSet<String>,
-    /// The project's folder on the person's computer.
+    /// The project directory on the user's machine.
     pub folder: &'a str,
 }
 
 impl Situation<'_> {
     fn pending_takeover(&self) -> Option<&Takeover> {
-        self.takeover.filter(|_| self.record.observed.last_good.is_none())
+        if self.record.observed.last_good.is_none() { self.takeover } else { None }
     }
 }
 
-/// The entries for the app's record, and what the person must know.
+/// The entries about data that a deploy adds to the app's record, and the messages that it shows to the user.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DataPlan {
+    /// The owners of existing volumes and paths, by their keys in [`raptor_model::DataOwnership::volumes`].
     pub volumes: BTreeMap<String, NodeId>,
+    /// The anonymous volumes of Compose's containers that the app keeps using, by volume name.
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
+    /// For each absolute path that the app mounts, which members lack it and whether it may be created.
     pub host_paths: BTreeMap<String, HostPathRecord>,
-    /// Set if this deploy stops Compose's containers.
+    /// The takeover for which this deploy stops Compose's containers, if any.
     pub takeover: Option<Takeover>,
-    /// What the app finds and uses, as lines of the plan.
+    /// The lines of the printed plan that describe which data the app uses or creates.
     pub findings: Vec<String>,
-    /// What needs an explicit yes.
+    /// An action that the user must confirm explicitly, such as `start without the data in shop_db`.
     pub question: Option<String>,
+    /// Messages about risks that do not prevent the deploy.
     pub warnings: Vec<String>,
+    /// The reasons to reject the deploy. The deploy may only proceed if there are none.
     pub refusals: Vec<String>,
 }
 
 impl DataPlan {
-    /// Makes `record` what it is after the deploy has written its entries.
+    /// Applies the plan's entries to `record`, as the deploy will write them to the document.
     pub fn add_to(&self, record: &mut AppRecord) {
         record.ownership.volumes.extend(self.volumes.clone());
         record
@@ -282,29 +337,36 @@ impl DataPlan {
     }
 }
 
+/// Decides which member's data each volume and path of a deploy uses, and rejects deploys that would endanger data.
 pub fn plan_data(situation: &Situation<'_>) -> DataPlan {
-    let (mut claims, mut plan) = (claims(situation.spec, situation.record), DataPlan::default());
-    claim_read_data(situation, &mut claims);
-    let taken =
-        situation.pending_takeover().and_then(|it| takeover::plan(situation, it, &mut plan));
-    if situation.record.observed.last_good.is_none() {
-        takeover::check_namesakes(situation, taken, &claims, &mut plan);
-    }
-    continuity::check(situation, &claims, &mut plan);
+    let mut data_uses = data_uses(situation.spec, situation.record);
+    add_read_project_paths(situation, &mut data_uses);
 
-    // The first decides the member for those that are mounted with it.
-    let mut claims: Vec<(&String, &Claim<'_>)> = claims.iter().collect();
-    claims.sort_by_key(|(key, claim)| {
-        (situation.members.iter().all(|member| member.found(key) != Some(Found::Data)), claim.kind)
+    let mut plan = DataPlan::default();
+    let taken = situation
+        .pending_takeover()
+        .and_then(|pending| takeover::plan(situation, pending, &mut plan));
+    if situation.record.observed.last_good.is_none() {
+        takeover::check_namesakes(situation, taken, &data_uses, &mut plan);
+    }
+    continuity::check(situation, &data_uses, &mut plan);
+
+    // Existing data is placed first, because it decides the member for everything that is mounted together with it.
+    let mut data_uses: Vec<(&String, &DataUse<'_>)> = data_uses.iter().collect();
+    data_uses.sort_by_key(|(key, data_use)| {
+        (
+            situation.members.iter().all(|member| member.found(key) != Some(Found::Data)),
+            data_use.kind,
+        )
     });
-    for (key, claim) in claims {
-        places::plan(situation, (key.as_str(), claim), taken, &mut plan);
+    for (key, data_use) in data_uses {
+        places::plan(situation, key, data_use, taken, &mut plan);
     }
     host::check_engines(situation, &mut plan);
     plan
 }
 
-/// The volumes and absolute paths that the tasks of a service write.
+/// Returns the ownership keys of the volumes and paths that the tasks of `service` write, including unnamed volumes.
 pub fn written_data(spec: &AppSpec, record: &AppRecord, service: &str) -> Vec<String> {
     let Some(own) = spec.services.get(service) else { return Vec::new() };
     let unnamed =
@@ -312,60 +374,66 @@ pub fn written_data(spec: &AppSpec, record: &AppRecord, service: &str) -> Vec<St
     written_keys(spec, own).into_iter().chain(unnamed.map(|(name, _)| name.clone())).collect()
 }
 
-/// A volume or path that services mount.
-struct Claim<'a> {
+/// A volume or path that the app mounts, and how its services use it.
+struct DataUse<'a> {
     kind: DataKind,
     services: Vec<&'a ServiceSpec>,
-    /// The services that must run on the one member which has it.
+    /// The services that must run on the single member which has this data.
     pinned: Vec<&'a ServiceSpec>,
     is_written: bool,
-    /// An external volume, or a path that nobody may create.
+    /// Whether raptor must not create the data, as with an external volume, a socket or a device.
     must_exist: bool,
-    /// True unless the last good revision uses it in the same way.
+    /// Whether the last good revision does not mount the data, or only reads what is now written.
     is_new: bool,
 }
 
-type Claims<'a> = BTreeMap<String, Claim<'a>>;
+type DataUses<'a> = BTreeMap<String, DataUse<'a>>;
 
-fn claims<'a>(spec: &'a AppSpec, record: &AppRecord) -> Claims<'a> {
+/// Returns the volumes and paths that `spec` mounts, and marks those that are new since the last good revision.
+fn data_uses<'a>(spec: &'a AppSpec, record: &AppRecord) -> DataUses<'a> {
     let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good));
-    let (old, mut claims) = (good.map(mounted).unwrap_or_default(), mounted(spec));
-    for (key, claim) in &mut claims {
-        claim.is_new = old.get(key).is_none_or(|old| claim.is_written && !old.is_written);
+    let old = good.map(mounted).unwrap_or_default();
+    let mut data_uses = mounted(spec);
+    for (key, data_use) in &mut data_uses {
+        data_use.is_new = old.get(key).is_none_or(|old| data_use.is_written && !old.is_written);
     }
-    claims
+    data_uses
 }
 
-/// The read-only mounts of the project folder.
+/// Returns the read-only mounts from the project directory, each with its service.
 fn read_paths(spec: &AppSpec) -> impl Iterator<Item = (&ServiceSpec, ProjectPath<'_>)> {
     spec.services.values().flat_map(|service| {
-        project_paths(service).filter(|it| it.read_only).map(move |mount| (service, mount))
+        project_paths(service).filter(|mount| mount.read_only).map(move |mount| (service, mount))
     })
 }
 
-/// Adds the written project paths that are only read now. The key is the path that was written: a folder
-/// above it would make all else in that folder written, too.
-fn claim_read_data<'a>(situation: &Situation<'a>, claims: &mut Claims<'a>) {
-    let (spec, recorded) = (situation.spec, &situation.record.ownership.volumes);
-    let found =
-        situation.members.iter().flat_map(|it| &it.inventory).flat_map(|it| it.found.keys());
+/// Adds to `data_uses` the project paths that were written before, and that services only read now.
+///
+/// The key is the path that was written. A parent directory as the key would make all its other files count as written.
+fn add_read_project_paths<'a>(situation: &Situation<'a>, data_uses: &mut DataUses<'a>) {
+    let spec = situation.spec;
+    let recorded = &situation.record.ownership.volumes;
+    let inventories = situation.members.iter().flat_map(|member| &member.inventory);
+    let found = inventories.flat_map(|inventory| inventory.found.keys());
     let mut keys: Vec<String> = found.filter(|key| key.starts_with('.')).cloned().collect();
-    // A member that does not answer may have what the file's other services write.
+
+    // An unreachable member may have a path that other services of the Compose file write.
     for (_, mount) in read_paths(spec).filter(|(_, mount)| mount.is_written) {
-        if !keys
+        let is_known = keys
             .iter()
-            .chain(claims.keys())
+            .chain(data_uses.keys())
             .chain(recorded.keys())
-            .any(|it| paths_overlap(it, mount.path))
-        {
+            .any(|key| paths_overlap(key, mount.path));
+        if !is_known {
             keys.push(mount.path.to_owned());
         }
     }
+
     for key in keys.into_iter().filter(|key| !recorded.contains_key(key)) {
         let readers = read_paths(spec).filter(|(_, mount)| paths_overlap(mount.path, &key));
         let pinned: Vec<&ServiceSpec> = readers.map(|(service, _)| service).collect();
         if !pinned.is_empty() {
-            claims.entry(key).or_insert(Claim {
+            data_uses.entry(key).or_insert(DataUse {
                 kind: DataKind::ProjectPath,
                 services: pinned.clone(),
                 pinned,
@@ -377,8 +445,9 @@ fn claim_read_data<'a>(situation: &Situation<'a>, claims: &mut Claims<'a>) {
     }
 }
 
-fn mounted(spec: &AppSpec) -> Claims<'_> {
-    let mut claims = Claims::new();
+/// Returns the volumes and paths that `spec` mounts, all marked as new.
+fn mounted(spec: &AppSpec) -> DataUses<'_> {
+    let mut data_uses = DataUses::new();
     for service in spec.services.values() {
         for mount in &service.mounts {
             let Some((key, kind)) = data_of(spec, service, mount) else { continue };
@@ -386,7 +455,7 @@ fn mounted(spec: &AppSpec) -> Claims<'_> {
             let must_exist = volume.is_some_and(|volume| volume.external)
                 || mount.options.iter().any(|option| option == "nocreate")
                 || (kind == DataKind::HostPath && is_socket_or_device(&key));
-            let claim = claims.entry(key).or_insert_with(|| Claim {
+            let data_use = data_uses.entry(key).or_insert_with(|| DataUse {
                 kind,
                 services: Vec::new(),
                 pinned: Vec::new(),
@@ -395,17 +464,18 @@ fn mounted(spec: &AppSpec) -> Claims<'_> {
                 is_new: true,
             });
             let is_written = mount.is_local_data();
-            claim.services.push(service);
+            data_use.services.push(service);
             if service.replicas != Replicas::Global && (is_written || kind != DataKind::HostPath) {
-                claim.pinned.push(service);
+                data_use.pinned.push(service);
             }
-            claim.is_written |= is_written;
-            claim.must_exist |= must_exist;
+            data_use.is_written |= is_written;
+            data_use.must_exist |= must_exist;
         }
     }
-    claims
+    data_uses
 }
 
+/// Returns the ownership key and the kind of the data behind `mount`, or `None` if it has no data on a member.
 fn data_of(spec: &AppSpec, service: &ServiceSpec, mount: &Mount) -> Option<(String, DataKind)> {
     let kind = match mount.source {
         MountSource::HostPath { .. } => DataKind::HostPath,
@@ -421,15 +491,17 @@ fn is_container(service: &ServiceSpec) -> bool {
     service.runtime != Runtime::Process
 }
 
-/// A folder in its place would keep the real one from appearing.
+/// Returns whether `path` looks like a socket or a kernel file.
+///
+/// Creating a directory at such a path would keep the real file from appearing.
 fn is_socket_or_device(path: &str) -> bool {
     let is_of_kernel = ["/dev/", "/proc/", "/sys/"].iter().any(|prefix| path.starts_with(prefix));
     (is_of_kernel && !path.starts_with("/dev/shm/"))
         || matches!(path.rsplit(['.', '_']).next(), Some("sock" | "socket"))
 }
 
-/// The first member of each computer.
-fn one_per_computer<'a>(
+/// Returns the first of the `members` on each host.
+fn one_per_host<'a>(
     members: impl IntoIterator<Item = &'a MemberInventory>,
 ) -> Vec<&'a MemberInventory> {
     let mut distinct: Vec<&MemberInventory> = Vec::new();

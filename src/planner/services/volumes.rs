@@ -1,4 +1,4 @@
-//! The volumes of apps: their names, and the members that have them.
+//! Derives the volumes of apps from their records: the names of the volumes, and the members that have them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,59 +16,66 @@ use sha2::{Digest, Sha256};
 
 use crate::services::desired::{mounted_data, owning_service, volume_name};
 
-/// The readable part of an unnamed volume's name is cut here.
+/// The maximum length of the readable part of an unnamed volume's generated name.
 const READABLE_LENGTH_MAX: usize = 80;
 
+/// A volume that an app mounts, on one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppVolume {
+    /// The name of the app.
     pub app: String,
+    /// The services that mount the volume.
     pub services: Vec<String>,
-    /// The volume's key in the Compose file; empty if it has none.
+    /// The volume's key in the Compose file, or an empty string for an unnamed volume or the project directory.
     pub key: String,
     /// The volume's name on its member.
     pub name: String,
-    /// Whether the Docker engine keeps it; otherwise it is a folder of raptor.
+    /// Whether this is a Docker volume, as opposed to a directory that raptor manages.
     pub is_container: bool,
-    /// Whether it existed before the app, and outlives it.
+    /// Whether the volume is declared `external`, so that it existed before the app and outlives it.
     pub is_external: bool,
+    /// The member that has the volume, or `None` if the volume has no owner yet.
     pub node: Option<NodeId>,
-    /// The keys of [`raptor_model::DataOwnership::volumes`] that name its member; none if each member has its own.
+    /// The keys in [`raptor_model::DataOwnership::volumes`] that record the owner. The project directory has a key for
+    /// each written path. The set is empty for a global service, which has a separate volume on each member.
     pub placed_by: BTreeSet<String>,
 }
 
-/// The volume with the paths of an app's project folder that services write.
+/// Returns `APP.project`, the name of the volume with the paths of an app's project directory that services write.
 pub fn project_volume(app: &str) -> String {
     format!("{app}.project")
 }
 
-/// Whether `name` ends like the volumes that raptor makes for itself. A removal gives those up, unless the
-/// document names them as data.
+/// Returns whether `name` has the suffix of a volume that raptor creates for its own use.
+///
+/// The removal of a member gives up such volumes, unless the document lists them as data.
 pub fn is_working_volume(name: &str) -> bool {
     [".raptor-unpacking", ".restoring", ".project"].iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// While a volume of this name exists, a restore has not filled the volume `name` completely.
+/// Returns the name of the marker volume that exists while a restore of the volume `name` is incomplete.
 pub fn restore_marker(name: &str) -> String {
     format!("{name}.restoring")
 }
 
-/// The volume or the absolute path that a key of [`raptor_model::DataOwnership::volumes`] stands for.
+/// Returns the volume name or the absolute path that a key of [`raptor_model::DataOwnership::volumes`] stands for.
 pub fn data_name(app: &str, key: &str) -> String {
     if key.starts_with('.') { project_volume(app) } else { key.to_owned() }
 }
 
-/// The keys of the named volumes of a service, and of the paths that it writes.
+/// Returns the ownership keys of the named volumes that a service mounts, and of the paths that it writes.
 pub fn data_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<String> {
-    let mounts = service.mounts.iter().filter(|it| it.is_local_data() || it.volume().is_some());
+    let mounts =
+        service.mounts.iter().filter(|mount| mount.is_local_data() || mount.volume().is_some());
     mounts.filter_map(|mount| Some(mounted_data(spec, mount)?.key())).collect()
 }
 
-/// The volumes of all apps, in the revisions that run or must run: one entry for each member that has one.
+/// Returns the volumes in the running and desired revisions of all apps, with one entry for each app and member.
 pub fn app_volumes(apps: &AppRecords) -> Vec<AppVolume> {
     apps.iter().flat_map(|(app, record)| volumes_of(app, record)).collect()
 }
 
-/// The same for one app.
+/// Returns the volumes in the running and desired revisions of one app, with one entry for each member that has one.
 pub fn volumes_of(app: &str, record: &AppRecord) -> Vec<AppVolume> {
     let mut found: Vec<AppVolume> = Vec::new();
     let of_app = record.current_specs().flat_map(|spec| {
@@ -106,6 +113,7 @@ fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) ->
         record.ownership.unnamed_volumes.iter().filter(|(_, volume)| volume.service == name);
     let keyless = unnamed.map(|(key, _)| key).chain(written).map(|key| ("", key.clone()));
     let named = service.mounts.iter().filter_map(Mount::volume);
+
     let mut found = Vec::new();
     for (key, recorded) in named.map(|key| (key, volume_name(spec, key))).chain(keyless) {
         let volume = AppVolume {
@@ -118,24 +126,20 @@ fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) ->
             node: record.ownership.volumes.get(&recorded).copied(),
             placed_by: BTreeSet::new(),
         };
-        match record
-            .ownership
-            .global_volumes
-            .get(&recorded)
-            .filter(|_| service.replicas == Replicas::Global)
+        if service.replicas == Replicas::Global
+            && let Some(nodes) = record.ownership.global_volumes.get(&recorded)
         {
-            Some(nodes) => {
-                found.extend(
-                    nodes.iter().map(|node| AppVolume { node: Some(*node), ..volume.clone() }),
-                );
+            for node in nodes {
+                found.push(AppVolume { node: Some(*node), ..volume.clone() });
             }
-            None => found.push(AppVolume { placed_by: [recorded].into(), ..volume }),
+        } else {
+            found.push(AppVolume { placed_by: [recorded].into(), ..volume });
         }
     }
     found
 }
 
-/// The histories of the volume `name`. A project directory has a history for each written path.
+/// Returns the histories of the volume `name`. A project directory has a history for each written path.
 pub fn histories_of<'a>(
     app: &'a str,
     record: &'a AppRecord,
@@ -145,7 +149,7 @@ pub fn histories_of<'a>(
     histories.filter(move |(key, _)| data_name(app, key) == name).map(|(_, history)| history)
 }
 
-/// What a volume that no app uses contains.
+/// The kind of data in a volume that no app uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UnusedData {
@@ -174,7 +178,7 @@ pub fn unused_data(apps: &AppRecords, name: &str, node: NodeId) -> Option<Unused
     found
 }
 
-/// The declarations of the volume `name` in all revisions.
+/// Returns the declarations of the volume `name` in all revisions.
 fn declarations<'a>(record: &'a AppRecord, name: &'a str) -> impl Iterator<Item = &'a VolumeSpec> {
     record.all_specs().flat_map(move |spec| {
         let named = spec.volumes.iter().filter(move |(key, _)| volume_name(spec, key) == name);
@@ -182,18 +186,20 @@ fn declarations<'a>(record: &'a AppRecord, name: &'a str) -> impl Iterator<Item 
     })
 }
 
-/// Whether a key of [`raptor_model::DataOwnership::volumes`] only pins an exclusive service, and stands for no data.
+/// Returns whether an ownership key only ties an exclusive service to its member, and stands for no data.
 pub fn is_exclusive(record: &AppRecord, key: &str) -> bool {
     record.all_specs().any(|spec| spec.services.get(key).is_some_and(|service| service.exclusive))
         && declarations(record, key).next().is_none()
 }
 
-/// Whether a key of [`raptor_model::DataOwnership::volumes`] can have snapshots, unlike an absolute path or an exclusive service.
+/// Returns whether an ownership key can have snapshots. An absolute path or an exclusive service cannot.
 pub(super) fn can_have_copies(record: &AppRecord, key: &str) -> bool {
     !key.starts_with('/') && !is_exclusive(record, key)
 }
 
-/// Whether the history of `key` stays when the app is removed, and binds the next app of that name.
+/// Returns whether the history of `key` is kept when the app is removed, so that the next app of that name must
+/// continue with the data.
+///
 /// `is_empty` says that the owner has reported the volume as empty or missing.
 pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> bool {
     let Some(record) = apps.get(app) else { return false };
@@ -238,7 +244,7 @@ pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> 
     !is_empty || was_ready || !tried.any(mounts_key)
 }
 
-/// Each volume and written path that an app has or has had, with its member.
+/// Returns the member and the name of each volume and written path that an app has or once had.
 pub fn app_data(app: &str, record: &AppRecord) -> BTreeSet<(NodeId, String)> {
     let pinned = record.ownership.volumes.iter().filter(|(key, _)| !is_exclusive(record, key));
     let global = record.ownership.global_volumes.iter();
@@ -246,8 +252,9 @@ pub fn app_data(app: &str, record: &AppRecord) -> BTreeSet<(NodeId, String)> {
     pinned.chain(global).map(|(key, node)| (*node, data_name(app, key))).collect()
 }
 
-/// An app other than `app` that has data in a volume called `name` on `node`. A member has only one volume
-/// of a name, so no move or recovery may bring the volume of `app` there.
+/// Returns an app other than `app` that has data in a volume called `name` on `node`.
+///
+/// A member has only one volume of each name, so no move or recovery may then bring the volume of `app` there.
 pub fn occupying_app<'a>(
     apps: &'a AppRecords,
     app: &str,
@@ -273,28 +280,35 @@ pub fn driver_change_error(name: &str, wants_docker: bool) -> String {
     )
 }
 
-fn left_data(machines: &MachineRecords) -> impl Iterator<Item = (NodeId, &String, &String)> {
+/// Data that a removed app has left on a member, as the record of the member's machine lists it.
+struct LeftData<'a> {
+    node: NodeId,
+    name: &'a String,
+    app: &'a String,
+}
+
+fn left_data(machines: &MachineRecords) -> impl Iterator<Item = LeftData<'_>> {
     machines.values().flat_map(|machine| {
         let left = machine.lifecycle.left_data.iter();
-        left.filter_map(move |(name, app)| Some((machine.node?, name, app)))
+        left.filter_map(move |(name, app)| Some(LeftData { node: machine.node?, name, app }))
     })
 }
 
-/// The data that the document knows of, apart from the record of `app`.
+/// Returns the member and the name of all data that the document lists outside the record of `app`.
 pub fn other_data(
     app: &str,
     apps: &AppRecords,
     machines: &MachineRecords,
 ) -> BTreeSet<(NodeId, String)> {
     let others = apps.iter().filter(|(name, _)| *name != app);
-    let left = left_data(machines).map(|(node, name, _)| (node, name.clone()));
+    let left = left_data(machines).map(|left| (left.node, left.name.clone()));
     others.flat_map(|(name, record)| app_data(name, record)).chain(left).collect()
 }
 
-/// Key in a machine's record: the name of a module, such as `swarm`, that has data there.
+/// The key in a machine's record whose value names a module, such as `swarm`, that has data on the machine.
 pub const MODULE_DATA: &str = "module_data";
 
-/// The members that have data, each with a list of it for people.
+/// Describes the data on each member that has any, as a list for the user such as `shop_db of shop, /srv of blog`.
 pub fn data_by_member(apps: &AppRecords, machines: &MachineRecords) -> BTreeMap<NodeId, String> {
     let mut data: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
     for (app, record) in apps {
@@ -302,7 +316,7 @@ pub fn data_by_member(apps: &AppRecords, machines: &MachineRecords) -> BTreeMap<
             data.entry(node).or_default().insert(format!("{name} of {app}"));
         }
     }
-    for (node, name, app) in left_data(machines) {
+    for LeftData { node, name, app } in left_data(machines) {
         data.entry(node).or_default().insert(format!("{name} of {app}"));
     }
     for machine in machines.values() {
@@ -311,17 +325,21 @@ pub fn data_by_member(apps: &AppRecords, machines: &MachineRecords) -> BTreeMap<
             data.entry(node).or_default().insert(format!("volumes of {module}"));
         }
     }
+
     let list = |names: BTreeSet<String>| names.into_iter().collect::<Vec<_>>().join(", ");
     data.into_iter().map(|(node, names)| (node, list(names))).collect()
 }
 
-/// Gives a name to each unnamed volume of a task, so that it outlives the task. `of_image` are the paths of
-/// its image's `VOLUME` lines. A one-off task keeps anonymous volumes, which go with it.
-pub fn name_unnamed_volumes(spec: &mut TaskSpec, record: &AppRecord, of_image: &[String]) {
+/// Gives a name to each unnamed volume of a task, so that the volume outlives the task.
+///
+/// `image_volumes` are the paths in the `VOLUME` lines of the task's image. A one-off task keeps its anonymous volumes,
+/// which are deleted together with it.
+pub fn name_unnamed_volumes(spec: &mut TaskSpec, record: &AppRecord, image_volumes: &[String]) {
     if spec.id.slot() == 0 {
         return;
     }
-    for path in of_image {
+
+    for path in image_volumes {
         let parts: Vec<&str> = path.split('/').filter(|part| !["", "."].contains(part)).collect();
         let target = format!("/{}", parts.join("/"));
         if spec.service.mounts.iter().all(|mount| mount.target != target) {
@@ -334,11 +352,13 @@ pub fn name_unnamed_volumes(spec: &mut TaskSpec, record: &AppRecord, of_image: &
             });
         }
     }
+
     // A `pre_start` command works on the volumes of its service.
     let service = owning_service(spec.id.service());
     let owner = record.spec(&spec.revision).and_then(|app| app.services.get(service));
     let is_global = owner.unwrap_or(&spec.service).replicas == Replicas::Global;
-    let (app, slot) = (spec.id.app(), if is_global { 0 } else { spec.id.slot() });
+    let app = spec.id.app();
+    let slot = if is_global { 0 } else { spec.id.slot() };
     for mount in &mut spec.service.mounts {
         let MountSource::Volume { name, .. } = &mut mount.source else { continue };
         if !name.is_empty() {
@@ -353,7 +373,7 @@ pub fn name_unnamed_volumes(spec: &mut TaskSpec, record: &AppRecord, of_image: &
     }
 }
 
-/// The recorded name of an unnamed volume, else the one that it gets.
+/// Returns the recorded name of an unnamed volume, or generates a deterministic name if none is recorded.
 pub fn unnamed_volume_name(
     cluster: ClusterId,
     app: &str,
@@ -361,20 +381,16 @@ pub fn unnamed_volume_name(
     volume: &UnnamedVolume,
 ) -> String {
     let recorded = record.ownership.unnamed_volumes.iter().find(|(_, known)| *known == volume);
-    recorded.map_or_else(
-        || {
-            new_name(
-                app,
-                volume,
-                &json!([cluster, record.ownership.data.app_removed_at]).to_string(),
-            )
-        },
-        |(known, _)| known.clone(),
-    )
+    if let Some((name, _)) = recorded {
+        return name.clone();
+    }
+
+    let origin = json!([cluster, record.ownership.data.app_removed_at]).to_string();
+    generate_name(app, volume, &origin)
 }
 
-/// `shop_db_1_data_5f0c9a3e12bd`. `origin` tells apps of the same name apart.
-fn new_name(app: &str, volume: &UnnamedVolume, origin: &str) -> String {
+/// Generates a volume name such as `shop_db_1_data_5f0c9a3e12bd`. `origin` distinguishes apps of the same name.
+fn generate_name(app: &str, volume: &UnnamedVolume, origin: &str) -> String {
     let UnnamedVolume { service, slot, target } = volume;
     let last = target.rsplit('/').next().unwrap_or_default();
     let is_plain = |letter: &char| letter.is_ascii_alphanumeric() || "_.-".contains(*letter);
@@ -408,7 +424,8 @@ mod tests {
         let media =
             VolumeSpec { name: Some("photos".to_owned()), external: true, ..VolumeSpec::default() };
         spec.volumes.insert("media".to_owned(), media);
-        let (one, other) = (key(1).node_id(), key(2).node_id());
+        let one = key(1).node_id();
+        let other = key(2).node_id();
         let record = AppRecord {
             intent: AppIntent {
                 desired: "a.2".into(),
@@ -521,7 +538,7 @@ mod tests {
         let found = app_volumes(&apps);
         let found: Vec<_> = found
             .iter()
-            .map(|it| (it.name.as_str(), it.is_container, it.placed_by.len()))
+            .map(|volume| (volume.name.as_str(), volume.is_container, volume.placed_by.len()))
             .collect();
         assert_eq!(
             found,

@@ -1,4 +1,4 @@
-//! Which apps fail over, and when. The [lease](crate::services::lease) makes that safe.
+//! Decides which apps fail over automatically, and when. The [lease](crate::services::lease) makes that safe.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,12 +14,14 @@ use crate::services::copies::{VolumeGroup, latest_copy, split_by_path, volume_gr
 use crate::services::plan::{ServicePlan, Step, Waiting};
 use crate::services::volumes::{app_volumes, occupying_app};
 
-/// `failover` of a file, in milliseconds.
+/// Returns the shortest `failover` timeout in a Compose file, in milliseconds, or `None` if recovery is manual.
 pub fn asked_failover(spec: &AppSpec) -> Option<u64> {
     spec.copy_policies.values().filter_map(|policy| policy.failover_ms).min()
 }
 
-/// The same for an app; none while tasks of a revision without it may run, because no fence ends those.
+/// Returns the failover timeout that is in effect for an app, in milliseconds.
+///
+/// Returns `None` while tasks of a revision without automatic failover may run, because no fence stops those tasks.
 pub fn failover(record: &AppRecord) -> Option<u64> {
     let good = asked_failover(record.spec(record.observed.last_good.as_ref()?)?)?;
     if record.observed.failed.contains_key(&record.intent.desired) {
@@ -28,16 +30,19 @@ pub fn failover(record: &AppRecord) -> Option<u64> {
     asked_failover(record.spec(record.intent.desired.revision())?)
 }
 
-/// Whether a revision that runs, or is to run, asks for it.
+/// Returns whether the running or the desired revision of an app asks for automatic failover.
 pub fn may_fail_over(record: &AppRecord) -> bool {
     record.current_specs().any(|spec| asked_failover(spec).is_some())
 }
 
-/// Whether a task of the service needs a lease, if it has a volume. Its image may bring one.
+/// Returns whether a task of `service` needs a lease if it has a volume, which its image may also declare.
 pub fn needs_lease(spec: &AppSpec, service: &ServiceSpec) -> bool {
     asked_failover(spec).is_some() && service.replicas != Replicas::Global
 }
 
+/// Returns the current period of ownership of `owner`.
+///
+/// A new period begins each time it loses a volume of the app, or resumes after its lease has expired.
 pub fn tenure(record: &AppRecord, owner: NodeId) -> Tenure {
     let generations = record.ownership.data.generations();
     Tenure {
@@ -46,9 +51,10 @@ pub fn tenure(record: &AppRecord, owner: NodeId) -> Tenure {
     }
 }
 
-/// The lease that `owner` should have.
+/// Returns the terms of the lease that `owner` should have, or `None` if it should have no lease for this app.
 pub fn lease_terms((app, record): (&str, &AppRecord), owner: NodeId) -> Option<LeaseTerms> {
-    let (grantors, failover_ms) = (*record.ownership.grantors.get(&owner)?, failover(record)?);
+    let grantors = *record.ownership.grantors.get(&owner)?;
+    let failover_ms = failover(record)?;
     volume_group(app, record, owner)?;
     Some(LeaseTerms { grantors, failover_ms, tenure: tenure(record, owner) })
 }
@@ -57,7 +63,7 @@ pub fn lease_terms((app, record): (&str, &AppRecord), owner: NodeId) -> Option<L
 ///
 /// Their successors have no fence, so they cannot start before a grantor has released the lease. If no
 /// grantor responds, the deploy fails without having stopped anything on `owner`.
-pub fn keep_tasks_until_release(
+pub(crate) fn keep_tasks_until_release(
     record: &AppRecord,
     owner: NodeId,
     lease: &LeaseReport,
@@ -95,13 +101,16 @@ pub fn keep_tasks_until_release(
     }
 }
 
-/// Says for people which volume of `app` on `owner` another app uses, too. That one would go on writing.
-/// A volume of the same name on the standby also prevents a failover, which would replace it.
+/// Explains to the user how another app prevents the failover of `app` from `owner`. Returns `None` if none does.
+///
+/// An app that shares one of the volumes would go on writing to it. An app with a volume of the same name on the
+/// standby would have that volume replaced.
 pub fn shared_volume(apps: &AppRecords, app: &str, owner: NodeId) -> Option<String> {
     let mut all = app_volumes(apps);
     all.retain(|volume| volume.node == Some(owner));
-    let is_used =
-        |name: &str| all.iter().any(|it| it.app == app && it.name == name && !it.is_external);
+    let is_used = |name: &str| {
+        all.iter().any(|volume| volume.app == app && volume.name == name && !volume.is_external)
+    };
     if let Some(shared) = all.iter().find(|other| other.app != app && is_used(&other.name)) {
         return Some(format!("the app {} uses {}, too", shared.app, shared.name));
     }
@@ -114,7 +123,7 @@ pub fn shared_volume(apps: &AppRecords, app: &str, owner: NodeId) -> Option<Stri
     })
 }
 
-/// Whether `stores` had a whole and recent copy of each volume when the owner fell silent.
+/// Returns whether `stores` had a complete and recent copy of each volume when the owner became unreachable.
 pub fn is_fresh(
     (record, group): (&AppRecord, &VolumeGroup),
     stores: &[StoreReport],
@@ -128,25 +137,29 @@ pub fn is_fresh(
     })
 }
 
-/// What the witness knows about an owner that does not answer.
+/// The witness's knowledge about an unreachable owner, from which it decides on a failover.
 #[derive(Debug, Clone, Copy)]
 pub struct SilentOwner {
-    /// The one that the witness has granted last, unless that was released.
+    /// The lease that the witness granted last, or `None` if there is none or the owner has released it.
     pub lease: Option<Lease>,
-    /// The time since then.
+    /// The time since the witness last granted that lease.
     pub silence: Duration,
-    /// For how long the standby has answered without a break.
+    /// For how long the standby has been reachable without interruption, or `None` if it is unreachable.
     pub standby_answers_for: Option<Duration>,
 }
 
-/// The lease to revoke, or none if it is too early. `terms` are those in the document. The error says for
-/// people why there will be no failover as things are.
+/// Returns the lease to revoke for a failover, or `None` if it is too early. `terms` are those in the document.
+///
+/// # Errors
+///
+/// Fails with an explanation for the user if the owner had no lease on these terms, or if the standby is unreachable.
 pub fn plan_failover(terms: LeaseTerms, owner: SilentOwner) -> Result<Option<Lease>, &'static str> {
     let lease = owner.lease.filter(|lease| lease.terms == terms);
     let lease =
         lease.ok_or("its owner had no lease with the present grantors and `failover` yet")?;
     let standby_answers_for = owner.standby_answers_for.ok_or("its standby does not answer")?;
-    // When a network comes back, the owner needs a moment, too.
+
+    // When a network partition heals, the owner needs some time to reconnect, too.
     if owner.silence < terms.failover() || standby_answers_for < terms.failover() / 4 {
         return Ok(None);
     }

@@ -24,7 +24,7 @@ pub fn authored_paths(
         let is_authored = if snapshot.kind.is_of_live_data() {
             was_owner(history, store.owner, taken.epoch)
         } else {
-            // A member sets files aside after it has lost them, so the epoch says nothing about them.
+            // A member sets files aside after it has lost their ownership, so the epoch says nothing about them.
             history.has_been_on(store.owner)
         };
         if key.starts_with('.') && is_authored {
@@ -34,6 +34,7 @@ pub fn authored_paths(
     paths
 }
 
+/// Returns whether `node` owned the volume during `epoch`.
 fn was_owner(history: &VolumeHistory, node: NodeId, epoch: u64) -> bool {
     let generations = || history.generations.values();
     let epochs = generations().map(|generation| generation.epoch);
@@ -59,7 +60,7 @@ pub fn paths_on(record: &AppRecord, node: NodeId) -> BTreeSet<String> {
 
 /// Splits a project directory into one volume for each path, because the latest copies of two paths can be in
 /// different snapshots. Any other volume is returned as it is.
-pub fn split_by_path(volume: &AppVolume) -> Vec<AppVolume> {
+pub(crate) fn split_by_path(volume: &AppVolume) -> Vec<AppVolume> {
     if volume.placed_by.len() < 2 {
         return vec![volume.clone()];
     }

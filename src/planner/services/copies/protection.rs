@@ -1,4 +1,4 @@
-//! Decides which copies protect a volume: only those on another computer than its owner.
+//! Decides which copies protect a volume. A copy counts only if it is on a different host than the volume's owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,9 +13,10 @@ use crate::services::copies::{
 };
 use crate::services::volumes::AppVolume;
 
+/// The most volume names that one warning lists.
 const NAMES_MAX: usize = 3;
 
-/// The standbys of `owner` whose copies would outlive its computer.
+/// Returns the standbys of `owner` that are on other hosts, so that their copies would survive the loss of its host.
 pub fn protecting_standbys(
     record: &AppRecord,
     owner: NodeId,
@@ -26,7 +27,7 @@ pub fn protecting_standbys(
 }
 
 /// Fills in [`CopyStatus::protected_by`] and [`CopyStatus::protected_at`]. Returns a warning for each group
-/// of volumes that has too few standbys on other computers, or no copy there since it has changed its owner.
+/// of volumes that has too few standbys on other hosts, or no copy there since its owner changed.
 pub fn assess_protection(
     app: &str,
     record: &AppRecord,
@@ -57,7 +58,7 @@ pub fn assess_protection(
             status.protected_by = former.iter().chain(&standbys).filter_map(name).collect();
             status.protected_at = copy.map(|(_, snapshot)| snapshot.current_at);
 
-            // A late copy is a problem of its own, and a volume that is left out has its own explanation.
+            // A late copy is reported separately, and so is a volume that the snapshots leave out.
             let own = report(&group.owner).and_then(|report| report.owned.get(app));
             let is_left_out = own.is_some_and(|own| own.left_out.contains_key(&volume.name));
             let has_moved = generations(record, volume).any(|former| former.owner != group.owner);
@@ -77,7 +78,7 @@ pub fn assess_protection(
                 .push(Problem::new(Reason::NewOwnerNotCopied, subjects, message, remedy).warning());
         }
 
-        // A standby on the owner's computer gets the warning below.
+        // A standby on the owner's host gets the warning below.
         if let Some(grantors) = record.ownership.grantors.get(&group.owner)
             && computers.is_shared(grantors.witness, group.owner)
             && !computers.is_shared(grantors.standby, group.owner)
@@ -85,7 +86,7 @@ pub fn assess_protection(
             warnings.push(witness_beside_owner(&group));
         }
 
-        // An unreachable owner is a problem of its own, and a new owner gets its standbys in a moment.
+        // An unreachable owner is reported separately, and a new owner gets its standbys in a moment.
         let is_reachable =
             members.get(&group.owner).is_some_and(|owner| owner.silent_since.is_none());
         if is_reachable
@@ -122,7 +123,7 @@ fn subjects(group: &VolumeGroup) -> impl Iterator<Item = Subject> {
     group.volumes.iter().map(|volume| Subject::volume(&volume.name))
 }
 
-/// Whether `snapshot` has the data with which the present owner of `volume` started, or newer data.
+/// Returns whether `snapshot` has the data with which the current owner of `volume` started, or newer data.
 fn covers_arrival(record: &AppRecord, volume: &AppVolume, snapshot: &Snapshot) -> bool {
     let Some(taken) = snapshot.volumes.get(&volume.name) else { return false };
     let mut current = volume.placed_by.iter().filter_map(|key| record.generation(key));
@@ -138,13 +139,16 @@ fn covers_arrival(record: &AppRecord, volume: &AppVolume, snapshot: &Snapshot) -
 /// Volumes that came from a leaving member, and that only their new owner would have after the removal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingCopy {
+    /// The volumes of the new owner that need a copy.
     pub group: VolumeGroup,
-    /// The members that could store a copy, best first.
+    /// The members that could store a copy, with the most suitable member first.
     pub candidates: Vec<NodeId>,
 }
 
-/// Finds the copies to make before `leaving` are removed. `holders` are the reachable members that may store
-/// snapshots. The histories tell what has moved, so a repeated command finds the moves of an interrupted command.
+/// Finds the copies to make before the members in `leaving` are removed.
+///
+/// `holders` are the reachable members that may store snapshots. The volume histories show what has moved, so a
+/// repeated command also finds the moves of an interrupted command.
 pub fn missing_copies(
     apps: &AppRecords,
     stores: &[StoreReport],
@@ -183,7 +187,7 @@ pub fn missing_copies(
     missing
 }
 
-/// The names of the snapshots of `volume` that would be lost together with the computer of its owner.
+/// Returns the names of the snapshots of `volume` that would be lost together with the host of its owner.
 pub fn unprotected_snapshots(
     volume: &AppVolume,
     stores: &[StoreReport],

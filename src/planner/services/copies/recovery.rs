@@ -1,4 +1,4 @@
-//! What happens when the volumes of a dead member start again from their copies.
+//! Plans a recovery, in which the volumes of a dead member start again from their latest copies.
 
 use std::collections::BTreeSet;
 
@@ -8,46 +8,56 @@ use raptor_model::{AppRecord, AppRecords, MemberAttributes, Name, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::services::copies::{
-    SWITCHED_OFF, declaring_spec, exclusion, latest_copy, split_by_path,
+    SWITCHED_OFF, declaring_spec, exclusion_reason, latest_copy, split_by_path,
 };
 use crate::services::forks::{has_leftover, leftovers};
 use crate::services::volumes::{
     AppVolume, app_data, app_volumes, data_name, occupying_app, volumes_of,
 };
 
+/// The volumes of one app that a recovery gives to a new owner, and the snapshots from which they start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryPlan {
+    /// The name of the app.
     pub app: String,
+    /// The member that owns the volumes until the recovery.
     pub previous_owner: NodeId,
-    /// The same member, if it answers and has only lost the volume.
+    /// The new owner. This equals `previous_owner` if that member is reachable and keeps the volumes.
     pub owner: NodeId,
+    /// The name of the new owner.
     pub owner_name: Name,
+    /// The services that mount the recovered volumes, and therefore start on the new owner.
     pub services: BTreeSet<String>,
-    /// A project directory appears once for each snapshot that provides some of its paths.
+    /// The recovered volumes. A project directory appears once for each snapshot that provides some of its paths.
     pub volumes: Vec<RecoveredVolume>,
-    /// The app's other data on the dead member. The services that use it stay down.
+    /// The app's data on the dead member that cannot be recovered. The services that use it stay down.
     pub stranded: BTreeSet<String>,
-    /// False if the file places one of the services on other members. It follows its data all the same.
+    /// Whether the Compose file allows all `services` on the new owner. They follow their data even if it does not.
     pub fits_placement: bool,
-    /// True if the owner only lacks a lease, and goes on with the data that it has.
+    /// Whether the owner only lacks a lease, and continues with the data that it has.
     #[serde(default)]
     pub is_resumption: bool,
 }
 
+/// One volume of a [`RecoveryPlan`], and the source of its data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveredVolume {
+    /// The volume's name on its member.
     pub name: String,
+    /// Whether this is a Docker volume, as opposed to a directory that raptor manages.
     pub is_container: bool,
-    /// Its keys in [`raptor_model::DataOwnership::volumes`].
+    /// The volume's keys in [`raptor_model::DataOwnership::volumes`].
     pub keys: BTreeSet<String>,
-    /// The store, its member, and the snapshot. None for a cache, which begins empty.
+    /// The repository to restore from, the member that stores it, and the snapshot.
+    ///
+    /// This is `None` if nothing is restored, as for a cache with `copies: 0`, which starts empty.
     pub copy: Option<(StoreId, NodeId, Snapshot)>,
-    /// Set in place of that if another app has recovered it: what it started from there.
+    /// The origin of the data if another app has already recovered this shared volume. `copy` is then `None`.
     pub in_use: Option<DataOrigin>,
 }
 
 impl RecoveredVolume {
-    /// What the new generation of `key`, one of [`Self::keys`], starts from.
+    /// Returns the data from which the new generation of `key` starts. `key` is one of [`Self::keys`].
     pub fn origin(&self, app: &str, record: &AppRecord, key: &str) -> DataOrigin {
         if let Some((store, _, snapshot)) = &self.copy {
             return snapshot_origin(app, record, key, store, snapshot);
@@ -64,7 +74,7 @@ impl RecoveredVolume {
     }
 }
 
-/// The origin of a generation of `key` that starts from `snapshot`.
+/// Returns the origin to record for a new generation of `key` that starts from `snapshot`.
 pub fn snapshot_origin(
     app: &str,
     record: &AppRecord,
@@ -97,43 +107,80 @@ pub fn snapshot_origin(
     }
 }
 
-/// Why a volume cannot be recovered.
+/// The reason why a volume cannot be recovered.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoveryError {
+    /// No app has this volume on a single recorded owner.
     #[error(
         "no app has a volume {volume} that could be recovered; if its app was removed, \
          `raptor volume restore {volume} --at latest --node NAME` starts from its last snapshot"
     )]
-    UnknownVolume { volume: String },
+    UnknownVolume {
+        /// The name that the user has given.
+        volume: String,
+    },
+    /// The volume needs no recovery, or was to be recovered away from a reachable owner.
     #[error(
         "{volume} is on {owner}, which answers; `raptor volume restore {volume} --at TIME` goes back to a snapshot"
     )]
-    OwnerIsReachable { volume: String, owner: Name },
+    OwnerIsReachable {
+        /// The name of the volume.
+        volume: String,
+        /// The reachable owner.
+        owner: Name,
+    },
+    /// No reachable member has a snapshot of the volume.
     #[error(
         "no member that answers has a copy of {volume}; `raptor volume create {volume} --node NAME` \
          begins with an empty volume, or with the old files if that member has any"
     )]
-    NoCopy { volume: String },
+    NoCopy {
+        /// The name of the volume.
+        volume: String,
+    },
+    /// A reachable owner has lost its project directory, and no snapshot has one of the written paths.
     #[error(
         "no reachable member has a copy of {path} in {volume}; `raptor volume restore {volume} --at latest` \
          restores the other paths, and starts without that data"
     )]
-    NoCopyOfPath { volume: String, path: String },
+    NoCopyOfPath {
+        /// The name of the project directory's volume.
+        volume: String,
+        /// The path without a copy, such as `./data`.
+        path: String,
+    },
+    /// Another app has already recovered a shared volume on a member other than the requested member.
     #[error("{app} shares a volume with another app, which has it on {member}")]
-    SharedElsewhere { app: String, member: Name },
+    SharedElsewhere {
+        /// The app that was to be recovered.
+        app: String,
+        /// The member that has the shared volume now.
+        member: Name,
+    },
+    /// The requested member is unreachable, or is a worker that cannot read the copy.
     #[error(
         "that member does not answer, or is a worker; recover on a full member, and then use `raptor service move`"
     )]
     UnfitTarget,
+    /// The recovery would overwrite another app's volume of the same name.
     #[error(
         "the app {other_app} has a different volume {volume} on {member}; recover on another member, or first \
          move that volume with `raptor service move`, or delete it with `raptor volume rm` if it is unused"
     )]
-    NameTaken { volume: String, other_app: String, member: Name },
+    NameTaken {
+        /// The name that both volumes have.
+        volume: String,
+        /// The app whose volume would be overwritten.
+        other_app: String,
+        /// The member that would become the new owner.
+        member: Name,
+    },
 }
 
-/// Plans the recovery of the volume `name`, and of all that its app has on the same member. `members` are
-/// those that answer, and `is_missing` says whether one of them has lost it.
+/// Plans the recovery of the volume `name`, together with its app's other volumes on the same member.
+///
+/// `members` are the reachable members, and `wanted` is the new owner if the user has chosen one. `is_missing` says
+/// that the owner is reachable but has lost the volume.
 ///
 /// # Errors
 ///
@@ -147,56 +194,69 @@ pub fn plan_recovery(
     let member = |node: NodeId| members.iter().find(|member| member.id == node);
     let mut uses = app_volumes(apps);
     uses.retain(|volume| volume.name == name && !volume.placed_by.is_empty());
-    let lost = uses.iter().filter_map(|volume| Some((volume, volume.node?)));
-    let Some((volume, previous_owner)) = lost.min_by_key(|(_, node)| member(*node).is_some())
+    let with_owner = uses.iter().filter_map(|volume| Some((volume, volume.node?)));
+    let Some((volume, previous_owner)) = with_owner.min_by_key(|(_, node)| member(*node).is_some())
     else {
         return Err(RecoveryError::UnknownVolume { volume: name.to_owned() });
     };
-    let (app, record, alive) = (&volume.app, &apps[&volume.app], member(previous_owner));
-    if let Some(owner) = alive.filter(|it| !is_missing || wanted.is_some_and(|node| node != it.id))
+
+    let app = &volume.app;
+    let record = &apps[app];
+    let reachable_owner = member(previous_owner);
+    if let Some(owner) = reachable_owner
+        && (!is_missing || wanted.is_some_and(|node| node != owner.id))
     {
         return Err(RecoveryError::OwnerIsReachable {
             volume: name.to_owned(),
             owner: owner.name.clone(),
         });
     }
-    let mut all = volumes_of(app, record);
-    all.retain(|it| it.node == volume.node && !it.placed_by.is_empty());
-    all.retain(|it| alive.is_none() || it.name == name);
-    let moved = |volume: &AppVolume| recovered_by_another(apps, volume, members);
-    let parts = all.iter().flat_map(split_by_path);
-    let volumes = join_parts(parts.filter_map(|part| recovered(apps, &part, stores, moved(&part))));
-    // A cache goes where the app's other volumes go.
-    let own = volumes.iter().find(|it| it.name == name);
-    let copy =
-        own.and_then(|own| [own].into_iter().chain(&volumes).find_map(|it| it.copy.as_ref()));
-    let bound = all.iter().find_map(moved).map(|(node, _)| node);
-    let places = copy.map(|(store, holder, _)| (store.owner, *holder));
-    let Some((writer, holder)) = places.or(own.and(bound).map(|node| (node, node))) else {
+
+    let mut lost = volumes_of(app, record);
+    lost.retain(|other| other.node == volume.node && !other.placed_by.is_empty());
+    lost.retain(|other| reachable_owner.is_none() || other.name == name);
+    let moved = |volume: &AppVolume| recovered_by_another_app(apps, volume, members);
+    let parts = lost.iter().flat_map(split_by_path);
+    let volumes =
+        join_parts(parts.filter_map(|part| plan_volume(apps, &part, stores, moved(&part))));
+
+    let Some(requested) = volumes.iter().find(|volume| volume.name == name) else {
         return Err(RecoveryError::NoCopy { volume: name.to_owned() });
     };
-    if let Some(user) = bound.filter(|node| wanted.is_some_and(|it| it != *node)).and_then(member) {
-        return Err(RecoveryError::SharedElsewhere { app: app.clone(), member: user.name.clone() });
+    // A cache has no copy, so it goes where the app's other volumes go.
+    let copy =
+        requested.copy.as_ref().or_else(|| volumes.iter().find_map(|volume| volume.copy.as_ref()));
+    let shared_owner = lost.iter().find_map(moved).map(|(node, _)| node);
+    let (writer, holder) = match (copy, shared_owner) {
+        (Some((store, holder, _)), _) => (store.owner, *holder),
+        (None, Some(node)) => (node, node),
+        (None, None) => return Err(RecoveryError::NoCopy { volume: name.to_owned() }),
+    };
+    if let Some(node) = shared_owner
+        && wanted.is_some_and(|wanted| wanted != node)
+        && let Some(owner) = member(node)
+    {
+        return Err(RecoveryError::SharedElsewhere {
+            app: app.clone(),
+            member: owner.name.clone(),
+        });
     }
-    all.retain(|it| volumes.iter().any(|recovered| recovered.name == it.name));
-    let uncopied_paths = uncopied_paths(&all, &volumes);
+
+    lost.retain(|volume| volumes.iter().any(|recovered| recovered.name == volume.name));
+    let uncopied_paths = uncopied_paths(&lost, &volumes);
     if let Some(path) = uncopied_paths.first()
-        && alive.is_some()
+        && reachable_owner.is_some()
     {
         return Err(RecoveryError::NoCopyOfPath { volume: name.to_owned(), path: path.clone() });
     }
-    let services: BTreeSet<String> = all.into_iter().flat_map(|volume| volume.services).collect();
-    let fits = |member: &MemberAttributes| {
-        let mut specs = services.iter().filter_map(|service| {
-            record.current_specs().find_map(|spec| spec.services.get(service))
-        });
-        specs.all(|service| service.placement.allows(member, ""))
-    };
-    // A worker reads no other member's store.
+
+    let services: BTreeSet<String> = lost.into_iter().flat_map(|volume| volume.services).collect();
+    let fits = |member: &MemberAttributes| placement_allows(record, &services, member);
+    // A worker cannot read another member's repository.
     let able = members
         .iter()
         .filter(|member| !member.role.is_worker() || (fits(member) && member.id == writer));
-    let wanted = alive.map(|owner| owner.id).or(bound).or(wanted);
+    let wanted = reachable_owner.map(|owner| owner.id).or(shared_owner).or(wanted);
     let conflict = |member: &MemberAttributes| name_conflict(apps, app, &volumes, member);
     let owner = able
         .filter(|member| wanted.is_none_or(|node| node == member.id))
@@ -206,30 +266,44 @@ pub fn plan_recovery(
             (conflict(member).is_some(), !fits(member), may_reject, member.id != holder)
         })
         .ok_or(RecoveryError::UnfitTarget)?;
-    if alive.is_none()
+    if reachable_owner.is_none()
         && let Some(error) = conflict(owner)
     {
         return Err(error);
     }
 
-    let stranded = app_data(app, record).into_iter().filter(|(node, data)| {
-        *node == previous_owner && alive.is_none() && volumes.iter().all(|it| it.name != *data)
-    });
+    let mut stranded = BTreeSet::from_iter(uncopied_paths);
+    for (node, data) in app_data(app, record) {
+        let is_lost = node == previous_owner && reachable_owner.is_none();
+        let is_recovered = volumes.iter().any(|volume| volume.name == data);
+        if is_lost && !is_recovered && is_awaited(record, app, &data) {
+            stranded.insert(data);
+        }
+    }
+
     Ok(RecoveryPlan {
         app: app.clone(),
         previous_owner,
         owner: owner.id,
         owner_name: owner.name.clone(),
-        stranded: stranded
-            .map(|(_, data)| data)
-            .filter(|volume| is_awaited(record, app, volume))
-            .chain(uncopied_paths)
-            .collect(),
+        stranded,
         fits_placement: fits(owner),
         is_resumption: false,
         services,
         volumes,
     })
+}
+
+/// Returns whether the placement rules of all `services` allow `member`, whatever its architecture.
+fn placement_allows(
+    record: &AppRecord,
+    services: &BTreeSet<String>,
+    member: &MemberAttributes,
+) -> bool {
+    let mut specs = services
+        .iter()
+        .filter_map(|service| record.current_specs().find_map(|spec| spec.services.get(service)));
+    specs.all(|service| service.placement.allows(member, ""))
 }
 
 /// Joins the paths of a project directory that come from the same snapshot.
@@ -272,13 +346,13 @@ fn name_conflict(
     })
 }
 
-/// Plans a new tenure for an owner whose grantors do not renew its lease.
+/// Plans a recovery in which `owner` keeps its data and begins a new tenure, because nobody renews its lease.
 pub fn plan_resumption(
     (app, record): (&str, &AppRecord),
     owner: &MemberAttributes,
 ) -> RecoveryPlan {
     let mut all = volumes_of(app, record);
-    all.retain(|it| it.node == Some(owner.id) && !it.placed_by.is_empty());
+    all.retain(|volume| volume.node == Some(owner.id) && !volume.placed_by.is_empty());
     let kept = |volume: &AppVolume| RecoveredVolume {
         name: volume.name.clone(),
         is_container: volume.is_container,
@@ -299,14 +373,18 @@ pub fn plan_resumption(
     }
 }
 
-/// False for the data of a global service, and for a volume that an earlier revision has left.
+/// Returns whether a service cannot start without the volume or absolute path `data`.
+///
+/// This is false for the data of a global service, and for a volume that only an earlier revision mounted.
 fn is_awaited(record: &AppRecord, app: &str, data: &str) -> bool {
     (data.starts_with('/') && record.ownership.volumes.contains_key(data))
-        || volumes_of(app, record).iter().any(|it| it.name == data && !it.placed_by.is_empty())
+        || volumes_of(app, record)
+            .iter()
+            .any(|volume| volume.name == data && !volume.placed_by.is_empty())
 }
 
-/// The member that answers and to which another app has taken the volume, and what it started from.
-fn recovered_by_another(
+/// Returns the reachable member on which another app has already recovered `volume`, and the origin of that data.
+fn recovered_by_another_app(
     apps: &AppRecords,
     volume: &AppVolume,
     members: &[MemberAttributes],
@@ -317,9 +395,9 @@ fn recovered_by_another(
         return None;
     }
 
-    app_volumes(apps).iter().filter(|it| it.name == volume.name).find_map(|other| {
+    app_volumes(apps).iter().filter(|other| other.name == volume.name).find_map(|other| {
         let last = other.placed_by.iter().find_map(|key| apps[&other.app].generation(key))?;
-        let answers = members.iter().any(|member| member.id == last.owner);
+        let is_reachable = members.iter().any(|member| member.id == last.owner);
 
         // The same name does not make it the same volume. The other app must have given up its files on
         // the lost owner, which has not returned since, or must use them through the same Docker engine.
@@ -331,28 +409,34 @@ fn recovered_by_another(
         let was_taken = last.previous_owner.is_some()
             && other.is_container == volume.is_container
             && (has_left_files || has_same_files);
-        (other.app != volume.app && other.node != volume.node && was_taken && answers)
-            .then(|| (last.owner, last.origin.clone()))
+        if other.app != volume.app && other.node != volume.node && was_taken && is_reachable {
+            Some((last.owner, last.origin.clone()))
+        } else {
+            None
+        }
     })
 }
 
-/// None if it stays behind.
-fn recovered(
+/// Chooses the data from which `volume` starts again. Returns `None` if the volume cannot be recovered.
+///
+/// `moved` is the result of [`recovered_by_another_app`].
+fn plan_volume(
     apps: &AppRecords,
     volume: &AppVolume,
     stores: &[StoreReport],
     moved: Option<(NodeId, DataOrigin)>,
 ) -> Option<RecoveredVolume> {
-    // Each app that uses it takes snapshots on its own schedule.
+    // Each app that uses the volume takes snapshots on its own schedule.
     let mut uses = app_volumes(apps);
-    uses.retain(|it| it.name == volume.name && it.node == volume.node);
+    uses.retain(|used| used.name == volume.name && used.node == volume.node);
     // `volume` may be a single path of a project directory.
     for own in uses.iter_mut().filter(|used| used.app == volume.app) {
         own.placed_by.clone_from(&volume.placed_by);
     }
-    let copies = uses.iter().filter_map(|it| latest_copy(&apps[&it.app], it, stores));
+
+    let copies = uses.iter().filter_map(|used| latest_copy(&apps[&used.app], used, stores));
     let newest = copies.max_by_key(|(_, snapshot)| (!snapshot.is_damaged, snapshot.current_at));
-    let copy = match exclusion(declaring_spec(&apps[&volume.app], volume)?, &volume.key) {
+    let copy = match exclusion_reason(declaring_spec(&apps[&volume.app], volume)?, &volume.key) {
         _ if moved.is_some() => None,
         Some(SWITCHED_OFF) => newest.filter(|(store, _)| store.id.app != volume.app),
         Some(_) => return None,

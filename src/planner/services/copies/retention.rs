@@ -1,4 +1,4 @@
-//! Which snapshots of a store stay.
+//! Decides which snapshots a repository keeps, and which expire.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,30 +10,39 @@ use crate::services::copies::{latest_copy, split_by_path, volume_groups};
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// The length of a period in milliseconds, and of how many periods the last snapshot stays. Like restic, it
-/// counts only periods that have one, so that neither an outage nor a wrong clock empties a store.
+/// The retention schedule, as pairs of a period's length in milliseconds and a number of periods. The last snapshot
+/// of each of these periods is kept.
+///
+/// As in restic, only periods with a snapshot count, so neither an outage nor a wrong clock empties a repository.
 const PERIODS: [(u64, usize); 3] = [(1, 6), (HOUR_MS, 24), (24 * HOUR_MS, 7)];
 
+/// The number of snapshots from before a deploy that are kept.
 const BEFORE_DEPLOY_MAX: usize = 5;
+
+/// The number of sudden losses of data for which the snapshots before and after the loss are kept.
 const SHRUNK_MAX: usize = 3;
 
-/// How long snapshots stay after their volume was deleted, or has got another owner or standby.
+/// How long snapshots are kept after their volume was deleted, or got another owner or standby.
 const GRACE: Duration = Duration::from_secs(7 * 24 * 3600);
 
+/// The circumstances under which [`retain`] decides about the snapshots of one repository.
 #[derive(Debug, Clone, Default)]
 pub struct Retention {
+    /// The current time, against which the age of snapshots is measured.
     pub now: Timestamp,
-    /// The volumes for which this store has or may have the latest copy.
+    /// The names of the volumes for which this repository has or may have the latest copy.
     pub needed: BTreeSet<String>,
 }
 
-/// Whether a snapshot is so old that it expires unless one of its volumes is [`Retention::needed`].
+/// Returns whether a snapshot is so old that it expires unless one of its volumes is [`Retention::needed`].
 pub fn is_past_grace(snapshot: &Snapshot, now: Timestamp) -> bool {
     now.since(snapshot.current_at) >= GRACE
 }
 
-/// Returns the volumes in use that have a copy in `own`, and no whole newer copy on a present standby.
-/// `known` are the stores of the members that have answered.
+/// Returns the volumes in use that have a copy in the repository `own`, and no complete newer copy on a
+/// current standby.
+///
+/// `known` are the repositories of the members that have responded.
 pub fn unreplaced_copies(
     record: &AppRecord,
     own: &StoreReport,
@@ -62,50 +71,71 @@ pub fn unreplaced_copies(
     unreplaced
 }
 
-/// Removes the snapshots that expire. Only a person deletes forks, manual snapshots and what a restore saved.
+/// Removes the expired entries from `snapshots`, which are ordered oldest first.
+///
+/// Forks, manual snapshots and the data that a restore has saved never expire. Only a user deletes those.
 pub fn retain(snapshots: &mut Vec<Snapshot>, retention: &Retention) {
     let is_recent = |snapshot: &Snapshot| !is_past_grace(snapshot, retention.now);
     let is_needed = |name: &String| retention.needed.contains(name);
     let newest_first = || snapshots.iter().enumerate().rev();
     let of_kind = |kind| {
-        newest_first().filter(move |(_, it)| {
-            it.kind == kind && !it.is_damaged && (is_recent(it) || it.volumes.keys().any(is_needed))
+        newest_first().filter(move |(_, snapshot)| {
+            snapshot.kind == kind
+                && !snapshot.is_damaged
+                && (is_recent(snapshot) || snapshot.volumes.keys().any(is_needed))
         })
     };
-    let mut kept: BTreeSet<usize> =
-        of_kind(SnapshotKind::BeforeDeploy).take(BEFORE_DEPLOY_MAX).map(|it| it.0).collect();
+
+    let mut kept: BTreeSet<usize> = of_kind(SnapshotKind::BeforeDeploy)
+        .take(BEFORE_DEPLOY_MAX)
+        .map(|(index, _)| index)
+        .collect();
     for (length, count) in PERIODS {
         let mut periods = BTreeSet::new();
         let last = of_kind(SnapshotKind::Scheduled)
             .filter(|(_, snapshot)| periods.insert(snapshot.at.as_millis() / length));
         kept.extend(last.take(count).map(|(index, _)| index));
     }
+
     // Somebody may have deleted files by mistake, and notice it days later.
-    let live: Vec<_> = newest_first().filter(|(_, it)| it.kind.is_of_live_data()).collect();
-    let shrunk =
-        live.windows(2).filter(|pair| is_recent(pair[1].1) && has_shrunk(pair[1].1, pair[0].1));
+    let live: Vec<_> =
+        newest_first().filter(|(_, snapshot)| snapshot.kind.is_of_live_data()).collect();
+    let shrunk = live.windows(2).filter(|pair| {
+        let (_, after) = pair[0];
+        let (_, before) = pair[1];
+        is_recent(before) && has_shrunk(before, after)
+    });
     kept.extend(shrunk.take(SHRUNK_MAX).flatten().map(|(index, _)| *index));
-    // The latest of each volume, also if it is missing from later ones. A damaged one does not count.
+
+    // Keep the latest snapshot of each volume, even if later snapshots lack that volume. A damaged snapshot does
+    // not replace an older snapshot.
     let mut covered = BTreeSet::new();
-    for (index, snapshot) in newest_first().filter(|(_, it)| it.kind.is_of_live_data()) {
+    for &(index, snapshot) in &live {
         let mut names = snapshot.volumes.keys().filter(|name| !covered.contains(name));
         if names.any(|name| is_needed(name) || is_recent(snapshot)) {
             kept.insert(index);
         }
-        covered.extend(snapshot.volumes.keys().filter(|_| !snapshot.is_damaged));
+        if !snapshot.is_damaged {
+            covered.extend(snapshot.volumes.keys());
+        }
     }
+
     // Snapshots that lack some paths must not push out the last snapshot that has them all.
     for name in &retention.needed {
-        let whole = live.iter().find(|(_, snapshot)| snapshot.has_all_of(name));
-        kept.extend(whole.map(|(index, _)| *index));
+        if let Some((index, _)) = live.iter().find(|(_, snapshot)| snapshot.has_all_of(name)) {
+            kept.insert(*index);
+        }
     }
-    let mut indexes = 0..;
+
+    let mut index = 0;
     snapshots.retain(|snapshot| {
-        indexes.next().is_some_and(|index| kept.contains(&index)) || !snapshot.kind.expires()
+        let is_kept = kept.contains(&index) || !snapshot.kind.expires();
+        index += 1;
+        is_kept
     });
 }
 
-/// Whether a volume has lost more than half of its bytes.
+/// Returns whether any volume has lost more than half of its bytes between two snapshots.
 fn has_shrunk(before: &Snapshot, after: &Snapshot) -> bool {
     after.volumes.iter().any(|(name, now)| {
         before.volumes.get(name).is_some_and(|earlier| now.size_bytes < earlier.size_bytes / 2)

@@ -1,4 +1,4 @@
-//! How safe the volumes of an app are, from the reports of the members.
+//! Assesses how well the volumes of an app are replicated, from the reports of the members.
 
 mod failover;
 
@@ -19,21 +19,27 @@ use crate::services::copies::{VolumeGroup, is_of_present_data, latest_copy, volu
 use crate::services::forks::{has_leftover, is_adopted, unpacking_remedy};
 use crate::services::volumes::{AppVolume, project_volume};
 
+/// The most names that one message lists.
 const NAMES_MAX: usize = 3;
+
+/// The length at which a message cuts off an error text that another member has reported.
 const REASON_LENGTH_MAX: usize = 400;
 
 const RETRY_REMEDY: &str =
     "raptor tries again; `copies: 0` in a volume's `x-raptor` switches it off";
 
+/// A member with its latest report about snapshots, as an input to [`assess`].
 #[derive(Debug, Clone)]
 pub struct CopyMember<'a> {
+    /// The member's name, for messages.
     pub name: &'a Name,
-    /// None until it has reported, and while it does not answer.
+    /// The member's report, or `None` if it has not reported yet or is unreachable.
     pub report: Option<&'a CopyReport>,
-    /// None while it answers.
+    /// When the member became unreachable, or `None` if it is reachable.
     pub silent_since: Option<Timestamp>,
 }
 
+/// The inputs of [`assess`], and the problems that it has found so far.
 struct Assessment<'a> {
     app: &'a str,
     record: &'a AppRecord,
@@ -42,7 +48,7 @@ struct Assessment<'a> {
     problems: Vec<Problem>,
 }
 
-/// The state of each copied volume of an app, and what is wrong.
+/// Returns the replication status of each replicated volume of an app, and the problems to show to the user.
 pub fn assess(
     (app, record): (&str, &AppRecord),
     members: &BTreeMap<NodeId, CopyMember<'_>>,
@@ -50,7 +56,7 @@ pub fn assess(
 ) -> (Vec<CopyStatus>, Vec<Problem>) {
     let mut assessment = Assessment { app, record, members, now, problems: Vec::new() };
     let groups = volume_groups(app, record);
-    let statuses = groups.iter().flat_map(|group| assessment.group(group)).collect();
+    let statuses = groups.iter().flat_map(|group| assessment.assess_group(group)).collect();
     assessment.check_stores();
     (statuses, assessment.problems)
 }
@@ -61,7 +67,8 @@ fn names<'a>(volumes: impl IntoIterator<Item = &'a AppVolume>) -> String {
 
 impl<'a> Assessment<'a> {
     fn stores(&self) -> impl Iterator<Item = &'a StoreReport> + use<'a> {
-        let (app, reports) = (self.app, self.members.values().filter_map(|member| member.report));
+        let app = self.app;
+        let reports = self.members.values().filter_map(|member| member.report);
         reports.flat_map(|report| &report.stores).filter(move |store| store.id.app == app)
     }
 
@@ -83,47 +90,56 @@ impl<'a> Assessment<'a> {
         self.members.get(&node).map(|member| Subject::member(member.name))
     }
 
-    fn group(&mut self, group: &VolumeGroup) -> Vec<CopyStatus> {
+    /// Records the problems of `group`, and returns the status of each of its volumes.
+    fn assess_group(&mut self, group: &VolumeGroup) -> Vec<CopyStatus> {
         let owner = self.members.get(&group.owner);
-        let own = owner.and_then(|owner| owner.report?.owned.get(self.app));
+        let owner_report = owner.and_then(|owner| owner.report?.owned.get(self.app));
         let standbys =
             self.record.ownership.standbys.get(&group.owner).cloned().unwrap_or_default();
-        let is_silent = owner.is_none_or(|owner| owner.silent_since.is_some());
-        let mut is_late = is_silent;
-        if is_silent {
-            self.check_silent_owner(group);
-        } else if let Some(own) = own {
+
+        let is_unreachable = owner.is_none_or(|owner| owner.silent_since.is_some());
+        let mut is_late = is_unreachable;
+        if is_unreachable {
+            self.check_unreachable_owner(group);
+        } else if let Some(owner_report) = owner_report {
             for standby in &standbys {
-                is_late |= self.check_standby(group, own, *standby);
+                is_late |= self.check_standby(group, owner_report, *standby);
             }
-            self.check_left_out(group, own);
+            self.check_left_out(group, owner_report);
         }
         let failover = self.check_failover(group);
+
         let status = |volume: &AppVolume| {
-            // A copy beside the data counts only where there can be no other.
-            let counts =
-                |it: &&StoreReport| it.holder != group.owner || standbys.contains(&it.holder);
+            // A copy on the owner counts only if the owner is its own standby, because there is no other member.
+            let counts = |store: &&StoreReport| {
+                store.holder != group.owner || standbys.contains(&store.holder)
+            };
             let copy = latest_copy(self.record, volume, self.stores().filter(counts));
-            let has_fork = |it: &&Snapshot| {
-                it.kind == SnapshotKind::Fork && it.volumes.contains_key(&volume.name)
+            let has_fork = |snapshot: &&Snapshot| {
+                snapshot.kind == SnapshotKind::Fork && snapshot.volumes.contains_key(&volume.name)
             };
             let forks = self.stores().flat_map(|store| &store.snapshots).filter(has_fork);
-            let left_out = own.and_then(|own| own.left_out.get(&volume.name));
+            let left_out =
+                owner_report.and_then(|owner_report| owner_report.left_out.get(&volume.name));
             CopyStatus {
                 volume: volume.name.clone(),
                 owner: owner.map(|owner| owner.name.clone()),
                 standbys: standbys
                     .iter()
-                    .filter_map(|it| Some(self.members.get(it)?.name.clone()))
+                    .filter_map(|standby| Some(self.members.get(standby)?.name.clone()))
                     .collect(),
-                copied_at: copy.filter(|(_, it)| !it.is_damaged).map(|(_, it)| it.current_at),
-                holder: copy.and_then(|(it, _)| Some(self.members.get(&it.holder)?.name.clone())),
+                copied_at: copy
+                    .filter(|(_, snapshot)| !snapshot.is_damaged)
+                    .map(|(_, snapshot)| snapshot.current_at),
+                holder: copy
+                    .and_then(|(store, _)| Some(self.members.get(&store.holder)?.name.clone())),
                 protected_by: Vec::new(),
                 protected_at: None,
                 every_ms: millis(group.interval()),
-                is_late: is_late || left_out.is_some_and(|why| *why != LeftOut::NotCreated),
-                pause_ms: own.map_or(0, |own| own.pause_ms),
-                sent_bytes_per_day: own.and_then(|own| own.sent_bytes_per_day),
+                is_late: is_late || left_out.is_some_and(|reason| *reason != LeftOut::NotCreated),
+                pause_ms: owner_report.map_or(0, |owner_report| owner_report.pause_ms),
+                sent_bytes_per_day: owner_report
+                    .and_then(|owner_report| owner_report.sent_bytes_per_day),
                 forks: forks.map(|fork| fork.name.clone()).collect(),
                 backups: BTreeMap::new(),
                 failover: failover.clone(),
@@ -132,9 +148,9 @@ impl<'a> Assessment<'a> {
         group.volumes.iter().map(status).collect()
     }
 
-    fn check_silent_owner(&mut self, group: &VolumeGroup) {
+    fn check_unreachable_owner(&mut self, group: &VolumeGroup) {
         let state = match self.members.get(&group.owner) {
-            // The problem of the member says since when.
+            // A separate problem about the member says since when it is unreachable.
             Some(owner) => format!("{} is unreachable", owner.name),
             None => "its member has left the cluster".to_owned(),
         };
@@ -215,52 +231,69 @@ impl<'a> Assessment<'a> {
 
     fn describe_copy(&self, volume: &AppVolume) -> Option<String> {
         let (store, snapshot) = latest_copy(self.record, volume, self.stores())?;
-        let (holder, time) = (self.name(store.holder), snapshot.current_at.time_of_day(self.now));
+        let holder = self.name(store.holder);
+        let time = snapshot.current_at.time_of_day(self.now);
         let kind = if snapshot.is_damaged { "damaged copy" } else { "copy" };
         Some(format!("{holder} has a {kind} from {time}"))
     }
 
-    /// Returns whether the copy there is late.
-    fn check_standby(&mut self, group: &VolumeGroup, own: &OwnerReport, standby: NodeId) -> bool {
-        let volumes: Vec<&AppVolume> =
-            group.volumes.iter().filter(|it| !own.left_out.contains_key(&it.name)).collect();
-        let there =
-            || self.stores().filter(|it| it.holder == standby && it.id.owner == group.owner);
+    /// Records a problem if the copy on `standby` is late or replication to it fails. Returns whether the copy is late.
+    fn check_standby(
+        &mut self,
+        group: &VolumeGroup,
+        owner_report: &OwnerReport,
+        standby: NodeId,
+    ) -> bool {
+        let volumes: Vec<&AppVolume> = group
+            .volumes
+            .iter()
+            .filter(|volume| !owner_report.left_out.contains_key(&volume.name))
+            .collect();
+        let standby_stores = || {
+            self.stores().filter(|store| store.holder == standby && store.id.owner == group.owner)
+        };
         let has_reported = self.members.get(&standby).is_some_and(|member| member.report.is_some());
         let copied_at = |volume: &&AppVolume| {
             if !has_reported {
-                return own.copied_at.get(&standby).copied();
+                return owner_report.copied_at.get(&standby).copied();
             }
-            let copy = latest_copy(self.record, volume, there())
-                .filter(|(_, it)| !it.is_damaged && is_of_present_data(self.record, volume, it));
+            let copy =
+                latest_copy(self.record, volume, standby_stores()).filter(|(_, snapshot)| {
+                    !snapshot.is_damaged && is_of_present_data(self.record, volume, snapshot)
+                });
             copy.map(|(_, snapshot)| snapshot.current_at)
         };
         let Some(oldest) = volumes.iter().map(copied_at).min() else { return false };
         let limit = group.age_max();
-        let since = oldest.or_else(|| own.since.get(&standby).copied());
+        let since = oldest.or_else(|| owner_report.since.get(&standby).copied());
         let is_late = since.is_some_and(|since| self.now.since(since) > limit);
+
         let is_damaged = |volume: &&AppVolume| {
-            latest_copy(self.record, volume, there()).is_some_and(|(_, it)| it.is_damaged)
+            latest_copy(self.record, volume, standby_stores())
+                .is_some_and(|(_, snapshot)| snapshot.is_damaged)
         };
         let failure = |cause: &str, remedy: &str| Failure {
             cause: cause.to_owned(),
             remedy: Some(remedy.to_owned()),
         };
-        let error = if self.members.get(&standby).is_some_and(|it| it.silent_since.is_some()) {
-            let remedy =
-                "bring it back; after ten minutes another member takes its place, if one can";
-            Some(failure("it does not answer", remedy))
-        } else if let Some(error) = own.errors.get(&standby) {
-            // The owner may be a worker, so any advice in its error stays in the message.
-            Some(Failure { cause: printable_prefix(error, REASON_LENGTH_MAX), remedy: None })
-        } else if volumes.iter().any(is_damaged) {
-            Some(failure("what it had is damaged", "the next snapshot sends all again"))
-        } else {
-            None
-        };
+        let error =
+            if self.members.get(&standby).is_some_and(|member| member.silent_since.is_some()) {
+                let remedy =
+                    "bring it back; after ten minutes another member takes its place, if one can";
+                Some(failure("it does not answer", remedy))
+            } else if let Some(error) = owner_report.errors.get(&standby) {
+                // The owner may be a worker, so any advice in its error stays in the message.
+                Some(Failure { cause: printable_prefix(error, REASON_LENGTH_MAX), remedy: None })
+            } else if volumes.iter().any(is_damaged) {
+                Some(failure("what it had is damaged", "the next snapshot sends all again"))
+            } else {
+                None
+            };
+
         if is_late || error.is_some() {
             let subjects = self.subjects(volumes.iter().copied(), standby);
-            let (names, standby) = (names(volumes), self.name(standby));
+            let names = names(volumes);
+            let standby = self.name(standby);
             let state = match oldest {
                 Some(at) => format!("the copy on {standby} is from {}", at.time_of_day(self.now)),
                 None if has_reported => format!("{standby} has no copy yet"),
@@ -281,20 +314,23 @@ impl<'a> Assessment<'a> {
         is_late
     }
 
-    fn check_left_out(&mut self, group: &VolumeGroup, own: &OwnerReport) {
+    fn check_left_out(&mut self, group: &VolumeGroup, owner_report: &OwnerReport) {
         for volume in &group.volumes {
-            self.problems.extend(self.left_out_problem(volume, group.owner, own));
+            if let Some(problem) = self.left_out_problem(volume, group.owner, owner_report) {
+                self.problems.push(problem);
+            }
         }
     }
 
+    /// Explains why the owner's snapshots lack all or a part of `volume`. Returns `None` if nothing is wrong.
     fn left_out_problem(
         &self,
         volume: &AppVolume,
         owner: NodeId,
-        own: &OwnerReport,
+        owner_report: &OwnerReport,
     ) -> Option<Problem> {
         let name = &volume.name;
-        let why = own.left_out.get(name)?;
+        let reason = owner_report.left_out.get(name)?;
         let subjects = self.subjects([volume], owner);
         let owner = self.name(owner);
         let not_copied = |cause: &str, remedy: &str| {
@@ -302,7 +338,7 @@ impl<'a> Assessment<'a> {
             Problem::new(Reason::VolumeNotCopied, subjects.clone(), message, remedy)
         };
 
-        Some(match why {
+        Some(match reason {
             LeftOut::NotCreated => return None,
             LeftOut::Missing => self.missing_problem(volume, owner, subjects),
             LeftOut::PathMissing => {
@@ -310,7 +346,7 @@ impl<'a> Assessment<'a> {
                     "`raptor volume restore {name} --at latest` brings it back; to begin empty, create the \
                      path again on {owner}"
                 );
-                not_copied(&why.to_string(), &remedy)
+                not_copied(&reason.to_string(), &remedy)
             }
             LeftOut::TooLarge => not_copied(
                 "it has more than 10 GB",
@@ -321,7 +357,10 @@ impl<'a> Assessment<'a> {
                 not_copied(&cause, "run raptor as root there, or set `copies: 0`").warning()
             }
             LeftOut::DoesNotFit { needed_bytes, free_bytes } => {
-                let small = own.too_small.keys().rfind(|node| own.since.contains_key(node));
+                let small = owner_report
+                    .too_small
+                    .keys()
+                    .rfind(|node| owner_report.since.contains_key(node));
                 let standby = small.map_or("its last standby", |node| self.name(*node));
                 let cause = format!(
                     "it needs about {}, and {standby} has {} for snapshots",
@@ -332,13 +371,13 @@ impl<'a> Assessment<'a> {
                               `snapshots` in its raptor home to a larger disk, or add a member";
                 not_copied(&cause, remedy)
             }
-            LeftOut::PauseTooShort { .. } => not_copied(&why.to_string(), LONGER_PAUSE_REMEDY),
+            LeftOut::PauseTooShort { .. } => not_copied(&reason.to_string(), LONGER_PAUSE_REMEDY),
             LeftOut::Failed { .. } => {
                 let remedy = format!("fix that on {owner}, or set `copies: 0` in its `x-raptor`");
-                not_copied(&why.to_string(), &remedy)
+                not_copied(&reason.to_string(), &remedy)
             }
             LeftOut::Incomplete { .. } => {
-                let message = format!("{name} is only partly copied: {why}");
+                let message = format!("{name} is only partly copied: {reason}");
                 let remedy = format!("move or delete those paths on {owner}");
                 Problem::new(Reason::VolumePartlyCopied, subjects, message, remedy)
             }
@@ -374,11 +413,13 @@ impl<'a> Assessment<'a> {
         }
     }
 
-    /// Forks, and what has gone wrong with snapshots that stay.
+    /// Records the problems with forks, with damaged named snapshots, and with the repositories themselves.
     fn check_stores(&mut self) {
         for store in self.stores() {
             for snapshot in &store.snapshots {
-                self.problems.extend(self.snapshot_problem(store, snapshot));
+                if let Some(problem) = self.snapshot_problem(store, snapshot) {
+                    self.problems.push(problem);
+                }
             }
             if let Some(notice) = &store.notice {
                 let notice = printable_prefix(notice, REASON_LENGTH_MAX);
@@ -446,7 +487,9 @@ impl<'a> Assessment<'a> {
     fn fork_error(&self, node: NodeId) -> Option<String> {
         let error = self.members.get(&node)?.report?.owned.get(self.app)?.fork_error.as_ref()?;
         // Only a former owner has writes to save. A worker could claim this about any app.
-        has_leftover(self.app, self.record, node)
-            .then(|| printable_prefix(error, REASON_LENGTH_MAX))
+        if !has_leftover(self.app, self.record, node) {
+            return None;
+        }
+        Some(printable_prefix(error, REASON_LENGTH_MAX))
     }
 }

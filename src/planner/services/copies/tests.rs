@@ -1,3 +1,5 @@
+//! Tests of replication, retention, recovery and failover, with an app `shop` that has one replicated volume.
+
 use raptor_model::{AppIntent, AppObservations, DataOwnership};
 use std::sync::Arc;
 
@@ -25,12 +27,14 @@ fn node(number: u64) -> NodeId {
     key(number).node_id()
 }
 
-/// Minutes after 2026-12-29 14:00.
+/// Returns the time that is `minutes` after 2026-12-29 14:00 UTC.
 fn at(minutes: u32) -> Timestamp {
     Timestamp::from_millis(1_798_552_800_000).after(MINUTE * minutes)
 }
 
-/// `db` writes `shop_db`, `shop_cache`, `photos` and `/srv`, all on member 1, whose standby is member 2.
+/// Returns an app whose service `db` writes `shop_db`, `shop_cache`, `photos` and `/srv`.
+///
+/// All data is on member 1, whose standby is member 2.
 fn shop() -> AppRecord {
     let volume = |name: &str| json!({"target": name, "source": {"type": "volume", "name": name}});
     let path = json!({"target": "srv", "source": {"type": "host_path", "path": "/srv"}});
@@ -51,7 +55,7 @@ fn shop() -> AppRecord {
         },
         ownership: DataOwnership {
             volumes: ["shop_db", "shop_cache", "photos", "/srv"]
-                .map(|it| (it.to_owned(), node(1)))
+                .map(|key| (key.to_owned(), node(1)))
                 .into(),
             standbys: [(node(1), [node(2)].into())].into(),
             ..DataOwnership::default()
@@ -71,7 +75,7 @@ fn snapshot(minute: u32, epoch: u64) -> Snapshot {
     }
 }
 
-fn store((owner, holder): (u64, u64), snapshots: Vec<Snapshot>) -> StoreReport {
+fn store(owner: u64, holder: u64, snapshots: Vec<Snapshot>) -> StoreReport {
     let id = StoreId { app: "shop".to_owned(), owner: node(owner) };
     StoreReport { id, holder: node(holder), snapshots, notice: None }
 }
@@ -81,7 +85,7 @@ fn member(number: u64, role: Role) -> MemberAttributes {
     MemberAttributes { id: node(number), name, role, labels: [].into() }
 }
 
-/// The record after these changes of the owner of `shop_db`: epoch, from, to.
+/// Returns [`shop`] after `shop_db` has changed its owner. Each change is `(epoch, old owner, new owner)`.
 fn recovered(changes: &[(u64, u64, u64)]) -> AppRecord {
     let first = Generation {
         epoch: 0,
@@ -124,7 +128,7 @@ fn snapshot_of_a_deleted_volume_is_no_copy_of_its_namesake() {
     generations.get_mut(&id(2)).unwrap().origin = DataOrigin::Recreated { parent: id(1) };
     let volume = &volumes_of("shop", &record)[0];
     let is_copy =
-        |epoch| latest_copy(&record, volume, &[store((1, 2), vec![snapshot(5, epoch)])]).is_some();
+        |epoch| latest_copy(&record, volume, &[store(1, 2, vec![snapshot(5, epoch)])]).is_some();
     assert_eq!([0, 2].map(is_copy), [false, true]);
 }
 
@@ -134,17 +138,18 @@ fn only_the_latest_owner_starts_a_task_with_a_volume_that_has_changed_hands() {
         is_given_away(("shop", record), ("db", &[name.to_owned()]), node(number))
     };
     let moved = recovered(&[(1, 1, 2)]);
-    assert_eq!([1, 2].map(|it| is_refused(&moved, "shop_db", it)), [true, false]);
+    assert_eq!([1, 2].map(|number| is_refused(&moved, "shop_db", number)), [true, false]);
     assert!(!is_refused(&moved, "shop_cache", 2) && !is_refused(&shop(), "shop_db", 2));
 }
 
 #[test]
 fn later_owner_counts_for_a_document_that_is_older_than_its_snapshots() {
-    let (record, apps) = (shop(), [("shop".to_owned(), shop().into())].into());
+    let record = shop();
+    let apps = [("shop".to_owned(), shop().into())].into();
     let volume = &volume_groups("shop", &record)[0].volumes[0];
     for (minute, expected) in [(9, "9"), (1, "5")] {
         let mut stores =
-            [store((1, 2), vec![snapshot(5, 0)]), store((2, 3), vec![snapshot(minute, 1)])];
+            [store(1, 2, vec![snapshot(5, 0)]), store(2, 3, vec![snapshot(minute, 1)])];
         accept_later_owners(&apps, &mut stores);
         assert_eq!(latest_copy(&record, volume, &stores).unwrap().1.id, expected);
     }
@@ -169,10 +174,10 @@ fn recovery_never_goes_by_the_clock_of_a_member_that_has_lost() {
     let fork = Snapshot { kind: SnapshotKind::Fork, ..snapshot(50, 1) };
     let damaged = Snapshot { is_damaged: true, ..snapshot(52, 1) };
     let stores = [
-        store((1, 3), vec![snapshot(1440, 0)]),
-        // Its holder's clock was set back between the two.
-        store((2, 3), vec![snapshot(9, 1), snapshot(8, 1), fork, damaged]),
-        store((5, 3), vec![snapshot(60, 9)]),
+        store(1, 3, vec![snapshot(1440, 0)]),
+        // The clock of the repository's member was set back between the first two snapshots.
+        store(2, 3, vec![snapshot(9, 1), snapshot(8, 1), fork, damaged]),
+        store(5, 3, vec![snapshot(60, 9)]),
     ];
     assert_eq!(latest_copy(&record, volume, &stores).unwrap().1.id, "8");
     assert_eq!(latest_copy(&record, volume, [&stores[0], &stores[2]]).unwrap().1.id, "1440");
@@ -180,8 +185,8 @@ fn recovery_never_goes_by_the_clock_of_a_member_that_has_lost() {
 
 #[test]
 fn copy_of_an_owner_from_before_the_volume_came_back_is_older_than_that_of_the_owner_between() {
-    let stores = [store((1, 3), vec![snapshot(1, 0)]), store((2, 3), vec![snapshot(5, 1)])];
-    // The last one goes on after its lease has expired.
+    let stores = [store(1, 3, vec![snapshot(1, 0)]), store(2, 3, vec![snapshot(5, 1)])];
+    // In the last case, the owner continues with its data after its lease has expired.
     for (changes, expected) in
         [(&[(1, 1, 2), (2, 2, 1)][..], "5"), (&[(1, 1, 2), (2, 2, 2)], "5"), (&[(1, 1, 1)], "1")]
     {
@@ -200,13 +205,13 @@ fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
         member(4, Role::Worker),
         member(1, Role::Full),
     ];
-    let stores = [store((1, 2), vec![snapshot(4, 0)])];
+    let stores = [store(1, 2, vec![snapshot(4, 0)])];
     let plan = |count: usize, wanted: Option<u64>, stores: &[StoreReport], is_missing| {
         plan_recovery((&apps, "shop_db"), (&members[..count], wanted.map(node)), stores, is_missing)
     };
     let found = plan(3, None, &stores, false).unwrap();
     let copies: Vec<_> =
-        found.volumes.iter().map(|it| (it.name.as_str(), it.copy.is_some())).collect();
+        found.volumes.iter().map(|volume| (volume.name.as_str(), volume.copy.is_some())).collect();
     assert_eq!((found.owner, copies), (node(2), vec![("shop_db", true), ("shop_cache", false)]));
     assert_eq!(found.stranded, ["/srv".to_owned(), "photos".to_owned()].into());
     let by_name = |name| plan_recovery((&apps, name), (&members[..3], None), &stores, false);
@@ -226,21 +231,21 @@ fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
     assert_eq!((in_place.owner, in_place.volumes.len(), in_place.stranded.len()), (node(1), 1, 0));
 }
 
-/// The problems at `minute`. The owner `a` is silent since 14:07 if it has no report.
+/// Returns the problems that `status` shows at `minute`. Without a report, the owner `a` is unreachable since 14:07.
 fn problems(own: Option<OwnerReport>, snapshots: Vec<Snapshot>, minute: u32) -> Vec<String> {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
     let owner = own.map(|own| CopyReport {
         owned: [("shop".to_owned(), own)].into(),
         ..CopyReport::default()
     });
-    let standby = CopyReport { stores: vec![store((1, 2), snapshots)], ..CopyReport::default() };
-    let silent_since = owner.is_none().then(|| at(7));
+    let standby = CopyReport { stores: vec![store(1, 2, snapshots)], ..CopyReport::default() };
+    let silent_since = if owner.is_none() { Some(at(7)) } else { None };
     let members = [
         (node(1), CopyMember { name: &names[0], report: owner.as_ref(), silent_since }),
         (node(2), CopyMember { name: &names[1], report: Some(&standby), silent_since: None }),
     ];
     let (_, problems) = assess(("shop", &shop()), &members.into(), at(minute));
-    problems.iter().map(|it| format!("{:?}: {it}", it.severity)).collect()
+    problems.iter().map(|problem| format!("{:?}: {problem}", problem.severity)).collect()
 }
 
 #[test]
@@ -353,7 +358,7 @@ fn fork_is_adopted_only_while_all_of_its_volumes_continue_from_it() {
 fn copy_on_the_computer_of_the_owner_is_no_protection() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
     let report =
-        CopyReport { stores: vec![store((1, 2), vec![snapshot(4, 0)])], ..CopyReport::default() };
+        CopyReport { stores: vec![store(1, 2, vec![snapshot(4, 0)])], ..CopyReport::default() };
     let members = BTreeMap::from([
         (node(1), CopyMember { name: &names[0], report: None, silent_since: None }),
         (node(2), CopyMember { name: &names[1], report: Some(&report), silent_since: None }),
@@ -419,24 +424,24 @@ fn history_thins_out_and_keeps_what_a_person_must_decide_on() {
         retention.now = at(minute);
         retain(&mut snapshots, &retention);
     }
-    let count =
-        |snapshots: &[Snapshot], kind| snapshots.iter().filter(|it| it.kind == kind).count();
-    // The newest is of all three periods, and yesterday's last is among the hours.
+    let count = |snapshots: &[Snapshot], kind| {
+        snapshots.iter().filter(|snapshot| snapshot.kind == kind).count()
+    };
+    // The newest snapshot counts for all three periods, and yesterday's last snapshot is also an hourly snapshot.
     assert_eq!(count(&snapshots, SnapshotKind::Scheduled), 6 + 23 + 5);
     assert_eq!(count(&snapshots, SnapshotKind::BeforeDeploy), 5);
 
-    let ids = |change: &dyn Fn(&mut Retention)| {
-        let (mut snapshots, mut retention) = (snapshots.clone(), retention.clone());
-        change(&mut retention);
-        (0..10).for_each(|_| retain(&mut snapshots, &retention));
+    let kept_ids = |retention: Retention| {
+        let mut snapshots = snapshots.clone();
+        for _ in 0..10 {
+            retain(&mut snapshots, &retention);
+        }
         snapshots.into_iter().map(|snapshot| snapshot.id).collect::<Vec<_>>()
     };
-    assert_eq!(ids(&|it| it.now = at(1_000_000)).len(), snapshots.len());
-    assert_eq!(
-        ids(&|it| (it.needed, it.now) = ([].into(), at(28_795 + 7 * 1440 - 1))),
-        ["0", "1", "28795"]
-    );
-    assert_eq!(ids(&|it| (it.needed, it.now) = ([].into(), at(28_795 + 7 * 1440))), ["0", "1"]);
+    let unneeded_at = |minute| Retention { now: at(minute), needed: [].into() };
+    assert_eq!(kept_ids(Retention { now: at(1_000_000), ..retention }).len(), snapshots.len());
+    assert_eq!(kept_ids(unneeded_at(28_795 + 7 * 1440 - 1)), ["0", "1", "28795"]);
+    assert_eq!(kept_ids(unneeded_at(28_795 + 7 * 1440)), ["0", "1"]);
 }
 
 #[test]
@@ -463,7 +468,8 @@ fn last_whole_snapshot_is_not_pushed_out_by_incomplete_snapshots() {
 
 #[test]
 fn last_snapshot_before_a_volume_was_emptied_stays_for_a_week() {
-    let (mut snapshots, needed) = (Vec::new(), BTreeSet::from(["shop_db".to_owned()]));
+    let mut snapshots = Vec::new();
+    let needed = BTreeSet::from(["shop_db".to_owned()]);
     for minute in 0..8 * 1440 {
         let size_bytes = if minute == 3 || minute == 4 { 0 } else { 1000 };
         let volumes =
@@ -471,7 +477,7 @@ fn last_snapshot_before_a_volume_was_emptied_stays_for_a_week() {
         snapshots.push(Snapshot { volumes: volumes.into(), ..snapshot(minute, 0) });
         retain(&mut snapshots, &Retention { now: at(minute), needed: needed.clone() });
         assert_eq!(
-            snapshots.iter().any(|it| it.id == "2"),
+            snapshots.iter().any(|snapshot| snapshot.id == "2"),
             (2..2 + 7 * 1440).contains(&minute),
             "{minute}"
         );
@@ -486,15 +492,19 @@ fn shared_volume_is_recovered_once_and_from_its_newest_copy() {
         .replace(r#""name":"shop""#, r#""name":"blog""#)
         .replace(r#""db":{}"#, r#""db":{"name":"shop_db"}"#);
     other.intent.revisions = [("a".into(), spec.into())].into();
-    let mut of_blog = store((1, 3), vec![snapshot(9, 0)]);
+    let mut of_blog = store(1, 3, vec![snapshot(9, 0)]);
     of_blog.id.app = "blog".to_owned();
-    let stores = [store((1, 2), vec![snapshot(4, 0)]), of_blog];
+    let stores = [store(1, 2, vec![snapshot(4, 0)]), of_blog];
     let members = [member(2, Role::Full), member(3, Role::Full)];
     let plan = |own: AppRecord| {
         let apps =
             [("blog".to_owned(), other.clone().into()), ("shop".to_owned(), own.into())].into();
         let plan = plan_recovery((&apps, "shop_db"), (&members, None), &stores, false).unwrap();
-        (plan.owner, plan.volumes[0].copy.clone().map(|it| it.2.id), plan.volumes[0].in_use.clone())
+        (
+            plan.owner,
+            plan.volumes[0].copy.clone().map(|(_, _, snapshot)| snapshot.id),
+            plan.volumes[0].in_use.clone(),
+        )
     };
     assert_eq!(plan(shop()), (node(3), Some("9".to_owned()), None));
     assert_eq!(plan(recovered(&[(1, 1, 2)])), (node(2), None, Some(DataOrigin::Unrelated)));
@@ -508,7 +518,7 @@ fn recovery_avoids_a_different_volume_of_the_same_name() {
     history.generations.remove(&Generation::id_of(0, node(1)));
     let mut apps: AppRecords =
         [("shop".to_owned(), shop().into()), ("stage".to_owned(), stage.into())].into();
-    let stores = [store((1, 2), vec![snapshot(4, 0)])];
+    let stores = [store(1, 2, vec![snapshot(4, 0)])];
     let members = [member(2, Role::Full), member(3, Role::Full)];
     let recover = |wanted| plan_recovery((&apps, "shop_db"), (&members, wanted), &stores, false);
 
@@ -527,7 +537,7 @@ fn recovery_avoids_a_different_volume_of_the_same_name() {
 #[test]
 fn recovery_avoids_a_former_owner_with_a_leftover() {
     let apps: AppRecords = [("shop".to_owned(), recovered(&[(1, 1, 2)]).into())].into();
-    let stores = [store((2, 1), vec![snapshot(4, 1)])];
+    let stores = [store(2, 1, vec![snapshot(4, 1)])];
     let members = [member(1, Role::Full), member(3, Role::Full)];
     let recover = |wanted| plan_recovery((&apps, "shop_db"), (&members, wanted), &stores, false);
 
@@ -539,7 +549,7 @@ fn recovery_avoids_a_former_owner_with_a_leftover() {
 fn standby_of_a_silent_owner_counts_as_having_data() {
     let apps: AppRecords = [("shop".to_owned(), shop().into())].into();
     assert_eq!(last_copies(&apps, |_| true), []);
-    assert_eq!(last_copies(&apps, |it| it != node(1))[0].0, node(2));
+    assert_eq!(last_copies(&apps, |member| member != node(1))[0].0, node(2));
     let named = AppRecord {
         ownership: DataOwnership { snapshot_holders: [node(3)].into(), ..shop().ownership },
         ..shop()
@@ -547,7 +557,7 @@ fn standby_of_a_silent_owner_counts_as_having_data() {
     assert_eq!(last_copies(&[("shop".to_owned(), named.into())].into(), |_| true)[0].0, node(3));
 }
 
-/// [`shop`] with `failover: 2m`, and member 3 as the witness.
+/// Returns [`shop`] with `failover: 2m`, and with member 3 as the witness.
 fn shop_that_fails_over() -> AppRecord {
     let mut record = shop();
     let mut spec = record.spec(&"a".into()).unwrap().clone();
@@ -563,12 +573,13 @@ fn shop_that_fails_over() -> AppRecord {
 
 #[test]
 fn app_fails_over_only_while_all_its_tasks_have_a_fence() {
-    let of = |good: Option<&str>, desired: &str, has_failed: bool| {
-        let failed = has_failed
-            .then(|| (desired.into(), raptor_model::AttemptFailure::default()))
-            .into_iter()
-            .collect();
-        let (last_good, desired) = (good.map(Into::into), desired.into());
+    let fails_over = |good: Option<&str>, desired: &str, has_failed: bool| {
+        let mut failed = BTreeMap::new();
+        if has_failed {
+            failed.insert(desired.into(), raptor_model::AttemptFailure::default());
+        }
+        let last_good = good.map(Into::into);
+        let desired = desired.into();
         failover(&AppRecord {
             intent: AppIntent { desired, ..shop_that_fails_over().intent },
             observed: AppObservations { last_good, failed, ..shop_that_fails_over().observed },
@@ -576,8 +587,13 @@ fn app_fails_over_only_while_all_its_tasks_have_a_fence() {
         })
         .is_some()
     };
-    assert!(of(Some("b"), "b", false) && of(Some("b"), "a", true));
-    assert!(!of(None, "b", false) && !of(Some("a"), "b", false) && !of(Some("b"), "a", false));
+    assert!(fails_over(Some("b"), "b", false) && fails_over(Some("b"), "a", true));
+    assert!(
+        !fails_over(None, "b", false)
+            && !fails_over(Some("a"), "b", false)
+            && !fails_over(Some("b"), "a", false)
+    );
+
     let record = shop_that_fails_over();
     let fingerprint = |revision: &str| {
         let spec = record.spec(&revision.into()).unwrap();
@@ -586,7 +602,7 @@ fn app_fails_over_only_while_all_its_tasks_have_a_fence() {
             .clone()
     };
     assert_ne!(fingerprint("a"), fingerprint("b"));
-    assert_eq!([1, 2].map(|it| tenure(&recovered(&[(1, 1, 2)]), node(it)).losses), [1, 0]);
+    assert_eq!([1, 2].map(|number| tenure(&recovered(&[(1, 1, 2)]), node(number)).losses), [1, 0]);
 }
 
 #[test]
@@ -625,7 +641,7 @@ fn switching_failover_off_stops_no_task_before_the_lease_is_released() {
 fn failover_needs_silence_and_a_fresh_copy() {
     let record = shop_that_fails_over();
     let terms = lease_terms(("shop", &record), node(1)).unwrap();
-    let plan = |(silent, standby): (u32, u32)| {
+    let plan = |silent: u32, standby: u32| {
         let owner = SilentOwner {
             lease: Some(Lease { serial: 1, terms }),
             silence: MINUTE * silent,
@@ -633,35 +649,39 @@ fn failover_needs_silence_and_a_fresh_copy() {
         };
         plan_failover(terms, owner).map(|lease| lease.is_some()).ok()
     };
-    assert_eq!([(2, 1), (1, 1), (2, 0)].map(plan), [true, false, false].map(Some));
-    let (group, stores) =
-        (&volume_groups("shop", &record)[0], [store((1, 2), vec![snapshot(4, 0)])]);
-    assert_eq!([19, 20].map(|it| is_fresh((&record, group), &stores, at(it))), [true, false]);
+    assert_eq!([plan(2, 1), plan(1, 1), plan(2, 0)], [true, false, false].map(Some));
+
+    let group = &volume_groups("shop", &record)[0];
+    let stores = [store(1, 2, vec![snapshot(4, 0)])];
+    assert_eq!(
+        [19, 20].map(|minute| is_fresh((&record, group), &stores, at(minute))),
+        [true, false]
+    );
     assert!(!is_fresh((&record, group), &[], at(4)));
     let mut apps = AppRecords::from([("shop".to_owned(), record.clone().into())]);
     assert_eq!(shared_volume(&apps, "shop", node(1)), None);
-    // Its spec has the same names for its volumes.
+    // The other app uses the same names for its volumes.
     apps.insert("other".to_owned(), shop().into());
     assert!(shared_volume(&apps, "shop", node(1)).unwrap().contains("the app other uses shop_"));
 }
 
 #[test]
 fn status_says_whether_a_volume_would_fail_over_and_why_not() {
-    let (record, names) =
-        (shop_that_fails_over(), ["a", "b", "c"].map(|it| it.parse::<Name>().unwrap()));
+    let record = shop_that_fails_over();
+    let names = ["a", "b", "c"].map(|name| name.parse::<Name>().unwrap());
     let look = |lease: Option<LeaseReport>, error: Option<&str>| {
-        let leases = lease.map(|it| [("shop".to_owned(), it)].into());
+        let leases = lease.map(|lease| [("shop".to_owned(), lease)].into());
         let owner = leases.map(|leases| CopyReport { leases, ..CopyReport::default() });
-        let store = store((1, 2), vec![snapshot(4, 0)]);
+        let store = store(1, 2, vec![snapshot(4, 0)]);
         let failover_errors =
-            error.map(|it| (store.id.clone(), it.to_owned())).into_iter().collect();
+            error.map(|error| (store.id.clone(), error.to_owned())).into_iter().collect();
         let reports = [
             owner,
             Some(CopyReport { stores: vec![store], ..CopyReport::default() }),
             Some(CopyReport { failover_errors, ..CopyReport::default() }),
         ];
         let members = (1..).zip(names.iter().zip(&reports)).map(|(number, (name, report))| {
-            let silent_since = report.is_none().then(|| at(7));
+            let silent_since = if report.is_none() { Some(at(7)) } else { None };
             (node(number), CopyMember { name, report: report.as_ref(), silent_since })
         });
         let (volumes, problems) = assess(("shop", &record), &members.collect(), at(8));
@@ -698,14 +718,14 @@ fn incomplete_snapshot(minute: u32) -> Snapshot {
 fn incomplete_copy_allows_no_failover() {
     let record = shop();
     let group = &volume_groups("shop", &record)[0];
-    assert!(!is_fresh((&record, group), &[store((1, 2), vec![incomplete_snapshot(4)])], at(4)));
+    assert!(!is_fresh((&record, group), &[store(1, 2, vec![incomplete_snapshot(4)])], at(4)));
 }
 
 #[test]
 fn former_standby_keeps_its_copy_until_a_present_standby_has_a_whole_newer_copy() {
-    let own = store((1, 3), vec![snapshot(4, 0)]);
+    let own = store(1, 3, vec![snapshot(4, 0)]);
     let is_kept = |holder: u64, copy: Snapshot| {
-        unreplaced_copies(&shop(), &own, &[store((1, holder), vec![copy])]).contains("shop_db")
+        unreplaced_copies(&shop(), &own, &[store(1, holder, vec![copy])]).contains("shop_db")
     };
 
     assert!(!is_kept(2, snapshot(5, 0)));

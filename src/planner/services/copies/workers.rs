@@ -1,7 +1,7 @@
 //! Decides which snapshots a full member accepts from a worker (decision 46).
 //!
 //! Restores and recoveries choose a snapshot by its volumes, epoch, kind and name. The member that keeps the
-//! store therefore checks these against the document before the snapshot enters its catalog.
+//! repository therefore checks these against the document before the snapshot enters its catalog.
 
 use std::collections::BTreeSet;
 
@@ -13,46 +13,57 @@ use crate::services::forks::leftovers;
 use crate::services::volumes::{AppVolume, volumes_of};
 use crate::workers::Worker;
 
-/// The number of hexadecimal digits in a snapshot's id, and in the hash of a volume's content.
+/// The number of hexadecimal digits in a snapshot's id.
 const ID_DIGITS: usize = 64;
+
+/// The number of hexadecimal digits in the hash of a volume's content.
 const CONTENT_DIGITS: usize = 32;
 
-/// The limit for the forks in a worker's store, and for its snapshots from before a restore.
+/// The most forks that a worker's repository may have. The same limit applies to snapshots from before a restore.
 const SET_ASIDE_MAX: usize = 10;
 
-/// Why a full member rejects a worker's upload.
+/// The reason why a full member rejects a worker's upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UploadRefusal {
+    /// The receiving member is neither a standby nor a volume owner of the app.
     #[error("a worker sends snapshots only to the app's standbys and volume owners")]
     WrongHolder,
+    /// The worker has no right to send this kind of snapshot of the volume.
     #[error("a worker sends snapshots only of its own volumes")]
     NotOwner,
+    /// The snapshot has a later epoch than the volume has in the document.
     #[error("the worker's snapshot claims a history of the volume that this member does not know")]
     UnknownHistory,
+    /// The snapshot has no volumes, or an invalid id, name or content hash.
     #[error("the worker's snapshot has an invalid id, name or content hash")]
     Malformed,
+    /// The repository has reached its limit of forks, or of snapshots from before a restore.
     #[error("the worker has too many snapshots of this kind; `raptor volume forget` deletes one")]
     TooMany,
 }
 
 /// Returns the members to which a worker may send snapshots of an app. Only the full members among them keep
-/// stores.
+/// repositories.
 pub fn holders_for_workers(record: &AppRecord) -> BTreeSet<NodeId> {
     let standbys = record.ownership.standbys.values().flatten();
     standbys.chain(record.ownership.volumes.values()).copied().collect()
 }
 
-/// A worker's attempt to write to its store on the full member `holder`.
+/// A worker's attempt to write to its repository on the full member `holder`.
 #[derive(Debug, Clone, Copy)]
 pub struct WorkerUpload<'a> {
+    /// The worker that sends the snapshot.
     pub worker: &'a Worker,
+    /// The full member that stores the repository.
     pub holder: NodeId,
+    /// The name of the app whose volumes the repository has.
     pub app: &'a str,
+    /// The app's record in the document, against which the upload is checked.
     pub record: &'a AppRecord,
 }
 
 impl WorkerUpload<'_> {
-    /// Checks that the worker may write to the store at all.
+    /// Checks that the worker may write to the repository at all.
     ///
     /// # Errors
     ///
@@ -108,11 +119,12 @@ impl WorkerUpload<'_> {
         Ok(())
     }
 
-    /// Checks a snapshot that the worker adds to a store with the snapshots `known`.
+    /// Checks a snapshot that the worker adds to a repository which already has the snapshots `known`.
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::check_snapshot`], or if the worker has set too much aside, which never expires.
+    /// Fails like [`Self::check_snapshot`], or if the worker already has too many forks or snapshots from before a
+    /// restore. Those never expire.
     pub fn check_addition(
         &self,
         snapshot: &Snapshot,
@@ -142,7 +154,10 @@ impl WorkerUpload<'_> {
             || generations(self.record, volume).any(|former| former.owner == self.worker.member.id)
     }
 
-    /// Data that is set aside must be named `KIND-WORKER-TIME`, so that it cannot pass for another member's.
+    /// Returns whether the name of `snapshot` is valid for its kind.
+    ///
+    /// Forks and snapshots from before a restore must be named `KIND-WORKER-TIME`, so that they cannot pass for
+    /// another member's snapshots.
     fn has_valid_name(&self, snapshot: &Snapshot) -> bool {
         let kind = match snapshot.kind {
             SnapshotKind::Scheduled => return snapshot.name.is_empty(),

@@ -14,7 +14,7 @@ use raptor_model::{
 use crate::services::evacuation::VolumeListing;
 use crate::services::volumes::{can_have_copies, data_name};
 
-/// What the reachable members know about the volumes of which a machine has snapshots.
+/// The state of the original volumes, which shows whether the snapshots on a machine are only spare copies.
 #[derive(Debug, Clone, Default)]
 pub struct Originals {
     /// All apps, including removed apps.
@@ -29,18 +29,18 @@ impl Originals {
     }
 }
 
-/// Judges the data notes of one machine.
+/// A check of whether an unreachable machine has data, based on the notes that its agent has left on its disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskCheck {
     statuses: BTreeMap<NodeId, Status>,
-    /// These machines are destroyed already, or run beside the checked machine instead of inside it.
+    /// The machines that are destroyed already, or that run beside the checked machine instead of inside it.
     unaffected: BTreeSet<RequestId>,
     /// Whether a disk that the driver cannot read passes the check.
     pub accepts_unreadable_disk: bool,
 }
 
 impl DiskCheck {
-    /// Returns `None` if `machine` needs no check. `statuses` has all members.
+    /// Prepares the check of `machine`, or returns `None` if it needs no check. `statuses` must have all members.
     pub fn of(
         machine: &MachineRecord,
         statuses: &BTreeMap<NodeId, Status>,
@@ -62,7 +62,7 @@ impl DiskCheck {
         Some(Self { statuses: statuses.clone(), unaffected, accepts_unreadable_disk: false })
     }
 
-    /// Whether destroying the machine may lose data. `notes` is `None` if the driver cannot read the disk.
+    /// Returns whether destroying the machine may lose data. `notes` is `None` if the driver cannot read the disk.
     pub fn finds_data(&self, notes: Option<&[DataNote]>, originals: &Originals) -> bool {
         let Some(notes) = notes else { return !self.accepts_unreadable_disk };
         notes.iter().any(|note| match note {
@@ -72,7 +72,7 @@ impl DiskCheck {
         })
     }
 
-    /// Whether reachable members have the volumes of which `store` has snapshots.
+    /// Returns whether reachable members have the volumes of which the repository `store` has snapshots.
     fn is_original_reachable(&self, store: &StoreId, originals: &Originals) -> bool {
         let is_alive = |node: NodeId| self.statuses.get(&node) == Some(&Status::Alive);
         let has_left = !self.statuses.contains_key(&store.owner);
@@ -96,8 +96,9 @@ impl DiskCheck {
     }
 }
 
-/// Whether `machine` may have received data on the other side of a network partition. If so, it may only be
-/// destroyed if its disk turns out to have no data. `statuses` has all members.
+/// Returns whether `machine` may have received data on the other side of a network partition.
+///
+/// Such a machine may only be destroyed if its disk turns out to have no data. `statuses` must have all members.
 pub(super) fn needs_disk_check(
     machine: &MachineRecord,
     statuses: &BTreeMap<NodeId, Status>,
@@ -124,7 +125,7 @@ pub(super) fn needs_disk_check(
     }
 }
 
-/// Whether a member may be running on the other side of a network partition.
+/// Returns whether a member may be running on the other side of a network partition.
 pub fn may_run_unseen(node: NodeId, status: Status, machines: &MachineRecords) -> bool {
     match status {
         Status::Alive => false,
@@ -136,15 +137,17 @@ pub fn may_run_unseen(node: NodeId, status: Status, machines: &MachineRecords) -
     }
 }
 
-/// A member that cannot be asked what it has done.
+/// An unreachable member, which may have changed the cluster without the reachable members knowing.
 #[derive(Debug, Clone, Copy)]
 pub struct UnreachableMember {
+    /// The id of the member.
     pub node: NodeId,
+    /// The time since the member was last reachable.
     pub unreachable_for: Duration,
 }
 
 impl UnreachableMember {
-    /// Whether this member may have put data on `machine`: it runs there, or may have completed its creation.
+    /// Returns whether this member may have put data on `machine`: it runs there, or may have completed its creation.
     pub fn may_have_used(
         self,
         machine: &MachineRecord,

@@ -3,17 +3,20 @@
 /// The volumes that one member has found on its disks.
 #[derive(Debug, Clone, Default)]
 pub struct VolumeListing {
+    /// The volumes that the member has found, whether or not an app uses them.
     pub found: Vec<FoundVolume>,
-    /// False if there may be more volumes, because the member's Docker engine did not respond.
+    /// Whether `found` has all volumes. This is false if the member's Docker engine did not respond.
     pub is_complete: bool,
-    /// True if the listing may lack volumes that the document does not know either.
+    /// Whether the listing may lack volumes that the document does not know either.
     pub may_hide_unused: bool,
 }
 
+/// One volume in a [`VolumeListing`].
 #[derive(Debug, Clone, Default)]
 pub struct FoundVolume {
+    /// The volume's name on its member.
     pub name: String,
-    /// The id of the Docker engine that keeps the volume. Members on one computer may share an engine.
+    /// The id of the Docker engine that keeps the volume, if any. Members on one host may share an engine.
     pub engine: Option<String>,
     /// True if the volume has no files or links. False if the member could not measure it.
     pub is_empty: bool,
@@ -22,12 +25,12 @@ pub struct FoundVolume {
 }
 
 impl VolumeListing {
-    /// Whether the member has the volume `name`, with the data that its apps have left there.
+    /// Returns whether the member has the volume `name`, with the data that its apps have left there.
     pub(super) fn confirms(&self, name: &str) -> bool {
         self.found.iter().any(|volume| volume.name == name && !volume.lacks_data)
     }
 
-    /// Whether the member has any volume of this name.
+    /// Returns whether the member has any volume of this name.
     pub(super) fn contains(&self, name: &str) -> bool {
         self.found.iter().any(|volume| volume.name == name)
     }

@@ -1,4 +1,4 @@
-//! Data that a removal would give up, and how to keep it.
+//! Describes the data that the removal of a member would lose, and tells the user how to keep it.
 
 use std::fmt;
 
@@ -11,15 +11,18 @@ use crate::services::volumes::project_volume;
 /// One piece of data that may exist only on a leaving member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Loss {
+    /// The leaving member that has the data.
     pub member: Name,
     /// The app or module that the data belongs to, if that is known.
     pub app: Option<String>,
-    /// Usually the name of a volume, or an absolute path.
+    /// The name of the data, which is usually a volume name or an absolute path.
     pub data: String,
+    /// Why the data would be lost, which also determines the remedy.
     #[serde(flatten)]
     pub reason: LossReason,
 }
 
+/// The reason why the removal of a member would lose a piece of data.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "reason", rename_all = "snake_case")]
 pub enum LossReason {
@@ -30,7 +33,10 @@ pub enum LossReason {
     /// The member responds, but could not list all of its volumes.
     Unlisted,
     /// The data is in use, and no move can take it away.
-    Unmovable { why: String },
+    Unmovable {
+        /// The obstacle to a move, described for the user.
+        why: String,
+    },
     /// No service uses the data, so no move includes it.
     Unused,
     /// The volume was recovered elsewhere, and the member's later writes are not known to be saved.
@@ -45,11 +51,14 @@ pub enum LossReason {
     /// Another member, which `data` names, runs inside the machine of this worker.
     Guest,
     /// A named snapshot or a fork is on no member that stays.
-    OnlySnapshot { snapshot: String },
+    OnlySnapshot {
+        /// The name of the snapshot or fork.
+        snapshot: String,
+    },
 }
 
 impl Loss {
-    /// The data that `member` may have received while it was unreachable.
+    /// Returns the loss of whatever data `member` may have received while it was unreachable.
     pub fn of_unknown_data(member: &Name) -> Self {
         Self {
             member: member.clone(),

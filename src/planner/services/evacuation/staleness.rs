@@ -10,13 +10,16 @@ use raptor_model::{AppRecords, MachineRecords, NodeId, Role};
 use crate::services::forks::leftovers;
 use crate::services::volumes::app_data;
 
-/// Which members the asking member is in contact with.
+/// The parts of the cluster that the planning member can and cannot reach.
 #[derive(Debug, Clone)]
 pub struct Contact<'a> {
+    /// The role of every member, whether reachable or not.
     pub members: BTreeMap<NodeId, Role>,
+    /// The members that respond now.
     pub reachable: &'a BTreeSet<NodeId>,
     /// The members that may have run while all reachable members were down.
     pub unobserved: &'a BTreeSet<NodeId>,
+    /// The records of all machines, which show the machines that rules create.
     pub machines: &'a MachineRecords,
 }
 
@@ -35,8 +38,8 @@ impl Contact<'_> {
             }
         }
 
-        // These two members suffice for a failover, however many others are reachable. An evicted witness may not
-        // know of its eviction.
+        // A standby and a witness suffice for a failover, however many others are reachable. An evicted witness may
+        // not know of its eviction.
         let mut found = BTreeSet::new();
         for (_, grantors) in apps.values().flat_map(|app| app.possible_grantors()) {
             if unreachable.contains(&grantors.standby)
@@ -69,8 +72,10 @@ impl Contact<'_> {
         found
     }
 
-    /// Whether two thirds of the full members are reachable. A simple majority is not enough, because a
-    /// minority becomes a majority by replacing the missing machines, without learning anything.
+    /// Returns whether two thirds of the full members are reachable.
+    ///
+    /// A simple majority is not enough, because a minority becomes a majority by replacing the missing machines,
+    /// without learning anything.
     fn has_clear_majority(&self, unreachable: &BTreeSet<NodeId>) -> bool {
         let count_full = |nodes: &BTreeSet<NodeId>| {
             nodes.iter().filter(|node| self.members.get(*node) == Some(&Role::Full)).count()

@@ -1,3 +1,5 @@
+//! Tests of which data the removal of members moves or loses.
+
 use raptor_model::{AppIntent, DataOwnership};
 use std::sync::Arc;
 
@@ -35,7 +37,7 @@ fn snapshot(time: u64) -> Snapshot {
     }
 }
 
-/// Three reachable members, and one volume with a copy on its standby.
+/// Returns the removal of `leaving` from three reachable members, which have one volume and a copy on its standby.
 fn removing(leaving: &[u64]) -> Departure {
     let mount = json!({"target": "/db", "source": {"type": "volume", "name": "db"}});
     let spec =
@@ -405,7 +407,7 @@ fn earlier_snapshot_of_the_same_name_is_no_copy() {
     assert!(!departure.with_snapshot(THIRD, named(1, 1)).plan().is_complete());
 }
 
-/// The members with unknown data, if the cluster consists of the usual three members and `reachable`.
+/// Returns the members with unknown data, if the cluster consists of the usual three members and `reachable`.
 fn unknown(apps: &AppRecords, reachable: &[u64], unobserved: &[u64]) -> Vec<u64> {
     let usual = [OWNER, STANDBY, THIRD];
     let contact = Contact {
@@ -461,7 +463,9 @@ fn disk_needs_a_check_unless_its_member_could_report_its_data() {
         });
         machine.as_object_mut().unwrap().extend(record.as_object().unwrap().clone());
         let mut statuses = BTreeMap::from([(node(OWNER), other)]);
-        statuses.extend(own.map(|status| (node(THIRD), status)));
+        if let Some(status) = own {
+            statuses.insert(node(THIRD), status);
+        }
         disk_check::needs_disk_check(
             &serde_json::from_value(machine).unwrap(),
             &statuses,

@@ -1,3 +1,5 @@
+//! Tests of where published ports are open, and when a deploy asks for consent.
+
 use raptor_model::ServiceSpec;
 use raptor_model::identity::testing::key;
 use serde_json::{Value, json};
@@ -6,7 +8,7 @@ use super::*;
 
 const NONE: [&str; 0] = [];
 
-/// `db` with one port, on `nas` behind a router.
+/// A cluster with a service `db` that publishes one port. At first it runs on `nas`, which is behind a router.
 struct World {
     record: AppRecord,
     old: Option<AppSpec>,
@@ -19,7 +21,8 @@ impl World {
         port["target"] = json!(5432);
         let ports = vec![serde_json::from_value(port).unwrap()];
         let services = [("db".to_owned(), ServiceSpec { ports, ..ServiceSpec::default() })].into();
-        let (record, spec) = (AppRecord::default(), AppSpec { services, ..AppSpec::default() });
+        let record = AppRecord::default();
+        let spec = AppSpec { services, ..AppSpec::default() };
         let mut world = Self { record, old: None, spec, members: BTreeMap::new() };
         world.join("nas", "192.168.1.2");
         world.place("nas");
@@ -30,10 +33,11 @@ impl World {
         key(name.bytes().map(u64::from).sum()).node_id()
     }
 
-    /// A member that is there gets another address.
+    /// Adds a member with this address, or adds the address if the member exists.
     fn join(&mut self, name: &str, address: &str) {
         let network = self.members.entry(Self::id(name)).or_default();
-        (network.name, network.is_local) = (name.to_owned(), name == "laptop");
+        name.clone_into(&mut network.name);
+        network.is_local = name == "laptop";
         network.addresses.insert(address.parse().unwrap());
     }
 
@@ -41,7 +45,7 @@ impl World {
         self.record.observed.nodes.insert("db".to_owned(), [Self::id(name)].into());
     }
 
-    /// Agrees to the questions, and returns them.
+    /// Deploys the app, consents to all public ports, and returns the questions that the deploy has asked.
     fn deploy(&mut self, can_ask: bool) -> Vec<String> {
         let plan =
             plan_exposure(&self.record, self.old.as_ref(), &self.spec, &self.members, can_ask);
@@ -55,9 +59,13 @@ impl World {
 
     fn open(&self) -> Vec<OpenPorts> {
         let port = &self.spec.services["db"].ports[0];
-        let members =
-            self.members.iter().filter(|(_, it)| port.host_ip.is_none_or(|ip| it.has(ip)));
-        open_ports(members.map(|(node, it)| (Site::of(&self.record, "db", *node, it), port)))
+        let members = self
+            .members
+            .iter()
+            .filter(|(_, network)| port.host_ip.is_none_or(|ip| network.has(ip)));
+        open_ports(
+            members.map(|(node, network)| (Site::of(&self.record, "db", *node, network), port)),
+        )
     }
 
     fn lines(&self) -> Vec<String> {
@@ -65,7 +73,11 @@ impl World {
     }
 
     fn waiting(&self) -> Vec<String> {
-        self.open().into_iter().filter(|it| it.awaits_consent).flat_map(|it| it.members).collect()
+        self.open()
+            .into_iter()
+            .filter(|ports| ports.awaits_consent)
+            .flat_map(|ports| ports.members)
+            .collect()
     }
 }
 
@@ -159,8 +171,10 @@ fn port_of_another_app_is_taken_where_both_need_one_socket() {
         port.as_object_mut().unwrap().entry("published").or_insert(json!(80));
         AppSpec { name: name.to_owned(), ..World::new(port).spec }
     };
-    let (at, on) = (|ip| json!({"host_ip": ip}), |it| json!({"limits": {"members": [it]}}));
-    let (plain, http) = (json!({}), json!({"http": {"host": "a"}}));
+    let at = |ip| json!({"host_ip": ip});
+    let on = |member| json!({"limits": {"members": [member]}});
+    let plain = json!({});
+    let http = json!({"http": {"host": "a"}});
     let with_task = json!({"limits": {"is_host_mode": true}});
     for (one, other, is_taken) in [
         (&plain, &plain, true),
@@ -180,7 +194,8 @@ fn port_of_another_app_is_taken_where_both_need_one_socket() {
         (&http, &http, false),
     ] {
         for (one, other) in [(one, other), (other, one)] {
-            let (new, first) = (app("new", one), app("first", other));
+            let new = app("new", one);
+            let first = app("first", other);
             let found = taken_port(None, &new, &[&first, &new]);
             assert_eq!(found.is_some(), is_taken, "{one} {other}");
             assert_eq!(taken_port(Some(&new), &new, &[&first]), None);

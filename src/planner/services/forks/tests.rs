@@ -1,3 +1,5 @@
+//! Tests of finding the writes that a move or a recovery has left behind.
+
 use raptor_model::AppIntent;
 use raptor_model::identity::testing::key;
 use raptor_model::snapshot::SnapshotVolume;
@@ -15,7 +17,7 @@ fn at(minute: u64) -> Timestamp {
     Timestamp::from_millis(minute * 60_000)
 }
 
-/// A snapshot that member 1 took as the first owner.
+/// Returns a snapshot that member 1 took as the first owner.
 fn snapshot(minute: u64) -> Snapshot {
     let volume = SnapshotVolume { content: minute.to_string(), ..SnapshotVolume::default() };
     Snapshot {
@@ -43,25 +45,25 @@ fn move_at(minute: u64) -> DataOrigin {
     DataOrigin::Move { parent: first_generation(), content: minute.to_string() }
 }
 
-/// A removed app, whose volume started on member 1, and a store with three of its snapshots.
-struct Story {
+/// A removed app whose volume started on member 1, and a repository with three snapshots of that volume.
+struct Scenario {
     record: AppRecord,
     snapshots: Vec<Snapshot>,
     forked: ForkedUntil,
 }
 
-impl Story {
+impl Scenario {
     fn new() -> Self {
         let snapshots = [1, 5, 9].map(snapshot).into();
         Self { record: AppRecord::default(), snapshots, forked: ForkedUntil::new() }
-            .then(1, DataOrigin::Unrelated)
+            .with_generation(1, DataOrigin::Unrelated)
     }
 
     fn history(&mut self) -> &mut VolumeHistory {
         self.record.ownership.data.histories.entry(VOLUME.to_owned()).or_default()
     }
 
-    fn then(mut self, owner: u64, origin: DataOrigin) -> Self {
+    fn with_generation(mut self, owner: u64, origin: DataOrigin) -> Self {
         let generation = Generation {
             epoch: self.history().generations.len() as u64,
             owner: node(owner),
@@ -89,7 +91,7 @@ impl Story {
         (1..=4).filter(has_leftover).collect()
     }
 
-    /// Reviews the store, and returns the ids of its forks followed by the pending volumes.
+    /// Reviews the repository, and returns the ids of its forks followed by the pending volumes.
     fn review(&mut self, reachable: &[u64]) -> Vec<String> {
         let review = StoreReview {
             store: &StoreId { app: "shop".to_owned(), owner: node(1) },
@@ -106,37 +108,38 @@ impl Story {
 #[test]
 fn complete_handover_leaves_no_writes_behind() {
     for origin in [move_at(10), DataOrigin::SameVolume { parent: first_generation() }] {
-        let mut story = Story::new().then(2, origin);
-        assert!(story.members_with_leftovers().is_empty());
-        assert!(story.review(&[]).is_empty());
+        let mut scenario = Scenario::new().with_generation(2, origin);
+        assert!(scenario.members_with_leftovers().is_empty());
+        assert!(scenario.review(&[]).is_empty());
     }
 }
 
 #[test]
 fn recovery_behind_a_move_does_not_take_the_moved_data_as_known() {
-    let mut story = Story::new().then(3, move_at(9)).then(2, recovery_from(1));
-    assert_eq!(story.members_with_leftovers(), [1, 3]);
-    assert_eq!(story.history().earlier_contents().collect::<Vec<_>>(), ["1"]);
+    let mut scenario =
+        Scenario::new().with_generation(3, move_at(9)).with_generation(2, recovery_from(1));
+    assert_eq!(scenario.members_with_leftovers(), [1, 3]);
+    assert_eq!(scenario.history().earlier_contents().collect::<Vec<_>>(), ["1"]);
 
     // The first owner has deleted its files after the move, so everything depends on member 3.
-    let mut story = story.first_owner_checks(false);
-    assert_eq!(story.review(&[1, 3]), [VOLUME]);
-    assert_eq!(story.review(&[1]), ["9"]);
+    let mut scenario = scenario.first_owner_checks(false);
+    assert_eq!(scenario.review(&[1, 3]), [VOLUME]);
+    assert_eq!(scenario.review(&[1]), ["9"]);
 }
 
 #[test]
 fn snapshot_that_is_newer_than_the_recovered_one_becomes_a_fork_once() {
-    assert!(Story::new().then(2, recovery_from(9)).review(&[]).is_empty());
+    assert!(Scenario::new().with_generation(2, recovery_from(9)).review(&[]).is_empty());
 
-    let mut story = Story::new().then(2, recovery_from(1));
-    assert_eq!(story.review(&[]), ["9"]);
-    assert!(story.snapshots.pop().unwrap().name.starts_with("fork-a-"));
-    assert!(story.review(&[]).is_empty());
+    let mut scenario = Scenario::new().with_generation(2, recovery_from(1));
+    assert_eq!(scenario.review(&[]), ["9"]);
+    assert!(scenario.snapshots.pop().unwrap().name.starts_with("fork-a-"));
+    assert!(scenario.review(&[]).is_empty());
 }
 
 #[test]
 fn newer_snapshot_is_no_second_fork_if_the_former_owner_still_had_its_files() {
-    let recovered = || Story::new().then(2, recovery_from(1));
+    let recovered = || Scenario::new().with_generation(2, recovery_from(1));
     assert_eq!(recovered().review(&[1]), [VOLUME]);
     assert!(recovered().first_owner_checks(true).review(&[1]).is_empty());
     assert_eq!(recovered().first_owner_checks(false).review(&[1]), ["9"]);
@@ -144,92 +147,94 @@ fn newer_snapshot_is_no_second_fork_if_the_former_owner_still_had_its_files() {
 
 #[test]
 fn empty_start_and_recovery_in_place_keep_the_newest_snapshot_as_a_fork() {
-    assert_eq!(Story::new().then(2, DataOrigin::Unrelated).review(&[2]), ["9"]);
-    assert_eq!(Story::new().then(1, recovery_from(5)).review(&[1]), ["9"]);
+    assert_eq!(Scenario::new().with_generation(2, DataOrigin::Unrelated).review(&[2]), ["9"]);
+    assert_eq!(Scenario::new().with_generation(1, recovery_from(5)).review(&[1]), ["9"]);
 }
 
 #[test]
 fn check_expires_when_a_later_recovery_goes_further_back() {
-    let story = Story::new().then(2, recovery_from(9)).first_owner_checks(true);
-    assert!(story.members_with_leftovers().is_empty());
-    assert_eq!(story.then(3, recovery_from(1)).members_with_leftovers(), [1, 2]);
+    let scenario = Scenario::new().with_generation(2, recovery_from(9)).first_owner_checks(true);
+    assert!(scenario.members_with_leftovers().is_empty());
+    assert_eq!(scenario.with_generation(3, recovery_from(1)).members_with_leftovers(), [1, 2]);
 }
 
 #[test]
 fn gap_is_reported_until_the_former_owner_has_checked_its_files() {
-    let problems = |story: &Story, is_reachable| {
+    let problems = |scenario: &Scenario, is_reachable| {
         let member = |_| Some(FormerOwner { name: "a".parse().unwrap(), is_reachable });
         leftover_problems(
-            &[("shop".to_owned(), story.record.clone().into())].into(),
+            &[("shop".to_owned(), scenario.record.clone().into())].into(),
             member,
             at(20),
         )
     };
-    let story = Story::new().then(2, recovery_from(5));
+    let scenario = Scenario::new().with_generation(2, recovery_from(5));
 
-    let away = problems(&story, false).remove(0);
+    let away = problems(&scenario, false).remove(0);
     assert!(away.message.ends_with("from 00:05:00 UTC. Later writes are only on a"), "{away}");
-    let back = problems(&story, true).remove(0);
+    let back = problems(&scenario, true).remove(0);
     assert!(!back.is_warning() && back.remedy.contains("volume rm shop_db --node a"), "{back}");
 
     assert_eq!(
         leftover_problems(
-            &[("shop".to_owned(), story.record.clone().into())].into(),
+            &[("shop".to_owned(), scenario.record.clone().into())].into(),
             |_| None,
             at(20)
         ),
         []
     );
-    assert_eq!(problems(&story.first_owner_checks(true), false), []);
+    assert_eq!(problems(&scenario.first_owner_checks(true), false), []);
 }
 
 #[test]
 fn old_volume_is_reported_if_its_fork_was_removed_with_the_holder() {
-    let problems = |story: &Story, removed: u64| {
+    let problems = |scenario: &Scenario, removed: u64| {
         let name_of =
             |member: NodeId| if member == node(removed) { None } else { "a".parse().ok() };
-        lost_fork_problems(&[("shop".to_owned(), story.record.clone().into())].into(), name_of)
+        lost_fork_problems(&[("shop".to_owned(), scenario.record.clone().into())].into(), name_of)
     };
-    let mut story = Story::new().then(2, recovery_from(5)).first_owner_checks(true);
-    story.history().checks.get_mut(&first_generation()).unwrap().fork_holder = Some(node(3));
-    assert_eq!(problems(&story, 3), [], "the fork was forgotten");
+    let mut scenario =
+        Scenario::new().with_generation(2, recovery_from(5)).first_owner_checks(true);
+    scenario.history().checks.get_mut(&first_generation()).unwrap().fork_holder = Some(node(3));
+    assert_eq!(problems(&scenario, 3), [], "the fork was forgotten");
 
-    story.record.ownership.snapshot_holders.insert(node(3));
-    assert!(problems(&story, 3)[0].remedy.contains("volume rm shop_db --node a"));
-    assert_eq!(problems(&story, 4), []);
+    scenario.record.ownership.snapshot_holders.insert(node(3));
+    assert!(problems(&scenario, 3)[0].remedy.contains("volume rm shop_db --node a"));
+    assert_eq!(problems(&scenario, 4), []);
 }
 
 #[test]
 fn deleting_the_current_volume_makes_no_fork_and_hides_no_leftover() {
     let ended = DataOrigin::Ended { parent: Generation::id_of(1, node(2)) };
-    let mut story = Story::new().then(2, recovery_from(9)).then(2, ended);
-    assert_eq!(story.members_with_leftovers(), [1]);
-    assert!(story.review(&[]).is_empty());
+    let mut scenario =
+        Scenario::new().with_generation(2, recovery_from(9)).with_generation(2, ended);
+    assert_eq!(scenario.members_with_leftovers(), [1]);
+    assert!(scenario.review(&[]).is_empty());
 }
 
 #[test]
 fn snapshot_stays_a_copy_while_another_of_its_volumes_awaits_recovery() {
-    let mut story = Story::new().then(2, DataOrigin::Unrelated);
-    story
+    let mut scenario = Scenario::new().with_generation(2, DataOrigin::Unrelated);
+    scenario
         .record
         .ownership
         .data
         .histories
-        .insert("uploads".to_owned(), Story::new().history().clone());
-    for snapshot in &mut story.snapshots {
+        .insert("uploads".to_owned(), Scenario::new().history().clone());
+    for snapshot in &mut scenario.snapshots {
         snapshot.volumes.insert("uploads".to_owned(), SnapshotVolume::default());
     }
-    assert_eq!(story.review(&[2]), [VOLUME]);
+    assert_eq!(scenario.review(&[2]), [VOLUME]);
 }
 
 #[test]
 fn obsolete_path_of_a_project_directory_does_not_hide_the_other_paths() {
-    let mut story = Story::new().then(2, recovery_from(1));
+    let mut scenario = Scenario::new().with_generation(2, recovery_from(1));
     let histories =
-        [("./data", story.history().clone()), ("./old", Story::new().history().clone())];
-    story.record.ownership.data.histories =
+        [("./data", scenario.history().clone()), ("./old", Scenario::new().history().clone())];
+    scenario.record.ownership.data.histories =
         histories.map(|(key, history)| (key.to_owned(), history)).into();
-    assert_eq!(story.members_with_leftovers(), [1]);
+    assert_eq!(scenario.members_with_leftovers(), [1]);
 }
 
 #[test]
@@ -248,11 +253,11 @@ fn path_that_was_added_during_a_recovery_does_not_hide_the_old_files() {
         ..AppRecord::default()
     };
 
-    let mut story = Story::new().then(2, recovery_from(5));
+    let mut scenario = Scenario::new().with_generation(2, recovery_from(5));
     let mut data = record.ownership.data.clone();
-    data.histories.insert("./old".to_owned(), story.history().clone());
-    data.histories.insert("./new".to_owned(), Story::new().history().clone());
-    story.record = record.with_data(data);
+    data.histories.insert("./old".to_owned(), scenario.history().clone());
+    data.histories.insert("./new".to_owned(), Scenario::new().history().clone());
+    scenario.record = record.with_data(data);
 
-    assert_eq!(story.members_with_leftovers(), [1]);
+    assert_eq!(scenario.members_with_leftovers(), [1]);
 }

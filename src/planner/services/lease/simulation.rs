@@ -1,6 +1,8 @@
-//! Runs the rules of the lease among an owner and three possible grantors, with cuts, one-way links, delays,
-//! reboots, hung agents, changing terms, failovers that fail, and clocks that drift by 5 %. The old owner
-//! must never write after a failover. It does not learn of one, as if the cut lasted for ever.
+//! Simulates the lease protocol among an owner and three possible grantors.
+//!
+//! The faults are network partitions, one-way links, delays, reboots, hung agents, changing terms, failovers that fail,
+//! and clocks that drift by 5 %. The old owner must never write after a failover. It never learns of the failover, as
+//! if the partition lasted for ever.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +19,7 @@ const SECONDS: u64 = 1800;
 const OWNER: usize = 0;
 const MEMBERS: usize = 4;
 
-/// What an implementation could leave out. The simulation must find two writers with each.
+/// A safeguard that an implementation could leave out. The simulation must find two writers for each shortcut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Shortcut {
     NoWitness,
@@ -25,31 +27,45 @@ enum Shortcut {
     EngineRestartsTask,
     RevocationNotOnDisk,
     NoWaitAfterRestart,
-    LeaseCountedFromAnswer,
+    LeaseCountedFromResponse,
     NewTermsWithoutRelease,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Message {
     Request(Lease, LeaseAction, Moment),
-    Answer(Lease, LeaseState, Moment),
+    Response(Lease, LeaseState, Moment),
     Revoke(Lease),
     Revoked(Lease),
 }
 
+/// A message on its way between two members, which are indexes into [`World::members`].
+#[derive(Clone, Copy)]
+struct Envelope {
+    /// The simulated second at which the message arrives.
+    arrives_at: u64,
+    from: usize,
+    to: usize,
+    /// The [`Member::agent`] of the member that began the exchange.
+    agent: u64,
+    message: Message,
+}
+
 #[derive(Default)]
 struct Member {
+    /// The speed of the member's clock, relative to the simulated time.
     rate: f64,
     booted_at: u64,
-    /// Its machine is off until then, and its agent hangs until `hangs_until`.
+    /// The simulated second until which the machine is off.
     off_until: u64,
+    /// The simulated second until which the agent hangs.
     hangs_until: u64,
-    /// An answer goes to the process that has asked.
+    /// The number of agent restarts. A response reaches only the process that has sent the request.
     agent: u64,
     memory: Option<GrantorRecord>,
     disk: Option<GrantorRecord>,
     granted_at: Option<Moment>,
-    /// When the failover that it carries out will end.
+    /// The simulated second at which the member's failover finishes, if it is performing one.
     failover_ends: Option<u64>,
 }
 
@@ -59,14 +75,13 @@ struct World {
     nodes: [NodeId; MEMBERS],
     second: u64,
     members: [Member; MEMBERS],
-    /// From and to.
+    /// The links that drop all messages, as pairs of sender and receiver.
     cuts: BTreeSet<(usize, usize)>,
-    /// Arrival, sender, receiver, and the owner's agent.
-    messages: Vec<(u64, usize, usize, u64, Message)>,
+    messages: Vec<Envelope>,
     wanted: Option<LeaseTerms>,
     holder: LeaseHolder,
     disk: HolderRecord,
-    /// What the lease's file says.
+    /// The expiry time in the file that the fence reads, or `None` after a reboot.
     fence: Option<Moment>,
     is_writing: bool,
     has_failed_over: bool,
@@ -117,7 +132,7 @@ impl World {
     }
 
     fn index(&self, node: NodeId) -> usize {
-        self.nodes.iter().position(|it| *it == node).unwrap()
+        self.nodes.iter().position(|other| *other == node).unwrap()
     }
 
     fn choose_terms(&mut self) {
@@ -129,21 +144,28 @@ impl World {
     }
 
     fn restart_agent(&mut self, index: usize) {
-        let started = (!self.takes(Shortcut::NoWaitAfterRestart)).then(|| self.now(index));
+        let started =
+            if self.takes(Shortcut::NoWaitAfterRestart) { None } else { Some(self.now(index)) };
         let member = &mut self.members[index];
-        (member.memory, member.granted_at, member.failover_ends) = (member.disk, started, None);
-        (member.agent, member.hangs_until) = (member.agent + 1, 0);
+        member.memory = member.disk;
+        member.granted_at = started;
+        member.failover_ends = None;
+        member.agent += 1;
+        member.hangs_until = 0;
         if index == OWNER {
             self.holder = LeaseHolder::new(self.disk, self.fence);
         }
     }
 
     fn disturb(&mut self) {
-        let (index, lasts) = (self.rng.random_range(0..MEMBERS), self.rng.random_range(1..300));
-        let others = (0..MEMBERS).filter(|it| *it != index);
+        let index = self.rng.random_range(0..MEMBERS);
+        let lasts = self.rng.random_range(1..300);
+        let others = (0..MEMBERS).filter(|other| *other != index);
         match self.rng.random_range(0..1000) {
-            0..4 => self.cuts.extend(others.flat_map(|it| [(it, index), (index, it)])),
-            4..16 => drop(self.cuts.insert((index, self.rng.random_range(0..MEMBERS)))),
+            0..4 => self.cuts.extend(others.flat_map(|other| [(other, index), (index, other)])),
+            4..16 => {
+                self.cuts.insert((index, self.rng.random_range(0..MEMBERS)));
+            }
             16..20 => self.cuts.retain(|(from, to)| ![*from, *to].contains(&index)),
             20..24 => self.cuts.clear(),
             24..30 if self.is_on(index) => self.members[index].hangs_until = self.second + lasts,
@@ -153,7 +175,8 @@ impl World {
                 member.off_until = self.second + lasts / 3 + 1;
                 member.booted_at = member.off_until;
                 if index == OWNER {
-                    (self.fence, self.is_writing) = (None, false);
+                    self.fence = None;
+                    self.is_writing = false;
                 }
                 self.restart_agent(index);
             }
@@ -163,10 +186,16 @@ impl World {
         }
     }
 
-    fn send(&mut self, (from, to): (usize, usize), agent: u64, message: Message) {
+    fn send(&mut self, from: usize, to: usize, agent: u64, message: Message) {
         let delay = if self.rng.random_bool(0.03) { self.rng.random_range(1..100) } else { 0 };
         if !self.cuts.contains(&(from, to)) {
-            self.messages.push((self.second + delay, from, to, agent, message));
+            self.messages.push(Envelope {
+                arrives_at: self.second + delay,
+                from,
+                to,
+                agent,
+                message,
+            });
         }
     }
 
@@ -182,9 +211,10 @@ impl World {
     }
 
     fn revoke(&mut self, index: usize, lease: Lease) -> bool {
-        let revoked =
-            self.members[index].memory.and_then(|it| it.revoked(lease, self.silence(index)));
-        revoked.inspect(|record| self.store(index, *record)).is_some()
+        let Some(record) = self.members[index].memory else { return false };
+        let Some(revoked) = record.revoked(lease, self.silence(index)) else { return false };
+        self.store(index, revoked);
+        true
     }
 
     fn begin_failover(&mut self, index: usize, lease: Lease) {
@@ -193,20 +223,24 @@ impl World {
         }
     }
 
-    fn receive(&mut self, (from, to): (usize, usize), agent: u64, message: Message) {
+    fn receive(&mut self, envelope: Envelope) {
+        let Envelope { from, to, agent, message, .. } = envelope;
         match message {
             Message::Request(lease, action, asked_at) => {
-                let record = GrantorRecord::after(self.members[to].memory, lease, action);
-                let state = record
-                    .inspect(|it| self.store(to, *it))
-                    .map_or(LeaseState::Revoked, |it| it.state);
+                let state = match GrantorRecord::after(self.members[to].memory, lease, action) {
+                    Some(record) => {
+                        self.store(to, record);
+                        record.state
+                    }
+                    None => LeaseState::Revoked,
+                };
                 if state == LeaseState::Granted {
                     self.members[to].granted_at = Some(self.now(to));
                 }
-                self.send((to, from), agent, Message::Answer(lease, state, asked_at));
+                self.send(to, from, agent, Message::Response(lease, state, asked_at));
             }
-            Message::Answer(lease, state, asked_at) if agent == self.members[OWNER].agent => {
-                let is_late = self.takes(Shortcut::LeaseCountedFromAnswer);
+            Message::Response(lease, state, asked_at) if agent == self.members[OWNER].agent => {
+                let is_late = self.takes(Shortcut::LeaseCountedFromResponse);
                 self.holder.take_answer(
                     lease,
                     if is_late { self.now(OWNER) } else { asked_at },
@@ -214,7 +248,7 @@ impl World {
                 );
             }
             Message::Revoke(lease) if self.revoke(to, lease) => {
-                self.send((to, from), agent, Message::Revoked(lease));
+                self.send(to, from, agent, Message::Revoked(lease));
             }
             Message::Revoked(lease) if agent == self.members[to].agent => {
                 self.begin_failover(to, lease);
@@ -242,12 +276,12 @@ impl World {
         }
         self.fence = Some(self.holder.expiry(now));
         self.is_writing = self.fence > Some(now);
-        if let Some((lease, action)) =
-            self.holder.request(self.wanted).filter(|_| self.second.is_multiple_of(5))
+        if self.second.is_multiple_of(5)
+            && let Some((lease, action)) = self.holder.request(self.wanted)
         {
             for grantor in lease.terms.grantors.all() {
                 let request = Message::Request(lease, action, now);
-                self.send((OWNER, self.index(grantor)), self.members[OWNER].agent, request);
+                self.send(OWNER, self.index(grantor), self.members[OWNER].agent, request);
             }
         }
     }
@@ -261,17 +295,24 @@ impl World {
             return;
         }
         let Some(record) = self.members[index].memory else { return };
-        let (lease, grantors) = (record.lease, record.lease.terms.grantors);
+        let lease = record.lease;
+        let grantors = lease.terms.grantors;
         if self.takes(Shortcut::NoWitness) && self.index(grantors.standby) == index {
             self.begin_failover(index, lease);
-        } else if self.index(grantors.witness) != index || self.has_failed_over {
-        } else if let Some(record) =
-            record.reinstated(self.silence(index)).filter(|_| self.rng.random_bool(0.2))
+            return;
+        }
+        if self.index(grantors.witness) != index || self.has_failed_over {
+            return;
+        }
+
+        if let Some(record) = record.reinstated(self.silence(index))
+            && self.rng.random_bool(0.2)
         {
             self.store(index, record);
         } else if record.revoked(lease, self.silence(index)).is_some() {
             self.send(
-                (index, self.index(grantors.standby)),
+                index,
+                self.index(grantors.standby),
                 self.members[index].agent,
                 Message::Revoke(lease),
             );
@@ -280,11 +321,12 @@ impl World {
 
     fn step(&mut self) {
         self.second += 1;
-        for (at, from, to, agent, message) in std::mem::take(&mut self.messages) {
-            if at <= self.second && self.works(to) {
-                self.receive((from, to), agent, message);
-            } else if at > self.second || self.is_on(to) {
-                self.messages.push((at, from, to, agent, message));
+        for envelope in std::mem::take(&mut self.messages) {
+            let has_arrived = envelope.arrives_at <= self.second;
+            if has_arrived && self.works(envelope.to) {
+                self.receive(envelope);
+            } else if !has_arrived || self.is_on(envelope.to) {
+                self.messages.push(envelope);
             }
         }
         let boots = self.members[OWNER].off_until == self.second;
@@ -301,7 +343,7 @@ impl World {
         }
     }
 
-    /// Returns false if there were two writers.
+    /// Runs the simulation with random faults. Returns false if the volume ever had two writers.
     fn run(&mut self) -> bool {
         (0..SECONDS).all(|_| {
             self.disturb();
@@ -310,13 +352,16 @@ impl World {
         })
     }
 
-    /// Mends all, and returns whether the owner has a lease on the wanted terms from both grantors then.
+    /// Heals the network, and returns whether both grantors then give the owner a lease on the wanted terms.
     fn recovers(&mut self) -> bool {
         self.cuts.clear();
         self.choose_terms();
-        (0..600).for_each(|_| self.step());
+        for _ in 0..600 {
+            self.step();
+        }
+
         let lease =
-            self.holder.lease().filter(|it| Some(it.terms) == self.wanted && self.is_writing);
+            self.holder.lease().filter(|lease| Some(lease.terms) == self.wanted && self.is_writing);
         let is_granted = |lease: Lease| {
             let record = Some(GrantorRecord { lease, state: LeaseState::Granted });
             lease.terms.grantors.all().all(|node| self.members[self.index(node)].memory == record)
@@ -331,7 +376,8 @@ fn nodes() -> [NodeId; MEMBERS] {
 
 #[test]
 fn old_owner_never_writes_after_a_failover_and_gets_its_lease_back_without_one() {
-    let (nodes, mut failovers) = (nodes(), 0);
+    let nodes = nodes();
+    let mut failovers = 0;
     for seed in 0..SEEDS {
         let mut world = World::new(seed, None, nodes);
         assert!(world.run(), "two writers with seed {seed} at {} s", world.second);
@@ -352,7 +398,7 @@ fn each_shortcut_leads_to_two_writers() {
         EngineRestartsTask,
         RevocationNotOnDisk,
         NoWaitAfterRestart,
-        LeaseCountedFromAnswer,
+        LeaseCountedFromResponse,
         NewTermsWithoutRelease,
     ] {
         let found = (0..SEEDS).find(|seed| !World::new(*seed, Some(shortcut), nodes).run());

@@ -23,17 +23,17 @@ const START_TIME_MAX: Duration = Duration::from_secs(10);
 
 const REASON: &str = "waits for its turn, because several members have failed";
 
-/// The recent events by which the brake decides.
+/// The recent events that determine whether rescheduling is rate-limited, and which starts count towards the limit.
 #[derive(Debug, Default)]
 pub struct BrakeInput {
     /// For how long each member whose tasks are being replaced has been unreachable.
     pub loss_ages: Vec<Duration>,
-    /// The time since each of these tasks was first ordered to start. A long time means that its member ignores the order.
+    /// The time since each of these starts was first ordered. A long time means that the member ignores the order.
     pub order_ages: BTreeMap<TaskStart, Duration>,
 }
 
 /// Postpones the replacements that their members have no capacity to start now. Services without any task go first.
-pub fn brake_rescheduling(
+pub(super) fn brake_rescheduling(
     plans: &mut BTreeMap<String, ServicePlan>,
     views: &BTreeMap<String, AppView>,
     input: &BrakeInput,
@@ -73,12 +73,14 @@ pub fn brake_rescheduling(
 struct Replacement {
     start: TaskStart,
     step: Step,
-    /// Whether this would be the only task of its service.
+    /// Whether the new task would be the only task of its service.
     is_urgent: bool,
 }
 
-/// Leaves out the starts that a deploy asks for. Jobs and tasks with data are left out too, because the plan records
-/// their member in the document. So are services that stop first, because their old task may just have made way.
+/// Returns the starts in `plan` that replace lost tasks, and so may be postponed.
+///
+/// The starts that a deploy asks for are left out. So are jobs and tasks with data, because the plan records their
+/// member in the document, and services that stop first, because their old task may just have been stopped.
 fn replacements(app: &str, view: &AppView, plan: &ServicePlan) -> Vec<Replacement> {
     let mut services_with_tasks: BTreeSet<String> =
         view.tasks.iter().map(|task| task.service.clone()).collect();

@@ -12,18 +12,19 @@ use crate::services::plan::{
 };
 
 /// The services that a drain does not move, apart from those that stay with their data.
-/// All are named `APP/SERVICE`.
+///
+/// Services are named as `APP/SERVICE`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainForecast {
-    /// Why each of these keeps running on a drained member. The reasons are for people.
+    /// The services that keep running on a drained member, each with an explanation for the user.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub immovable: BTreeMap<String, String>,
-    /// The global services. Their tasks stop without a successor.
+    /// The global services whose tasks on the drained members stop without a replacement.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopping: BTreeSet<String>,
 }
 
-/// Runs the planner as if `sources` were drained and `moves` were done.
+/// Predicts which services a drain of `sources` does not move, by running the planner as if `moves` were done.
 pub fn forecast_drain(
     mut views: BTreeMap<String, AppView>,
     mut members: MemberViews,
@@ -55,14 +56,14 @@ pub fn forecast_drain(
         for (service, target) in services_on(view, sources).filter(|(_, target)| !target.is_bound())
         {
             let others = with_load(&members, views.values().filter(|other| other.name != *app));
-            let why = reason(view, &others, &plans[app], service, target);
-            forecast.immovable.insert(format!("{app}/{service}"), why);
+            let reason = immovable_reason(view, &others, &plans[app], service, target);
+            forecast.immovable.insert(format!("{app}/{service}"), reason);
         }
     }
     forecast
 }
 
-/// The services that have a task on one of `nodes`. Jobs are left out, because they end by themselves.
+/// Returns the services that have a task on one of `nodes`. Jobs are left out, because they exit by themselves.
 fn services_on<'a>(
     view: &'a AppView,
     nodes: &'a BTreeSet<NodeId>,
@@ -74,7 +75,8 @@ fn services_on<'a>(
     })
 }
 
-fn reason(
+/// Explains to the user why `service` cannot move to one of the `others`.
+fn immovable_reason(
     view: &AppView,
     others: &MemberViews,
     plan: &ServicePlan,
@@ -90,8 +92,8 @@ fn reason(
     if view.network_group(service).any(ServiceTarget::is_bound) {
         return "it shares its network with a service whose data stays here".to_owned();
     }
-    if let Err(why) = Placer::new(view, others).best(service, target, &[]) {
-        return format!("apart from this one, {why}");
+    if let Err(error) = Placer::new(view, others).best(service, target, &[]) {
+        return format!("apart from this one, {error}");
     }
 
     match plan.waiting.iter().find(|waiting| waiting.service == service) {

@@ -1,4 +1,4 @@
-//! All steps that lead to the end of an update, if nothing fails: what `--dry-run` shows.
+//! Simulates an update in which nothing fails, to show all of its steps for `--dry-run` and for forecasts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,13 +8,13 @@ use raptor_model::NodeId;
 use crate::services::plan::view::{AppView, ProgramState, TaskState, TaskView, Traffic};
 use crate::services::plan::{MemberViews, ServicePlan, Step, plan, plan_all};
 
-/// Longer than any new task is watched.
-const LONG: Duration = Duration::from_secs(86_400);
+/// The time for which simulated tasks have been ready. It is longer than any new task is monitored.
+const READY_TIME: Duration = Duration::from_secs(86_400);
 
-/// Most rounds. An app with a thousand tasks takes a few thousand.
+/// The limit on planning rounds in one simulation. An app with a thousand tasks needs a few thousand.
 const ROUNDS_MAX: usize = 10_000;
 
-/// The steps in their order. Each new task is ready at once.
+/// Returns all steps of an update in order, assuming that each new task is ready at once.
 pub fn dry_run(mut view: AppView, members: &MemberViews) -> Vec<Step> {
     let mut steps = Vec::new();
     for _ in 0..ROUNDS_MAX {
@@ -57,8 +57,9 @@ fn assume_success(view: &mut AppView, plan: &ServicePlan) -> bool {
     pass_time(view) || !plan.steps.is_empty() || !plan.job_runs.is_empty()
 }
 
+/// Changes `view` as if `step` had succeeded.
 fn perform(view: &mut AppView, step: &Step) {
-    let find = |view: &mut AppView, id: &str, node: NodeId, change: fn(&mut TaskView)| {
+    let change_task = |view: &mut AppView, id: &str, node: NodeId, change: fn(&mut TaskView)| {
         let tasks = view.tasks.iter_mut();
         tasks.filter(|task| task.id == id && task.node == node).for_each(change);
     };
@@ -73,26 +74,28 @@ fn perform(view: &mut AppView, step: &Step) {
                 service: service.clone(),
                 slot: *slot,
                 fingerprint: target.fingerprint,
-                state: TaskState::Ready { lasted: LONG },
+                state: TaskState::Ready { lasted: READY_TIME },
                 traffic: Traffic::Open,
                 restarts: 0,
                 holds: target.holds,
                 problem: String::new(),
                 program: ProgramState::Running,
-                age: LONG,
+                age: READY_TIME,
             });
         }
         Step::Resume { task, node } => {
-            find(view, task, *node, |task| task.state = TaskState::Ready { lasted: LONG });
+            change_task(view, task, *node, |task| {
+                task.state = TaskState::Ready { lasted: READY_TIME };
+            });
         }
         Step::Drain { task, node } => {
-            find(view, task, *node, |task| task.traffic = Traffic::Draining);
+            change_task(view, task, *node, |task| task.traffic = Traffic::Draining);
         }
         Step::Cancel { task, node } => {
-            find(view, task, *node, |task| task.program = ProgramState::Cancelled);
+            change_task(view, task, *node, |task| task.program = ProgramState::Cancelled);
         }
         Step::Stop { task, node } => {
-            find(view, task, *node, |task| task.state = TaskState::Stopping);
+            change_task(view, task, *node, |task| task.state = TaskState::Stopping);
         }
         Step::Accept { revision } => view.last_good = Some(revision.clone()),
         Step::Fail { attempt, .. } => {
@@ -101,7 +104,7 @@ fn perform(view: &mut AppView, step: &Step) {
     }
 }
 
-/// Ends what is under way. Returns false if nothing is.
+/// Completes the stops, drains, starts and job runs that are in progress. Returns `false` if there are none.
 fn pass_time(view: &mut AppView) -> bool {
     let count = view.tasks.len();
     view.tasks.retain(|task| task.state != TaskState::Stopping);
@@ -116,7 +119,7 @@ fn pass_time(view: &mut AppView) -> bool {
         let next = if jobs.contains(&&task.service) {
             TaskState::Ended { exit_code: 0 }
         } else {
-            TaskState::Ready { lasted: LONG }
+            TaskState::Ready { lasted: READY_TIME }
         };
         if matches!(task.state, TaskState::Unready { .. } | TaskState::Ready { .. })
             && task.state != next

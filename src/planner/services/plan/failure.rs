@@ -1,4 +1,4 @@
-//! Decides whether an attempt has failed.
+//! Decides whether a deploy attempt has failed.
 
 use raptor_model::AttemptFailure;
 use std::time::Duration;
@@ -12,76 +12,86 @@ use crate::services::plan::view::{
 };
 use crate::services::plan::{Step, jobs};
 
-/// An update whose program ended so often before it was ready has failed.
+/// An update fails if a new task restarts this many times before it is ready.
 const RESTARTS_MAX: u32 = 3;
 
-/// The same for the first revision of an app. Its services often wait for each other by failing.
+/// An app's first deploy fails if a task restarts this many times before it is ready. This limit is higher than for
+/// an update, because services often wait for each other by exiting and restarting.
 const FIRST_RESTARTS_MAX: u32 = 5;
 
-/// Docker's longest pause before it starts a program again.
+/// The longest delay before Docker restarts a container.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// How long a program is given to start once what it needs is there.
+/// The time that a task gets to start once its dependencies are ready.
 const START_TIME: Duration = Duration::from_secs(5);
 
-/// After this time, a service without a port or a health check is taken to work.
+/// The time after which a service without a port or a health check is assumed to work.
 const UNCHECKED_START_TIME: Duration = Duration::from_secs(30);
 
-/// The step that ends the attempt, if it cannot become ready. `obstacle` names a service without room, or whose
-/// fetch has failed.
+/// Returns a [`Step::Fail`] if the current attempt cannot become ready.
+///
+/// `obstacle` names a service for which no member has capacity, or whose fetch has failed.
 pub(super) fn find(
     view: &AppView,
     members: &MemberViews,
     obstacle: Option<AttemptFailure>,
 ) -> Option<Step> {
     let services = view.revisions.get(view.target())?;
-    let fail = |name: &str, why: String, task: Option<&TaskView>| Step::Fail {
+    let fail = |name: &str, reason: String, task: Option<&TaskView>| Step::Fail {
         attempt: view.desired.clone(),
         task: task.map(|task| (task.id.clone(), task.node)),
-        failure: AttemptFailure { service: name.to_owned(), reason: why },
+        failure: AttemptFailure { service: name.to_owned(), reason },
     };
-    // A rollback would stop it. The first revision stays, unless it replaces a Compose app.
+
+    // A rollback would stop a spared task. A first revision is not rolled back, unless it replaces a Compose project.
     let spared: Vec<&TaskView> = view.tasks.iter().filter(|task| is_spared(view, task)).collect();
     let is_held_back = !spared.is_empty() && (view.last_good.is_some() || view.takeover.is_some());
-    for (name, target) in services.iter().filter(|(_, it)| it.on_failure != FailureAction::Continue)
+    for (name, target) in
+        services.iter().filter(|(_, target)| target.on_failure != FailureAction::Continue)
     {
         let found = match target.job {
             Some(JobKind::Scheduled) => None,
             Some(_) => jobs::failure(view, members, name),
-            // What the last good revision runs, too, shows nothing about this one.
+            // A service that is the same in the last good revision shows nothing about the new revision.
             None if !view.is_changed(name) => None,
             None => view
                 .current_tasks(name)
-                .find_map(|task| Some((cause(view, target, task)?, Some(task)))),
+                .find_map(|task| Some((failure_reason(view, target, task)?, Some(task)))),
         };
-        if let Some((why, task)) = found
+        if let Some((reason, task)) = found
             && (!is_held_back || spared.iter().all(|spared| Some(*spared) == task))
         {
-            return Some(fail(name, why, task));
+            return Some(fail(name, reason, task));
         }
     }
     if is_held_back || view.awaits_engine {
         return None;
     }
-    // A global service runs wherever it can, perhaps nowhere.
-    let mut placed = services.iter().filter(|(_, target)| target.replicas > 0 && !target.is_global);
-    // A job that has begun has its member, and its outcome decides.
-    let runs = |name: &str| view.current_tasks(name).any(|task| jobs::is_active(view, task));
-    placed
-        .find_map(|(name, target)| {
-            let why = why_no_member_is_able(members, target)
-                .map(|error| error.to_string())
-                .or_else(|| misplaced_data(view, members, name, target))
-                .or_else(|| Some(obstacle_to_leaving(view, members, name)?.to_string()))?;
-            (!runs(name)).then(|| fail(name, why, None))
-        })
-        .or_else(|| {
-            Some(Step::Fail { attempt: view.desired.clone(), task: None, failure: obstacle? })
-        })
+
+    for (name, target) in services {
+        // A global service runs wherever it can, perhaps nowhere.
+        if target.replicas == 0 || target.is_global {
+            continue;
+        }
+
+        let obstacle = why_no_member_is_able(members, target)
+            .map(|error| error.to_string())
+            .or_else(|| misplaced_data(view, members, name, target))
+            .or_else(|| Some(obstacle_to_leaving(view, members, name)?.to_string()));
+        let Some(reason) = obstacle else { continue };
+
+        // A job that has begun already has a member, so only its outcome matters.
+        if !view.current_tasks(name).any(|task| jobs::is_active(view, task)) {
+            return Some(fail(name, reason, None));
+        }
+    }
+
+    Some(Step::Fail { attempt: view.desired.clone(), task: None, failure: obstacle? })
 }
 
-/// True for a new task that runs, has data, and is unready only by a check that its file did not ask for.
-/// It may be migrating a database, so nothing stops it.
+/// Returns whether `task` must not be stopped although it is not ready, because it may be migrating a database.
+///
+/// This applies to a new task that runs, has data, and fails only a check that the Compose file did not ask for.
 pub(super) fn is_spared(view: &AppView, task: &TaskView) -> bool {
     let Some(target) = view.service(&task.service) else { return false };
     target.has_data
@@ -93,8 +103,8 @@ pub(super) fn is_spared(view: &AppView, task: &TaskView) -> bool {
         && matches!(task.state, TaskState::Unready { .. })
 }
 
-/// Why a task of a server shows that its revision does not work.
-fn cause(view: &AppView, target: &ServiceTarget, task: &TaskView) -> Option<String> {
+/// Explains how the task of a server shows that its revision does not work. Returns `None` if it may still work.
+fn failure_reason(view: &AppView, target: &ServiceTarget, task: &TaskView) -> Option<String> {
     let detail = if task.problem.is_empty() { "it is not ready" } else { &task.problem };
     let is_spared = is_spared(view, task);
     let (lasted, has_failed) = match task.state {
@@ -110,6 +120,7 @@ fn cause(view: &AppView, target: &ServiceTarget, task: &TaskView) -> Option<Stri
         TaskState::Unready { lasted, has_failed, .. } => (lasted, has_failed),
         _ => return None,
     };
+
     if target.needs.iter().any(|need| is_to_blame(view, need, task)) {
         None
     } else if task.restarts >= restarts_max(view, target, task) {
@@ -121,14 +132,19 @@ fn cause(view: &AppView, target: &ServiceTarget, task: &TaskView) -> Option<Stri
         None
     } else if has_failed {
         Some(detail.to_owned())
+    } else if lasted >= target.ready_timeout {
+        Some(format!("{detail}, after {} s", lasted.as_secs()))
     } else {
-        (lasted >= target.ready_timeout).then(|| format!("{detail}, after {} s", lasted.as_secs()))
+        None
     }
 }
 
-/// While the old task is stopped, each further try prolongs an outage.
+/// Returns the number of restarts of `task` at which the attempt fails.
+///
+/// The limit is 1 if the old task is already stopped and the dependencies were ready, because each further try
+/// prolongs the outage.
 fn restarts_max(view: &AppView, target: &ServiceTarget, task: &TaskView) -> u32 {
-    let was_there = |need: &Need| {
+    let was_ready_before = |need: &Need| {
         let Some(other) = view.service(&need.service).filter(|other| other.job.is_none()) else {
             return true;
         };
@@ -141,7 +157,7 @@ fn restarts_max(view: &AppView, target: &ServiceTarget, task: &TaskView) -> u32 
         FIRST_RESTARTS_MAX
     } else if is_down
         && target.on_failure == FailureAction::Rollback
-        && target.needs.iter().all(was_there)
+        && target.needs.iter().all(was_ready_before)
     {
         1
     } else {
@@ -149,20 +165,23 @@ fn restarts_max(view: &AppView, target: &ServiceTarget, task: &TaskView) -> u32 
     }
 }
 
-/// True if the same deploy starts a dependency, and the task has not had its chance since that is ready.
-/// Should the dependency never be ready, its own failure ends the attempt.
+/// Returns whether the dependency `need` may be the reason why `task` fails.
+///
+/// That is so if the same deploy starts the dependency, and `task` has not had a chance to start since the dependency
+/// became ready. If the dependency never becomes ready, its own failure ends the attempt.
 fn is_to_blame(view: &AppView, need: &Need, task: &TaskView) -> bool {
     let is_starting = view.service(&need.service).is_some_and(|other| {
         other.job.is_none() && other.replicas > 0 && other.on_failure != FailureAction::Continue
     }) && view.is_changed(&need.service);
     is_starting
         && ready_for(view, &need.service).is_none_or(|lasted| {
-            // The pause before a restart is never longer than the time for which the task has failed.
-            let alone = task.age.saturating_sub(lasted);
-            !alone.is_zero() && lasted < alone.min(RESTART_DELAY_MAX) + START_TIME
+            // The delay before a restart is never longer than the time for which the task has been failing.
+            let head_start = task.age.saturating_sub(lasted);
+            !head_start.is_zero() && lasted < head_start.min(RESTART_DELAY_MAX) + START_TIME
         })
 }
 
+/// Returns the longest time for which a current task of `service` has been ready, or `None` if no task is ready.
 fn ready_for(view: &AppView, service: &str) -> Option<Duration> {
     let lasted = |task: &TaskView| match task.state {
         TaskState::Ready { lasted } => Some(lasted),
@@ -171,7 +190,7 @@ fn ready_for(view: &AppView, service: &str) -> Option<Duration> {
     view.current_tasks(service).filter_map(lasted).max()
 }
 
-/// Why the data of a changed service is not where the revision can run it.
+/// Explains why a changed service cannot run on the member that has its data. Returns `None` if it can.
 fn misplaced_data(
     view: &AppView,
     members: &MemberViews,
@@ -181,6 +200,7 @@ fn misplaced_data(
     if !target.is_bound() || view.is_unchanged(name) {
         return None;
     }
+
     let placer = Placer::new(view, members);
     (1..=target.replicas).find_map(|slot| {
         let node = match placer.place_of_data(name, target, slot) {

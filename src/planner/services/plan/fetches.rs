@@ -26,11 +26,11 @@ struct Awaited<'a> {
     /// The service whose update waits for the fetch.
     blocked: &'a str,
     successor: Successor<'a>,
-    /// `None` if the member has not begun.
+    /// The progress of the fetch, or `None` if the member has not begun it.
     state: Option<&'a FetchState>,
 }
 
-/// Collects the fetches for which one plan waits.
+/// Delays stops and starts until the necessary images and files are fetched, and collects those fetches for one plan.
 pub(super) struct FetchGate<'a> {
     view: &'a AppView,
     members: &'a MemberViews,
@@ -91,7 +91,8 @@ impl<'a> FetchGate<'a> {
             && !self.fails_deploy(service)
     }
 
-    /// Adds the steps and the reasons for waiting to `plan`. Returns why the deploy fails.
+    /// Adds the fetch steps and the reasons for waiting to `plan`. Returns a failure if a failed fetch
+    /// fails the deploy.
     pub(super) fn finish(self, plan: &mut ServicePlan) -> Option<AttemptFailure> {
         let mut failure = None;
         for awaited in &self.awaited {
@@ -134,7 +135,8 @@ impl<'a> FetchGate<'a> {
         failure
     }
 
-    /// Returns true if the member of `successor` has everything. Otherwise the plan waits for the fetch.
+    /// Returns true if the member of `successor` has its image and files. Otherwise records that the service
+    /// `blocked` waits for that fetch.
     fn require(&mut self, blocked: &'a str, successor: Successor<'a>) -> bool {
         let state = self.view.fetch_state(successor.service, successor.slot, successor.node);
         if state == Some(&FetchState::Done) {
@@ -145,7 +147,10 @@ impl<'a> FetchGate<'a> {
         false
     }
 
-    /// Like [`Self::require`], for the first replica of a service whose turn comes later.
+    /// Requires the fetch for the first replica of `service`, which starts later in the update.
+    ///
+    /// Returns true if nothing has to wait for that fetch. `fallback` is the member to assume if no placement can be
+    /// predicted.
     fn require_service(
         &mut self,
         blocked: &'a str,
@@ -167,8 +172,9 @@ impl<'a> FetchGate<'a> {
         self.require(blocked, Successor { service, slot, node })
     }
 
-    /// The services that must start before the outage of `stopped` is over: that service, the dependencies that
-    /// it still waits for, such as migrations, and the services that share its network.
+    /// Returns the services that must start before the outage of `stopped` is over.
+    ///
+    /// These are `stopped` itself, its unmet dependencies, such as migrations, and the services that share its network.
     fn services_in_outage(&self, stopped: &'a str) -> BTreeSet<&'a str> {
         let mut found = BTreeSet::new();
         let mut queue = vec![stopped];
@@ -193,7 +199,7 @@ impl<'a> FetchGate<'a> {
     }
 }
 
-/// True for a service whose failure does not fail a deploy.
+/// Returns whether a deploy continues if this service fails.
 fn is_optional(target: &ServiceTarget) -> bool {
     target.on_failure == FailureAction::Continue || target.job == Some(JobKind::Scheduled)
 }

@@ -14,12 +14,15 @@ use crate::services::volumes::{app_data, data_name};
 
 /// The cluster as the coordinator sees it, and the members that are assumed to die.
 pub struct Outage<'a> {
+    /// The members that are assumed to die.
     pub dead: &'a BTreeSet<NodeId>,
+    /// All members, including those in `dead`.
     pub members: &'a MemberViews,
+    /// The current state of each app, by app name.
     pub views: &'a BTreeMap<String, AppView>,
     /// All apps, including removed apps that have left data.
     pub records: &'a AppRecords,
-    /// The current state of the copied volumes of each app.
+    /// The current replication status of the volumes, by app name.
     pub copies: BTreeMap<&'a str, &'a [CopyStatus]>,
     /// The snapshots on the surviving members.
     pub stores: &'a [StoreReport],
@@ -28,53 +31,61 @@ pub struct Outage<'a> {
 /// The services and volumes that an [`Outage`] affects.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppForecast {
+    /// The services whose tasks would move or stay down.
     pub services: Vec<ServiceForecast>,
+    /// The volumes and written paths whose owner would be gone.
     pub volumes: Vec<VolumeForecast>,
     /// The volumes that survive, but lose all their standbys.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub lose_copies: BTreeSet<String>,
 }
 
-/// Where a service runs once the survivors have taken over, before any new machine has joined.
+/// The members on which a service runs once the survivors have taken over, before any new machine has joined.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceForecast {
+    /// The name of the app.
     pub app: String,
+    /// The name of the service within the app.
     pub service: String,
-    /// The member of each task now.
+    /// The member of each task before the outage, sorted by name.
     pub before: Vec<Name>,
-    /// The member of each task afterwards.
+    /// The member of each task after the outage, sorted by name.
     pub after: Vec<Name>,
-    /// Why tasks would be missing.
+    /// The reason why tasks would be missing, or `None` if the service would not have to wait.
     pub waits: Option<String>,
 }
 
-/// A volume or a written path on a member that dies.
+/// The fate of a volume or a written path whose owner dies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeForecast {
+    /// The name of the app.
     pub app: String,
+    /// The name of the volume, or an absolute path.
     pub volume: String,
-    /// `None` if the owner has been evicted.
+    /// The member that has the data now, or `None` if that member has been evicted.
     pub owner: Option<Name>,
-    /// The newest copy that survives.
+    /// The newest copy that survives, or `None` if no copy does.
     pub copy: Option<SurvivingCopy>,
-    /// The member that takes over by itself. Without one, the volume waits for `raptor volume recover`.
+    /// The standby that takes over automatically. If this is `None`, the volume waits for `raptor volume recover`.
     pub fails_over_to: Option<Name>,
-    /// Why a recovery alone would not bring the volume's services back. This is for people.
+    /// An explanation for the user, if a recovery alone would not bring the volume's services back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<String>,
 }
 
+/// A snapshot of a volume that would survive an [`Outage`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SurvivingCopy {
-    /// The name of a member or of a backup target.
+    /// The name of the member or the backup target that stores the snapshot.
     pub holder: String,
+    /// Whether `holder` is a backup target, as opposed to a member.
     pub is_backup: bool,
-    /// Writes after this time would be lost.
+    /// The time until which the snapshot has all writes. Later writes would be lost.
     pub copied_at: Timestamp,
 }
 
 impl Outage<'_> {
-    /// Runs the service planner without the dead members, until it has nothing left to do.
+    /// Predicts the effects of the outage, by running the planner without the dead members until it has nothing to do.
     pub fn forecast(&self) -> AppForecast {
         let mut views = self.views.clone();
         for view in views.values_mut() {
@@ -148,15 +159,15 @@ impl Outage<'_> {
         volumes
     }
 
-    /// Why no survivor could run one of the `services` of `app`.
+    /// Explains why no survivor could run one of the `services` of `app`. Returns `None` if all of them could run.
     fn recovery_obstacle(&self, app: &str, services: &[String]) -> Option<String> {
         let view = self.views.get(app)?;
         let mut survivors = self.members.clone();
         survivors.retain(|node, _| !self.dead.contains(node));
 
         services.iter().find_map(|service| {
-            let why = able_members(&survivors, view.service(service)?).err()?;
-            Some(format!("{service} could not start: {why}"))
+            let error = able_members(&survivors, view.service(service)?).err()?;
+            Some(format!("{service} could not start: {error}"))
         })
     }
 
@@ -171,7 +182,7 @@ impl Outage<'_> {
         names
     }
 
-    /// Also gives the volumes that fail over their new owner in `view`.
+    /// Predicts the fate of an app's data on the dead members. Volumes that fail over get their new owner in `view`.
     fn volumes(
         &self,
         app: &str,
@@ -243,11 +254,15 @@ impl Outage<'_> {
         volumes
     }
 
-    /// The standby that would take over automatically. That needs both the standby and the witness.
+    /// Returns the standby that would take over automatically. That needs both the standby and the witness to survive.
     fn successor(&self, record: &AppRecord, owner: NodeId, status: &CopyStatus) -> Option<NodeId> {
         let grantors = record.ownership.grantors.get(&owner)?;
         let both_survive = grantors.all().all(|node| !self.dead.contains(&node));
-        (both_survive && status.failover.as_ref()?.is_ready).then_some(grantors.standby)
+        if both_survive && status.failover.as_ref()?.is_ready {
+            Some(grantors.standby)
+        } else {
+            None
+        }
     }
 
     fn name_of(&self, node: NodeId) -> Option<Name> {

@@ -1,7 +1,8 @@
-//! Plans jobs. The document, not a task, says whether a job has run: a trigger asks for one run, and the run
-//! is recorded with its member before its task starts.
+//! Plans the runs of jobs.
 //!
-//! The earlier tasks of a slot are gone before that, so a task in the slot on that member is the run's.
+//! The document, not a task, says whether a job has run. A trigger asks for one run, and the run is recorded with its
+//! member before its task starts. The earlier tasks of the slot are removed before that, so any task in that slot on
+//! that member belongs to the recorded run.
 
 use std::time::Duration;
 
@@ -16,15 +17,15 @@ use crate::services::plan::view::{
     AppView, Condition, EXIT_UNKNOWN, JobKind, JobRuns, Need, ProgramState, ServiceTarget,
     TaskState, TaskView,
 };
-use crate::services::plan::{ServicePlan, Step, Waiting};
+use crate::services::plan::{Progress, ServicePlan, Step, Waiting};
 
-/// How long a job with `restart: on-failure` may keep failing, as while its database starts.
+/// How long a job with `restart: on-failure` may keep failing, for example while its database starts.
 const RETRY_TIME: Duration = Duration::from_secs(60);
 
-/// The trigger of a job, if it belongs to the revision that must run.
+/// Returns when the job `service` was triggered, or `None` if it has no trigger for the target revision.
 fn trigger(view: &AppView, service: &str) -> Option<Timestamp> {
     let trigger = view.job_triggers.get(service)?;
-    (trigger.revision == *view.target()).then_some(trigger.at)
+    if trigger.revision == *view.target() { Some(trigger.at) } else { None }
 }
 
 fn runs_of<'a>(view: &'a AppView, service: &'a str) -> impl Iterator<Item = (u32, &'a JobRun)> {
@@ -32,7 +33,7 @@ fn runs_of<'a>(view: &'a AppView, service: &'a str) -> impl Iterator<Item = (u32
     runs.map(|((_, slot), run)| (*slot, run))
 }
 
-/// The runs that answer the trigger of a job. None if it has none.
+/// Returns the slots and runs that the current trigger of a job has caused, or `None` if the job has no trigger.
 fn triggered_runs<'a>(view: &'a AppView, service: &'a str) -> Option<Vec<(u32, &'a JobRun)>> {
     let trigger = trigger(view, service)?;
     Some(runs_of(view, service).filter(|(_, run)| run.trigger == Some(trigger)).collect())
@@ -47,16 +48,16 @@ fn task_of<'a>(view: &'a AppView, service: &str, slot: u32, run: &JobRun) -> Opt
     tasks.find(|task| task.service == service && task.slot == slot && task.node == run.node)
 }
 
-/// True for the task of a run that is under way. Only a person ends it.
+/// Returns whether `task` belongs to a job run that is in progress. Only a user may stop such a task.
 pub(super) fn is_active(view: &AppView, task: &TaskView) -> bool {
     run_of(view, task).is_some_and(|run| run.state.is_active())
 }
 
-/// The runs whose state has changed, by what their members report.
+/// Compares the recorded job runs with the tasks that members report, and returns the runs whose state has changed.
 pub(super) fn observe(view: &AppView, members: &MemberViews) -> JobRuns {
     let mut changed = JobRuns::new();
     for (key @ (service, slot), run) in &view.job_runs {
-        let state = next_state(view, members, (service, *slot), run);
+        let state = next_state(view, members, service, *slot, run);
         if state != run.state {
             changed.insert(key.clone(), JobRun { state, ..*run });
         }
@@ -67,7 +68,8 @@ pub(super) fn observe(view: &AppView, members: &MemberViews) -> JobRuns {
 fn next_state(
     view: &AppView,
     members: &MemberViews,
-    (service, slot): (&str, u32),
+    service: &str,
+    slot: u32,
     run: &JobRun,
 ) -> JobState {
     // Another coordinator may have removed the reported task, and then recorded a new run of the same job.
@@ -97,15 +99,16 @@ fn next_state(
         && target.job.is_none()
         && task.fingerprint == target.fingerprint
     {
-        // It has turned out to be a server, and goes on as one.
+        // The service has turned out to be a server. Its run is over, but its task keeps running.
         return JobState::Stopped;
     }
     if task.is_some_and(|task| task.is_failing() && task.restarts > 0 && task.age >= RETRY_TIME) {
         return JobState::Failed;
     }
+
     let Some(member) = members.get(&run.node) else { return JobState::Unknown };
     let is_seen =
-        member.is_alive && (member.has_docker || target.is_some_and(|it| !it.needs_docker));
+        member.is_alive && (member.has_docker || target.is_some_and(|target| !target.needs_docker));
     let (state, program) = match task {
         Some(task) => (task.state, task.program),
         None if !is_seen => return run.state,
@@ -130,16 +133,19 @@ fn next_state(
     }
 }
 
-/// Whether a rollback or a later deploy has taken a run back before it was seen to begin.
+/// Returns whether a rollback or a later deploy has withdrawn a run before it was seen to begin.
 fn is_withdrawn(view: &AppView, service: &str, run: &JobRun) -> bool {
     // The trigger of a schedule is gone after a minute, and its run may still be fetching the image.
-    let is_scheduled = view.service(service).is_some_and(|it| it.job == Some(JobKind::Scheduled));
+    let is_scheduled =
+        view.service(service).is_some_and(|target| target.job == Some(JobKind::Scheduled));
     run.state == JobState::Pending && !is_scheduled && run.trigger != trigger(view, service)
 }
 
-/// Asks members to cancel the tasks of withdrawn runs. The program may have begun since the last report, and a
-/// migration must not be interrupted, so the member decides. The run stays active until the member reports
-/// [`ProgramState::Cancelled`]. Its task is then stopped like that of any run that has ended.
+/// Asks members to cancel the tasks of withdrawn runs.
+///
+/// The process may have started since the last report, and a migration must not be interrupted, so the member
+/// decides. The run stays active until the member reports [`ProgramState::Cancelled`]. Its task is then stopped like
+/// that of any finished run.
 pub(super) fn cancel_withdrawn(view: &AppView, plan: &mut ServicePlan) {
     for ((service, slot), run) in &view.job_runs {
         if is_withdrawn(view, service, run)
@@ -151,7 +157,8 @@ pub(super) fn cancel_withdrawn(view: &AppView, plan: &mut ServicePlan) {
     }
 }
 
-/// Finds the services whose tasks have all ended with status 0, although nothing said that they are jobs.
+/// Records a service as a job in `plan` if all its tasks have exited with status 0, although it was not
+/// declared as one.
 pub(super) fn discover(index: &TaskIndex<'_>, plan: &mut ServicePlan) {
     let view = index.view;
     for (name, target) in view.revisions.values().flatten() {
@@ -165,10 +172,11 @@ pub(super) fn discover(index: &TaskIndex<'_>, plan: &mut ServicePlan) {
         {
             continue;
         }
+
         plan.observed_jobs.insert(name.clone());
         for task in tasks {
             let run = JobRun {
-                // Also that of the last good revision, or a rollback would find it unanswered.
+                // This may be the trigger of the last good revision. A rollback would otherwise run the job again.
                 trigger: view.job_triggers.get(name).map(|trigger| trigger.at),
                 node: task.node,
                 state: JobState::Succeeded,
@@ -181,8 +189,9 @@ pub(super) fn discover(index: &TaskIndex<'_>, plan: &mut ServicePlan) {
     }
 }
 
-/// Why a server must stay as it is: it was a job a moment ago, or its update would take it away from a job
-/// that runs.
+/// Explains why the server `name` must wait for a running job. Returns `None` if it need not wait.
+///
+/// The server waits if it was itself a job until now, or if its update would stop a task on which the job depends.
 pub(super) fn blocker(tasks: &TaskIndex<'_>, name: &str, target: &ServiceTarget) -> Option<String> {
     if target.job.is_some() {
         return None;
@@ -201,7 +210,9 @@ pub(super) fn blocker(tasks: &TaskIndex<'_>, name: &str, target: &ServiceTarget)
     Some(format!("waits until the job {} has ended", job.service))
 }
 
-/// True if a service need not wait for this job. Once a revision has been ready, its jobs are in the past.
+/// Returns whether a service may stop waiting for the job that `need` names.
+///
+/// Once a revision has been ready, its services no longer wait for its jobs.
 pub(super) fn is_met(view: &AppView, need: &Need) -> bool {
     let Some(runs) = triggered_runs(view, &need.service) else { return true };
     let replicas = view.service(&need.service).map_or(0, |target| target.replicas);
@@ -215,35 +226,44 @@ pub(super) fn is_met(view: &AppView, need: &Need) -> bool {
         || (runs.len() >= replicas as usize && runs.iter().all(is_enough))
 }
 
-/// Adds the steps that are due. Returns whether the job is done, and whether a deploy goes on without that.
+/// Adds the steps that are due for a job to `plan`, and returns whether the deploy must still wait for the job.
 pub(super) fn plan<'a>(
     job: &Rollout<'a>,
     kind: JobKind,
     placer: &mut Placer<'a>,
     gate: &mut FetchGate<'a>,
     plan: &mut ServicePlan,
-) -> (bool, bool) {
-    let (view, name) = (job.view, job.name);
+) -> Progress {
+    let view = job.view;
+    let name = job.name;
     let wanted = job.places();
     plan.replicas.insert(name.to_owned(), u32::try_from(wanted.len()).unwrap_or(u32::MAX));
     let trigger = trigger(view, name);
     let is_due = |slot: u32| {
-        let answered = view.job_runs.get(&(name.to_owned(), slot)).and_then(|run| run.trigger);
-        view.job_triggers.get(name).is_some_and(|it| it.awaits_run(view.target(), answered))
+        let last_trigger = view.job_runs.get(&(name.to_owned(), slot)).and_then(|run| run.trigger);
+        view.job_triggers
+            .get(name)
+            .is_some_and(|trigger| trigger.awaits_run(view.target(), last_trigger))
     };
+
     for task in &job.tasks {
-        // The task of the last run stays for its log.
+        // The task of the last run is kept for its log.
         let is_last = !task.is_alive() && run_of(view, task).is_some() && job.target.replicas > 0;
-        if !is_active(view, task) && (!is_last || (is_due(task.slot) && job.can_start)) {
-            plan.steps.extend(retire(task));
+        if !is_active(view, task)
+            && (!is_last || (is_due(task.slot) && job.can_start))
+            && let Some(step) = retire(task)
+        {
+            plan.steps.push(step);
         }
     }
+
     let earlier = runs_of(view, name).find(|(_, run)| {
-        // Both halves of a split may follow a schedule.
+        // Both sides of a network partition may run a scheduled job.
         let may_overlap = kind == JobKind::Scheduled && is_lost(view, job.members, run);
         run.state.is_active() && run.trigger != trigger && !may_overlap
     });
-    let (mut is_done, mut has_failed) = (true, false);
+    let mut is_done = true;
+    let mut has_failed = false;
     for place in wanted {
         let run = view.job_runs.get(&(name.to_owned(), place.slot));
         if is_due(place.slot) {
@@ -252,10 +272,12 @@ pub(super) fn plan<'a>(
             if earlier.is_some() {
                 let reason = "waits until its last run has ended".to_owned();
                 plan.waiting.push(Waiting { service: name.to_owned(), reason });
-            } else if job.can_start && !job.foreign.is_empty() {
-                for task in &job.foreign {
-                    if job.may_make_way(task, place, placer, gate) {
-                        plan.steps.extend(retire(task));
+            } else if job.can_start && !job.blocking_tasks.is_empty() {
+                for task in &job.blocking_tasks {
+                    if job.may_make_way(task, place, placer, gate)
+                        && let Some(step) = retire(task)
+                    {
+                        plan.steps.push(step);
                     }
                 }
             } else if job.can_start
@@ -269,19 +291,18 @@ pub(super) fn plan<'a>(
         } else if let Some(run) = run {
             let task = task_of(view, name, place.slot, run);
             let must_start = run.state == JobState::Pending && !is_withdrawn(view, name, run);
-            if must_start && task.is_none() && answers(job.members, run) {
-                // The order has not arrived. It is repeated only to the same member.
-                let (service, revision) = (name.to_owned(), job.revision.clone());
+            if must_start && task.is_none() && is_member_reachable(job.members, run) {
+                // The order has not arrived. It is repeated only to the same member, so that the job cannot run twice.
                 plan.steps.push(Step::Start {
-                    service,
+                    service: name.to_owned(),
                     slot: place.slot,
-                    revision,
+                    revision: job.revision.clone(),
                     node: run.node,
                 });
             }
             if trigger.is_some() && run.state != JobState::Succeeded {
                 has_failed |= !run.state.is_active();
-                // As with a server, a deploy waits only until it has begun well.
+                // As with a server, a deploy waits for an observed job only until it has started successfully.
                 let has_begun = |task: &TaskView| {
                     task.age >= job.target.monitor && run.state == JobState::Running
                 };
@@ -289,21 +310,24 @@ pub(super) fn plan<'a>(
             }
         }
     }
+
     let is_accepted = view.last_good.as_ref() == Some(job.revision);
-    let may_fail = has_failed && job.target.on_failure == FailureAction::Continue;
-    (is_done || is_accepted || kind == JobKind::Scheduled, may_fail)
+    Progress {
+        is_complete: is_done || is_accepted || kind == JobKind::Scheduled,
+        is_stuck: has_failed && job.target.on_failure == FailureAction::Continue,
+    }
 }
 
-fn answers(members: &MemberViews, run: &JobRun) -> bool {
+fn is_member_reachable(members: &MemberViews, run: &JobRun) -> bool {
     members.get(&run.node).is_some_and(|member| member.is_alive)
 }
 
 /// Returns whether the member of `run` is unreachable, and not just late with its first report.
 fn is_lost(view: &AppView, members: &MemberViews, run: &JobRun) -> bool {
-    !answers(members, run) && !view.outdated_reports.contains(&run.node)
+    !is_member_reachable(members, run) && !view.outdated_reports.contains(&run.node)
 }
 
-/// Why a job of the attempt cannot succeed, and the task that shows it.
+/// Explains why the job `name` cannot succeed in this attempt, and returns the task that shows it, if there is one.
 pub(super) fn failure<'a>(
     view: &'a AppView,
     members: &MemberViews,

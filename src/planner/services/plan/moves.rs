@@ -1,4 +1,4 @@
-//! Plans the moves of data between members that answer: what must go together, and where it can go.
+//! Plans the moves of data between reachable members: which services must move together, and where they can go.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,50 +6,60 @@ use raptor_model::service::paths_overlap;
 use raptor_model::{AppRecord, AppRecords, Attempt, Name, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::services::copies::unmanaged;
+use crate::services::copies::unmanaged_reason;
 use crate::services::desired::owning_service;
 use crate::services::plan::drain::DrainForecast;
 use crate::services::plan::placement::{MemberView, MemberViews, PlacementError, Placer};
 use crate::services::plan::view::{AppView, ServiceTarget};
 use crate::services::volumes::{AppVolume, app_volumes, data_name, occupying_app, volumes_of};
 
-/// Services of one app that share data, and so move together.
+/// A planned move of volumes to another member, with the services of one app that share them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataMove {
+    /// The name of the app.
     pub app: String,
-    /// A later deploy may need other data, so it ends the move.
+    /// The app's deploy attempt when the move was planned. A later deploy may need other data, so it aborts the move.
     pub attempt: Attempt,
+    /// The member that has the data now.
     pub source: NodeId,
+    /// The name of `source`, for messages.
     pub source_name: Name,
+    /// The member that receives the data.
     pub target: NodeId,
+    /// The name of `target`, for messages.
     pub target_name: Name,
+    /// The services that move with the data.
     pub services: BTreeSet<String>,
-    /// Keys of [`raptor_model::DataOwnership::volumes`].
+    /// The keys in [`raptor_model::DataOwnership::volumes`] whose owner changes.
     pub keys: BTreeSet<String>,
-    /// Their names. An exclusive service may have none.
+    /// The names of the volumes to transfer. This may be empty for an exclusive service.
     pub volumes: BTreeSet<String>,
 }
 
 impl DataMove {
-    /// Its volumes; none if the app is not as it was when the move was planned.
+    /// Returns the volumes to transfer, or `None` if the app was deployed or its data has moved since the planning.
     pub fn current_volumes(&self, record: &AppRecord) -> Option<Vec<AppVolume>> {
         let is_owned = |key: &String| record.ownership.volumes.get(key) == Some(&self.source);
-        (record.intent.desired == self.attempt && self.keys.iter().all(is_owned))
-            .then(|| volumes_with(&self.app, record, &self.keys))
+        if record.intent.desired != self.attempt || !self.keys.iter().all(is_owned) {
+            return None;
+        }
+        Some(volumes_with(&self.app, record, &self.keys))
     }
 }
 
+/// The data that `service move` or a drain transfers, and the data that has to stay.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct MovePlan {
+    /// The moves to perform.
     pub moves: Vec<DataMove>,
-    /// By `APP/SERVICE`, why its data cannot move. For people.
+    /// The services whose data cannot move, as `APP/SERVICE`, each with an explanation for the user.
     pub staying: BTreeMap<String, String>,
-    /// This is empty unless the plan is for a drain.
+    /// The services without data that a drain does not move. This is empty unless the plan is for a drain.
     #[serde(flatten)]
     pub drain: DrainForecast,
 }
 
-/// Why data cannot move.
+/// The reason why data cannot move.
 #[derive(Debug, thiserror::Error)]
 enum MoveError {
     #[error("{path} is a folder of the machine, which raptor does not copy")]
@@ -80,9 +90,9 @@ enum MoveError {
     NoDestination,
 }
 
-/// Why a member cannot be the destination of a move. The message follows the member's name.
+/// The reason why a member cannot be the destination of a move. The message follows the member's name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DestinationError {
+enum DestinationError {
     #[error("is unreachable")]
     Unreachable,
     #[error("is drained")]
@@ -103,30 +113,35 @@ pub enum DestinationError {
     CannotPlace { service: String, cause: Box<PlacementError> },
 }
 
-/// Services, and the keys of their data on one member.
+/// Services that must move together, and the ownership keys of their data on one member.
 #[derive(Default)]
 struct Unit<'a> {
     services: BTreeMap<&'a str, &'a ServiceTarget>,
     keys: BTreeSet<String>,
 }
 
-/// The moves of one app. `members` have the load of the other apps.
+/// A planner for the data moves of one app.
 pub struct MovePlanner<'a> {
+    /// All apps, including those that may share a volume with this app.
     pub apps: &'a AppRecords,
+    /// The app whose data moves.
     pub view: &'a AppView,
+    /// All members, with the load of the other apps.
     pub members: &'a MemberViews,
 }
 
 impl<'a> MovePlanner<'a> {
     /// Adds the moves that bring all data of `service` to `target`.
     pub fn move_service(&self, service: &str, target: NodeId, plan: &mut MovePlan) {
-        if self.view.service(service).is_some_and(|it| it.is_global && it.has_data) {
-            let why = "it is global, and has data of its own on each member";
-            plan.staying.insert(format!("{}/{service}", self.view.name), why.to_owned());
+        if self.view.service(service).is_some_and(|service| service.is_global && service.has_data) {
+            let reason = "it is global, and has data of its own on each member";
+            plan.staying.insert(format!("{}/{service}", self.view.name), reason.to_owned());
         }
+
         let sources: BTreeSet<NodeId> = self.view.volumes.values().copied().collect();
         for source in sources.into_iter().filter(|node| *node != target) {
-            for unit in self.units(source).iter().filter(|it| it.services.contains_key(service)) {
+            for unit in self.units(source).iter().filter(|unit| unit.services.contains_key(service))
+            {
                 self.add(unit, source, Some(target), plan);
             }
         }
@@ -139,20 +154,25 @@ impl<'a> MovePlanner<'a> {
         }
     }
 
+    /// Splits the services with data on `source` into groups that can move independently.
     fn units(&self, source: NodeId) -> Vec<Unit<'a>> {
-        let (view, mut units) = (self.view, Vec::<Unit<'a>>::new());
+        let view = self.view;
+        let mut units: Vec<Unit<'a>> = Vec::new();
         let services = view.revisions.get(view.target()).into_iter().flatten();
         for (name, target) in services.filter(|(_, target)| !target.is_global) {
             let data: Vec<String> = target.all_binds().map(super::HostResource::key).collect();
             let is_used =
-                |key: &&String| data.iter().any(|it| it == *key || paths_overlap(it, key));
-            let owned = view.volumes.iter().filter(|(_, node)| **node == source).map(|it| it.0);
+                |key: &&String| data.iter().any(|used| used == *key || paths_overlap(used, key));
+            let owned =
+                view.volumes.iter().filter(|(_, node)| **node == source).map(|(key, _)| key);
             let keys: BTreeSet<String> = owned.filter(is_used).cloned().collect();
             if keys.is_empty() {
                 continue;
             }
+
             let mut unit = Unit { services: [(name.as_str(), target)].into(), keys };
-            let joined: Vec<_> = units.extract_if(.., |it| self.are_tied(&unit, it)).collect();
+            let joined: Vec<_> =
+                units.extract_if(.., |other| self.must_move_together(&unit, other)).collect();
             for other in joined {
                 unit.services.extend(other.services);
                 unit.keys.extend(other.keys);
@@ -162,26 +182,28 @@ impl<'a> MovePlanner<'a> {
         units
     }
 
-    /// All written paths of the project folder are one volume.
-    fn are_tied(&self, one: &Unit<'_>, other: &Unit<'_>) -> bool {
+    /// Returns whether two units share a volume or a network. All written paths of the project directory
+    /// are one volume.
+    fn must_move_together(&self, one: &Unit<'_>, other: &Unit<'_>) -> bool {
         let names = |unit: &Unit<'_>| -> BTreeSet<String> {
             unit.keys.iter().map(|key| data_name(&self.view.name, key)).collect()
         };
         let follows = |one: &Unit<'_>, other: &Unit<'_>| {
-            let mut leaders = one.services.values().filter_map(|it| it.beside.as_deref());
+            let mut leaders = one.services.values().filter_map(|service| service.beside.as_deref());
             leaders.any(|leader| other.services.contains_key(leader))
         };
         !names(one).is_disjoint(&names(other)) || follows(one, other) || follows(other, one)
     }
 
+    /// Adds the move of `unit` to `plan`, or the reason why its services stay. `wanted` is the user's destination.
     fn add(&self, unit: &Unit<'_>, source: NodeId, wanted: Option<NodeId>, plan: &mut MovePlan) {
         let app = &self.view.name;
         let Some(record) = self.apps.get(app) else { return };
         let services = unit.services.keys().map(|name| owning_service(name).to_owned());
         let volumes = volumes_with(app, record, &unit.keys);
-        let planned = self.check(unit, source, (record, &volumes)).and_then(|source_name| {
+        let planned = self.check_source(unit, source, record, &volumes).and_then(|source_name| {
             let standbys = record.ownership.standbys.get(&source).cloned().unwrap_or_default();
-            Ok((source_name, self.choose(unit, (source, wanted), &standbys)?))
+            Ok((source_name, self.choose_destination(unit, source, wanted, &standbys)?))
         });
         match planned {
             Ok((source_name, (target, target_name))) => plan.moves.push(DataMove {
@@ -203,23 +225,29 @@ impl<'a> MovePlanner<'a> {
         }
     }
 
-    /// Returns the name of `source`, or why the unit cannot leave it.
-    fn check(
+    /// Checks that `unit` can leave `source`, and returns the name of that member.
+    fn check_source(
         &self,
         unit: &Unit<'_>,
         source: NodeId,
-        (record, volumes): (&AppRecord, &[AppVolume]),
+        record: &AppRecord,
+        volumes: &[AppVolume],
     ) -> Result<Name, MoveError> {
         if let Some(path) = unit.keys.iter().find(|key| key.starts_with('/')) {
             return Err(MoveError::HostPath { path: path.clone() });
         }
+
         let all = app_volumes(self.apps);
         for volume @ AppVolume { name, .. } in volumes {
-            if let Some(why) = unmanaged(record, volume) {
-                return Err(MoveError::NotCopied { volume: name.clone(), reason: why.to_string() });
+            if let Some(reason) = unmanaged_reason(record, volume) {
+                return Err(MoveError::NotCopied {
+                    volume: name.clone(),
+                    reason: reason.to_string(),
+                });
             }
-            let mut uses = all.iter().filter(|it| it.name == *name && it.node == Some(source));
-            if let Some(other) = uses.find(|it| it.app != volume.app) {
+            let mut uses =
+                all.iter().filter(|used| used.name == *name && used.node == Some(source));
+            if let Some(other) = uses.find(|used| used.app != volume.app) {
                 return Err(MoveError::SharedWithApp {
                     volume: name.clone(),
                     app: other.app.clone(),
@@ -231,10 +259,12 @@ impl<'a> MovePlanner<'a> {
         {
             return Err(MoveError::SharedWithGlobalService { key: key.clone() });
         }
-        let mut leaders = unit.services.values().filter_map(|it| it.beside.as_deref());
-        if let Some(leader) = leaders.find(|it| !unit.services.contains_key(it)) {
+
+        let mut leaders = unit.services.values().filter_map(|service| service.beside.as_deref());
+        if let Some(leader) = leaders.find(|leader| !unit.services.contains_key(leader)) {
             return Err(MoveError::LeaderStays { leader: leader.to_owned() });
         }
+
         let Some(owner) = self.members.get(&source).filter(|member| member.is_alive) else {
             let first = volumes.first().map_or("VOLUME", |volume| &volume.name);
             return Err(MoveError::OwnerUnreachable { volume: first.to_owned() });
@@ -248,15 +278,19 @@ impl<'a> MovePlanner<'a> {
         Ok(owner.name.clone())
     }
 
-    /// A standby goes first: it has most of the data, and the images.
-    fn choose(
+    /// Chooses the member to which `unit` moves, which must be `wanted` if that is set.
+    ///
+    /// A standby is preferred, because it already has the images and most of the data.
+    fn choose_destination(
         &self,
         unit: &Unit<'_>,
-        (source, wanted): (NodeId, Option<NodeId>),
+        source: NodeId,
+        wanted: Option<NodeId>,
         standbys: &BTreeSet<NodeId>,
     ) -> Result<(NodeId, Name), MoveError> {
         let mut others: Vec<(&NodeId, &MemberView)> = self.members.iter().collect();
-        // Data cannot leave a worker again, and would pin a stand-in. Only an operator sends it there.
+        // Data cannot leave a worker again, and would prevent the removal of a stand-in. Only an
+        // operator sends it there.
         others.retain(|(node, member)| {
             let is_eligible = !member.role.is_worker() && !member.is_stand_in;
             **node != source && wanted.map_or(is_eligible, |wanted| wanted == **node)
@@ -273,9 +307,10 @@ impl<'a> MovePlanner<'a> {
 
         let mut first_error = None;
         for (node, member) in others {
-            let refusal =
-                unit.services.iter().find_map(|service| self.refusal((*node, member), service));
-            let Some(reason) = refusal else { return Ok((*node, member.name.clone())) };
+            let error = unit.services.iter().find_map(|(service, target)| {
+                self.destination_error(*node, member, service, target)
+            });
+            let Some(reason) = error else { return Ok((*node, member.name.clone())) };
 
             let member = member.name.clone();
             first_error.get_or_insert(match wanted {
@@ -286,10 +321,13 @@ impl<'a> MovePlanner<'a> {
         Err(first_error.unwrap_or(MoveError::NoDestination))
     }
 
-    fn refusal(
+    /// Returns why `member` cannot run `service`, or `None` if it can.
+    fn destination_error(
         &self,
-        (node, member): (NodeId, &MemberView),
-        (service, target): (&&str, &&ServiceTarget),
+        node: NodeId,
+        member: &MemberView,
+        service: &str,
+        target: &ServiceTarget,
     ) -> Option<DestinationError> {
         let checks = [
             (!member.is_alive, DestinationError::Unreachable),
@@ -308,7 +346,7 @@ impl<'a> MovePlanner<'a> {
         // A stand-in gets here only if the operator has named it.
         let alone = [(node, MemberView { is_stand_in: false, ..member.clone() })].into();
         let cause = Box::new(Placer::new(self.view, &alone).best(service, target, &[]).err()?);
-        Some(DestinationError::CannotPlace { service: (*service).to_owned(), cause })
+        Some(DestinationError::CannotPlace { service: service.to_owned(), cause })
     }
 }
 
@@ -336,7 +374,7 @@ mod tests {
         json!({"target": name, "source": source})
     }
 
-    /// An app whose services mount this data. All of it is on member 1, whose standby is member 3.
+    /// Builds an app whose services mount the given data. All data is on member 1, whose standby is member 3.
     fn app(name: &str, services: &[(&str, &[&str])]) -> AppRecord {
         let mounts = |data: &[&str]| data.iter().copied().map(mount).collect::<Vec<_>>();
         let specs: BTreeMap<_, _> =
@@ -359,8 +397,8 @@ mod tests {
             ownership: DataOwnership {
                 volumes: services
                     .iter()
-                    .flat_map(|it| it.1)
-                    .map(|it| ((*it).into(), node(1)))
+                    .flat_map(|(_, data)| *data)
+                    .map(|key| ((*key).into(), node(1)))
                     .collect(),
                 standbys: [(node(1), [node(3)].into())].into(),
                 ..DataOwnership::default()
@@ -369,7 +407,7 @@ mod tests {
         }
     }
 
-    /// The plan for the first app: a line for each move and each service that stays.
+    /// Plans the moves of the first app, and returns a line for each move and for each service that stays.
     fn planned(records: &[AppRecord], members: &MemberViews, service: Option<&str>) -> Vec<String> {
         let spec = |record: &AppRecord| record.current_specs().next().unwrap().clone();
         let apps = records.iter().map(|app| (spec(app).name, app.clone().into())).collect();
@@ -382,16 +420,21 @@ mod tests {
             revisions: [("r".into(), targets(record, &spec(record), &|_| String::new()))].into(),
             ..AppView::default()
         };
-        let (planner, mut plan) =
-            (MovePlanner { apps: &apps, view: &view, members }, MovePlan::default());
+        let planner = MovePlanner { apps: &apps, view: &view, members };
+        let mut plan = MovePlan::default();
         match service {
             Some(service) => planner.move_service(service, node(2), &mut plan),
             None => planner.drain(node(1), &mut plan),
         }
         let join = |set: &BTreeSet<String>| set.iter().cloned().collect::<Vec<_>>().join("+");
-        let moves = plan.moves.iter().map(|it| {
-            assert_eq!(it.current_volumes(record).unwrap().len(), it.volumes.len());
-            format!("{} with {} to {}", join(&it.services), join(&it.volumes), it.target_name)
+        let moves = plan.moves.iter().map(|planned| {
+            assert_eq!(planned.current_volumes(record).unwrap().len(), planned.volumes.len());
+            format!(
+                "{} with {} to {}",
+                join(&planned.services),
+                join(&planned.volumes),
+                planned.target_name
+            )
         });
         moves.chain(plan.staying.iter().map(|(name, why)| format!("{name}: {why}"))).collect()
     }
@@ -459,11 +502,11 @@ mod tests {
         type Change = fn(&mut MemberView);
         let shop = [app("shop", &[("db", &["a"])])];
         let changes: [(u64, Change, &str); 5] = [
-            (1, |it| it.is_alive = false, "`raptor volume recover a`"),
-            (1, |it| it.role = Role::Worker, "m1 is a worker"),
-            (2, |it| it.is_alive = false, "m2 is unreachable"),
-            (2, |it| it.is_drained = true, "m2 is drained"),
-            (2, |it| it.is_full = true, "m2 has a full disk"),
+            (1, |member| member.is_alive = false, "`raptor volume recover a`"),
+            (1, |member| member.role = Role::Worker, "m1 is a worker"),
+            (2, |member| member.is_alive = false, "m2 is unreachable"),
+            (2, |member| member.is_drained = true, "m2 is drained"),
+            (2, |member| member.is_full = true, "m2 has a full disk"),
         ];
         for (number, change, why) in changes {
             let mut members = members(2);

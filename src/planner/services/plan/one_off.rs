@@ -7,43 +7,61 @@ use raptor_model::NodeId;
 use crate::services::plan::placement::{MemberViews, PlacementError, Placer};
 use crate::services::plan::view::{AppView, HostResource};
 
+/// The reason why a one-off task of a service cannot run.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OneOffError {
+    /// The app's target revision has no such service.
     #[error("the revision that runs lacks it")]
     UnknownService,
+    /// The service is exclusive and already has a task.
     #[error("it must not run twice; `raptor service stop {app}/{service}` first")]
-    Exclusive { app: String, service: String },
+    Exclusive {
+        /// The name of the app.
+        app: String,
+        /// The name of the exclusive service.
+        service: String,
+    },
+    /// No member can run the task.
     #[error(transparent)]
     Placement(#[from] PlacementError),
 }
 
-/// The member with the service's data, else one that runs the service, else the one that a new task would
-/// get. Also returns the data that has no member yet, which must be recorded first.
+/// Chooses the member for a one-off task of `service`.
+///
+/// That is the member with the service's data, or else a member that runs the service, or else the member that a new
+/// replica would get. The returned map has the data that gets its first owner, which must be recorded before the task
+/// starts.
 ///
 /// # Errors
 ///
-/// Fails if no member can run the task now.
+/// Fails if the service does not exist, is exclusive and already running, or has no member that can run it now.
 pub fn place_one_off(
     view: &AppView,
     members: &MemberViews,
     service: &str,
 ) -> Result<(NodeId, BTreeMap<String, NodeId>), OneOffError> {
     let mut target = view.service(service).ok_or(OneOffError::UnknownService)?.clone();
-    let mut near = members.clone();
-    near.retain(|node, _| {
-        view.tasks.iter().any(|it| it.service == service && it.node == *node && it.is_alive())
+    let mut running_members = members.clone();
+    running_members.retain(|node, _| {
+        view.tasks
+            .iter()
+            .any(|task| task.service == service && task.node == *node && task.is_alive())
     });
-    let is_exclusive = target.holds.iter().any(|it| matches!(it, HostResource::Exclusive(_)));
-    if is_exclusive && !near.is_empty() {
+    let is_exclusive =
+        target.holds.iter().any(|resource| matches!(resource, HostResource::Exclusive(_)));
+    if is_exclusive && !running_members.is_empty() {
         return Err(OneOffError::Exclusive { app: view.name.clone(), service: service.to_owned() });
     }
-    // It is no replica, and needs no room of its own.
+
+    // A one-off task is not a replica, so it needs no ports or reserved memory of its own.
     target.holds.clear();
-    (target.reserved_memory_bytes, target.placement.max_per_member) = (0, 0);
+    target.reserved_memory_bytes = 0;
+    target.placement.max_per_member = 0;
+
     let place = |members: &MemberViews| {
         let mut placer = Placer::new(view, members);
-        let node = placer.place((service, 0), &target, &[])?;
+        let node = placer.place(service, 0, &target, &[])?;
         Ok((node, placer.volumes))
     };
-    place(&near).or_else(|_| place(members))
+    place(&running_members).or_else(|_| place(members))
 }

@@ -15,45 +15,52 @@ use crate::services::plan::view::{
 pub use error::PlacementError;
 use error::{DataPlace, ExcludedMembers, FORMER_MEMBER, SuggestedMove};
 
-/// A member as a place for tasks.
+/// The properties of a member that decide which tasks it can get.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools)] // They are independent of each other.
 pub struct MemberView {
+    /// The member's name, which placement rules may refer to.
     pub name: Name,
+    /// The member's labels, for placement constraints and for spreading replicas.
     pub labels: Labels,
+    /// Whether this is a full member or a worker.
     pub role: Role,
-    /// Equal for members that share a computer. See [`crate::computers::Computers::representative`].
+    /// An id that is equal for all members on one host. See [`crate::computers::Computers::representative`].
     pub computer: NodeId,
+    /// Whether a rule has created this member inside another member, for lack of a better compute type.
     /// See [`raptor_model::Lifecycle::stand_in`].
     pub is_stand_in: bool,
-    /// Whether its own file says that it takes no tasks.
+    /// Whether the member's own configuration sets `accept.tasks` to false.
     pub refuses_tasks: bool,
+    /// Whether the member counts as reachable. This may still be true while it is suspected.
     pub is_alive: bool,
-    /// Whether it has been silent for a moment, and may be dead.
+    /// Whether the member has not responded for a moment, and may be dead.
     pub is_suspect: bool,
-    /// Whether it has repeatedly been unreachable in the last minutes.
+    /// Whether the member has repeatedly been unreachable in the last few minutes.
     pub is_flapping: bool,
-    /// Whether its tasks must go to other members.
+    /// Whether the member's tasks must move to other members.
     pub is_drained: bool,
+    /// Whether the member has a Docker engine that responds.
     pub has_docker: bool,
-    /// Its runtime plug-ins. Empty until it has reported.
+    /// The member's runtime plug-ins. This is empty until the member has reported.
     pub plugins: BTreeSet<Name>,
-    /// Whether its disk is full. Its tasks stay, and it gets only those that no other can take.
+    /// Whether the member's disk is full. It keeps its tasks, and gets only those that no other member can take.
     pub is_full: bool,
-    /// Its architecture, as Docker names it: `amd64`, `arm64`. Empty until it has reported.
+    /// The member's architecture as Docker names it, such as `amd64`. This is empty until the member has reported.
     pub architecture: String,
-    /// Its memory; 0 if unknown.
+    /// The member's total memory, or 0 if that is unknown.
     pub memory_bytes: u64,
-    /// Memory that the tasks of other apps have reserved.
+    /// The memory that the tasks of other apps have reserved on the member.
     pub reserved_bytes: u64,
-    /// Number of the tasks of other apps.
+    /// The number of tasks that other apps run on the member.
     pub tasks: u32,
 }
 
+/// The members of the cluster as candidates for tasks, by id.
 pub type MemberViews = BTreeMap<NodeId, MemberView>;
 
 impl MemberView {
-    /// Whether the file allows tasks of the service here, and its runtime is there.
+    /// Returns whether the placement rules allow the service here, and the member has the runtime and paths it needs.
     pub(super) fn may_run(&self, node: NodeId, target: &ServiceTarget) -> bool {
         (self.has_docker || !target.needs_docker)
             && self.has_plugin_for(target)
@@ -66,29 +73,35 @@ impl MemberView {
         target.plugin.as_ref().is_none_or(|plugin| self.plugins.contains(plugin))
     }
 
+    /// Returns whether the member accepts tasks and matches the placement rules of the service.
     pub(super) fn is_allowed(&self, node: NodeId, target: &ServiceTarget) -> bool {
-        let (name, labels) = (self.name.clone(), self.labels.clone());
-        let member = MemberAttributes { id: node, name, role: self.role, labels };
+        let member = MemberAttributes {
+            id: node,
+            name: self.name.clone(),
+            role: self.role,
+            labels: self.labels.clone(),
+        };
         !self.refuses_tasks && target.placement.allows(&member, &self.architecture)
     }
 
-    /// Whether the image exists for its architecture.
+    /// Returns whether the service's image exists for the member's architecture. An unknown architecture matches.
     pub(super) fn can_execute(&self, target: &ServiceTarget) -> bool {
-        let (own, wanted) = (self.architecture.as_str(), &target.placement.architectures);
+        let own = self.architecture.as_str();
+        let wanted = &target.placement.architectures;
         own.is_empty() || wanted.is_empty() || wanted.iter().any(|image| can_execute(own, image))
     }
 
-    /// Whether it has the memory that a task reserves, if nothing else runs.
+    /// Returns whether the member would have the memory that a task reserves if nothing else ran there.
     fn is_large_enough(&self, target: &ServiceTarget) -> bool {
         self.memory_bytes == 0 || target.reserved_memory_bytes <= self.memory_bytes
     }
 
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn is_schedulable(&self) -> bool {
         self.is_alive && !self.is_drained
     }
 }
 
-/// How many replicas of one service would fail together with another replica. Less is better.
+/// The number of a service's other replicas that would fail together with one replica. Lower is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Crowding {
     pub(super) on_computer: usize,
@@ -100,20 +113,20 @@ pub(super) fn shares_computer(members: &MemberViews, one: NodeId, other: NodeId)
     computer(one) == computer(other)
 }
 
-/// A 64-bit architecture also runs the programs of its 32-bit form.
+/// Returns whether a member of one architecture can run an image of another. A 64-bit CPU also runs its 32-bit form.
 pub(crate) fn can_execute(member: &str, image: &str) -> bool {
     member == image || matches!((member, image), ("amd64", "386") | ("arm64", "arm"))
 }
 
-/// An app's tasks stay together, because they talk to each other. With so many on a member, the next ones go
-/// to another.
+/// The number of one app's tasks on a member at which new tasks prefer another member. Below this number, an app's
+/// tasks stay together, because they talk to each other.
 const NEIGHBOURS_MAX: usize = 20;
 
-/// Members that may run a task, while conditions are checked one after the other.
+/// The members that are still eligible for a task, while the conditions are checked one after the other.
 type Candidates<'a> = Vec<(NodeId, &'a MemberView)>;
 
 /// Keeps the candidates that meet a condition. Returns `error` if no candidate is left.
-fn keep(
+fn retain_or_fail(
     candidates: &mut Candidates<'_>,
     is_met: impl Fn(NodeId, &MemberView) -> bool,
     error: PlacementError,
@@ -128,7 +141,7 @@ pub(super) fn able_members<'a>(
     target: &ServiceTarget,
 ) -> Result<Candidates<'a>, PlacementError> {
     let mut able: Candidates<'_> = members.iter().map(|(node, member)| (*node, member)).collect();
-    keep(&mut able, |_, member| member.is_alive, PlacementError::NoReachableMember)?;
+    retain_or_fail(&mut able, |_, member| member.is_alive, PlacementError::NoReachableMember)?;
 
     let excluded = if let Some((_, member)) = able.iter().find(|(_, member)| member.refuses_tasks) {
         ExcludedMembers::RefusingMember(member.name.clone())
@@ -137,7 +150,7 @@ pub(super) fn able_members<'a>(
     } else {
         ExcludedMembers::Nobody
     };
-    keep(&mut able, |_, member| !member.refuses_tasks, PlacementError::AllRefuseTasks)?;
+    retain_or_fail(&mut able, |_, member| !member.refuses_tasks, PlacementError::AllRefuseTasks)?;
 
     if target.needs_docker && !able.iter().any(|(_, member)| member.has_docker) {
         let only_member = match able.as_slice() {
@@ -148,32 +161,36 @@ pub(super) fn able_members<'a>(
     }
 
     let image_architectures = target.placement.architectures.clone();
-    keep(
+    retain_or_fail(
         &mut able,
         |_, member| member.can_execute(target),
         PlacementError::WrongArchitecture { image_architectures },
     )?;
-    keep(
+    retain_or_fail(
         &mut able,
         |node, member| member.is_allowed(node, target),
         PlacementError::NotAllowed(excluded.clone()),
     )?;
-    keep(
+    retain_or_fail(
         &mut able,
         |_, member| member.has_docker || !target.needs_docker,
         PlacementError::NoDockerWhereAllowed(excluded.clone()),
     )?;
     if let Some(plugin) = &target.plugin {
-        keep(
+        retain_or_fail(
             &mut able,
             |_, member| member.plugins.contains(plugin),
             PlacementError::NoPlugin { plugin: plugin.clone(), excluded },
         )?;
     }
-    keep(&mut able, |node, _| !target.lacking.contains(&node), PlacementError::MissingPaths)?;
+    retain_or_fail(
+        &mut able,
+        |node, _| !target.lacking.contains(&node),
+        PlacementError::MissingPaths,
+    )?;
 
     let megabytes = target.reserved_memory_bytes / 1_000_000;
-    keep(
+    retain_or_fail(
         &mut able,
         |_, member| member.is_large_enough(target),
         PlacementError::TooLarge { megabytes },
@@ -181,7 +198,7 @@ pub(super) fn able_members<'a>(
     Ok(able)
 }
 
-/// Returns the error of [`able_members`], but stops at the first member that is able.
+/// Returns why no member could run a service, or `None` if one could. This is a faster form of [`able_members`].
 pub(super) fn why_no_member_is_able(
     members: &MemberViews,
     target: &ServiceTarget,
@@ -195,12 +212,15 @@ pub(super) fn why_no_member_is_able(
     able_members(members, target).err()
 }
 
+/// Returns the member of the first task of `service` that is neither finished nor draining.
 pub(super) fn member_of(view: &AppView, service: &str) -> Option<NodeId> {
     let mut tasks = view.tasks.iter().filter(|task| task.service == service && task.is_alive());
     tasks.find(|task| task.traffic == Traffic::Open).map(|task| task.node)
 }
 
-/// The member that would run a service if all its members died. None if its data binds it, or nobody fits.
+/// Returns the member that would run a service if all its current members died.
+///
+/// Returns `None` if the service is global, is tied to its data or to another service, or fits on no other member.
 pub fn successor(view: &AppView, members: &MemberViews, service: &str) -> Option<NodeId> {
     let target = view.service(service)?;
     if target.is_bound() || target.is_global || target.beside.is_some() {
@@ -213,9 +233,11 @@ pub fn successor(view: &AppView, members: &MemberViews, service: &str) -> Option
     Placer::new(view, &others).best(service, target, &[]).ok()
 }
 
-/// The member of each replica, by service and slot. A task and its successor are one replica, so that an
-/// update needs no spare room. Tasks that the revision has no place for are about to end, and do not count.
-pub(super) fn replicas(view: &AppView) -> BTreeMap<(&str, u32), NodeId> {
+/// Returns the member of each replica of an app, by service and slot.
+///
+/// A task and its successor count as one replica, so that an update needs no spare capacity. Tasks for which the
+/// revision has no slot are about to stop, and do not count.
+pub(super) fn replica_members(view: &AppView) -> BTreeMap<(&str, u32), NodeId> {
     let mut replicas = BTreeMap::new();
     for task in view.tasks.iter().filter(|task| task.is_alive() && task.traffic == Traffic::Open) {
         let has_place = |target: &&ServiceTarget| target.is_global || task.slot <= target.replicas;
@@ -228,24 +250,24 @@ pub(super) fn replicas(view: &AppView) -> BTreeMap<(&str, u32), NodeId> {
     replicas
 }
 
-/// The members for the new tasks of one plan.
+/// Chooses the members for the new tasks of one plan, and tracks the capacity that its choices use up.
 #[derive(Clone)]
 pub(super) struct Placer<'a> {
     view: &'a AppView,
     members: &'a MemberViews,
-    /// What this plan adds: member and service.
+    /// The member and the service of each task that this plan starts.
     added: Vec<(NodeId, &'a str)>,
-    /// The service and slot of the [`replicas`] on each member, with those that this plan adds.
+    /// The service and slot of the replicas on each member, including those that this plan adds.
     replicas: BTreeMap<NodeId, Vec<(&'a str, u32)>>,
-    /// For each service, the members on which `replicas` may have it. It saves a scan of all members.
+    /// For each service, the members that may have one of its replicas. This index saves a scan of all members.
     hosts: BTreeMap<&'a str, BTreeSet<NodeId>>,
     /// How many live tasks of the app each member has, including those in `added`.
     task_counts: BTreeMap<NodeId, usize>,
-    /// The members that keep room for replicas which are about to move, by service and slot.
+    /// The members that reserve memory and ports for replicas which are about to move, by service and slot.
     pub(super) reservations: BTreeMap<(&'a str, u32), NodeId>,
-    /// The first service for which no member had room.
+    /// The first changed service for which no member had capacity, with the reason.
     pub(super) shortage: Option<AttemptFailure>,
-    /// Where this plan creates data.
+    /// The members on which this plan creates data, by [`HostResource::key`].
     pub(super) volumes: BTreeMap<String, NodeId>,
 }
 
@@ -262,7 +284,7 @@ impl<'a> Placer<'a> {
             shortage: None,
             volumes: BTreeMap::new(),
         };
-        for (replica, node) in replicas(view) {
+        for (replica, node) in replica_members(view) {
             placer.add_replica(replica, node);
         }
         for task in view.tasks.iter().filter(|task| task.is_alive()) {
@@ -277,10 +299,13 @@ impl<'a> Placer<'a> {
         self.replicas.entry(node).or_default().push(replica);
     }
 
-    /// Chooses the member for a task that takes the place of `replaced`.
+    /// Chooses the member for a new task in `slot`, and counts the task towards that member's load.
+    ///
+    /// `replaced` are the old tasks that the new task replaces.
     pub(super) fn place(
         &mut self,
-        (service, slot): (&'a str, u32),
+        service: &'a str,
+        slot: u32,
         target: &ServiceTarget,
         replaced: &[&TaskView],
     ) -> Result<NodeId, PlacementError> {
@@ -289,22 +314,24 @@ impl<'a> Placer<'a> {
             (Some(leader), _) => self.place_beside(leader, target, slot)?,
             (None, Some(node)) => node,
             (None, None) => {
-                self.best_for_slot(service, Some(slot), target, replaced).inspect_err(|why| {
+                self.best_for_slot(service, Some(slot), target, replaced).inspect_err(|error| {
                     if !self.view.is_unchanged(service) {
                         self.shortage.get_or_insert_with(|| AttemptFailure {
                             service: service.to_owned(),
-                            reason: why.to_string(),
+                            reason: error.to_string(),
                         });
                     }
                 })?
             }
         };
-        self.take((service, slot), target, node);
+        self.assign((service, slot), target, node);
         Ok(node)
     }
 
-    /// The member for a task that uses the network of `leader`. The task cannot follow `leader` away from
-    /// its own data, because it would start on an empty or older volume there.
+    /// Returns the member for a task that uses the network of the service `leader`.
+    ///
+    /// The task cannot follow `leader` away from its own data, because it would start on an empty or
+    /// older volume there.
     fn place_beside(
         &self,
         leader: &str,
@@ -347,8 +374,9 @@ impl<'a> Placer<'a> {
         SuggestedMove { service, destination: self.name_of(destination) }
     }
 
-    /// The member that [`Self::place`] would choose for the next task in a slot. Returns `None` for a global
-    /// service, and if no member has room before other tasks have stopped.
+    /// Returns the member that [`Self::place`] would choose for the next task in a slot, without recording the choice.
+    ///
+    /// Returns `None` for a global service, or if no member has capacity before other tasks have stopped.
     pub(super) fn predict(&self, service: &'a str, slot: u32) -> Option<NodeId> {
         let target = self.view.service(service).filter(|target| !target.is_global)?;
         let replaced: Vec<&TaskView> = self
@@ -357,17 +385,17 @@ impl<'a> Placer<'a> {
             .iter()
             .filter(|task| task.service == service && task.slot == slot)
             .collect();
-        self.clone().place((service, slot), target, &replaced).ok()
+        self.clone().place(service, slot, target, &replaced).ok()
     }
 
-    /// Keeps room on `node` for a replica that is about to move there.
+    /// Reserves memory and ports on `node` for a replica that is about to move there.
     pub(super) fn reserve(&mut self, replica: (&'a str, u32), node: NodeId) {
         self.release(replica);
         self.add_replica(replica, node);
         self.reservations.insert(replica, node);
     }
 
-    /// Frees the room of a replica that gets a new task.
+    /// Frees the capacity that a replica occupies or has reserved, before the replica gets a new task.
     fn release(&mut self, replica: (&'a str, u32)) {
         self.reservations.remove(&replica);
         for replicas in self.replicas.values_mut() {
@@ -375,22 +403,29 @@ impl<'a> Placer<'a> {
         }
     }
 
-    pub(super) fn take(&mut self, replica: (&'a str, u32), target: &ServiceTarget, node: NodeId) {
-        self.added.push((node, replica.0));
+    /// Records that a new task of `replica` starts on `node`, and that its data is created there.
+    pub(super) fn assign(&mut self, replica: (&'a str, u32), target: &ServiceTarget, node: NodeId) {
+        let (service, _) = replica;
+        self.added.push((node, service));
         *self.task_counts.entry(node).or_default() += 1;
         if self.replicas.get(&node).is_none_or(|replicas| !replicas.contains(&replica)) {
             self.add_replica(replica, node);
         }
-        // On each member, a global service has data of its own.
-        for resource in target.binds.iter().filter(|_| !target.is_global) {
+
+        // A global service has separate data on each member, so its data has no single owner.
+        if target.is_global {
+            return;
+        }
+        for resource in &target.binds {
             if self.view.volumes.get(&resource.key()) != Some(&node) {
                 self.volumes.insert(resource.key(), node);
             }
         }
     }
 
-    /// The members that have a piece of data, or get it by this plan. Its own entry counts before those of
-    /// folders around and inside it.
+    /// Returns the members that have `resource`, or get it in this plan.
+    ///
+    /// If the resource has no recorded owner itself, the owners of its parent and child directories count.
     fn owners(&self, resource: &HostResource) -> Vec<NodeId> {
         match self.view.volumes.get(&resource.key()) {
             Some(node) => vec![*node],
@@ -400,8 +435,9 @@ impl<'a> Placer<'a> {
         }
     }
 
-    /// A member with data that must end up beside that of `target`, because other services mount both, or
-    /// because its service uses the network of `service`.
+    /// Returns a member with data that must be on the same member as the data of `service`.
+    ///
+    /// Data is related if other services mount both, or if its service uses the network of `service`.
     fn place_of_related_data(&self, service: &str, target: &ServiceTarget) -> Option<NodeId> {
         let services = self.view.revisions.get(self.view.target())?;
         let mut related: BTreeSet<&HostResource> = target.binds.iter().collect();
@@ -414,27 +450,35 @@ impl<'a> Placer<'a> {
         let mut others: Vec<&ServiceTarget> =
             services.values().filter(|other| !other.is_global).collect();
         while let Some(index) = others.iter().position(|other| {
-            other.binds.iter().any(|one| related.iter().any(|known| known.overlaps(one)))
+            other.binds.iter().any(|resource| related.iter().any(|known| known.overlaps(resource)))
         }) {
             related.extend(&others.swap_remove(index).binds);
         }
         related.iter().find_map(|resource| self.owners(resource).first().copied())
     }
 
-    /// The member that would take a replica of `from`, if it has at least two fewer.
+    /// Returns the member to which `replica` should move from `from`, if that would spread the service more evenly.
     pub(super) fn emptier_member(
         &self,
         replica: (&'a str, u32),
         target: &ServiceTarget,
         from: NodeId,
     ) -> Option<NodeId> {
+        let (service, _) = replica;
         let mut without = self.clone();
         without.release(replica);
-        let best = without.best(replica.0, target, &[]).ok()?;
-        (without.crowding(best, replica.0) < without.crowding(from, replica.0)).then_some(best)
+
+        let best = without.best(service, target, &[]).ok()?;
+        if without.crowding(best, service) < without.crowding(from, service) {
+            Some(best)
+        } else {
+            None
+        }
     }
 
-    /// The member to which data binds the task of a slot; none if there is no data yet.
+    /// Returns the member that has the data of a slot, or `None` if there is no data yet.
+    ///
+    /// Fails if that member is unavailable, or if the data is on several members.
     pub(super) fn place_of_data(
         &self,
         service: &str,
@@ -451,7 +495,7 @@ impl<'a> Placer<'a> {
             if !member.is_some_and(|member| member.is_alive) {
                 let owner = member.map(|member| member.name.clone());
                 return Err(match (resource, owner) {
-                    // Its member was evicted, and has stopped the task.
+                    // The member of the exclusive service was evicted, and has stopped the task.
                     (HostResource::Exclusive(_), None) => continue,
                     (HostResource::Exclusive(_), Some(owner)) => {
                         PlacementError::MayStillRun { owner }
@@ -478,6 +522,7 @@ impl<'a> Placer<'a> {
         Ok(place.map(|(node, _)| node))
     }
 
+    /// Returns the best member for a new task of `service`, without recording the choice.
     pub(super) fn best(
         &self,
         service: &str,
@@ -495,33 +540,33 @@ impl<'a> Placer<'a> {
         replaced: &[&TaskView],
     ) -> Result<NodeId, PlacementError> {
         let mut fit = able_members(self.members, target)?;
-        keep(
+        retain_or_fail(
             &mut fit,
             |node, member| !self.view.would_pin_stand_in(service, node, member),
             PlacementError::OnlyStandIns,
         )?;
-        keep(&mut fit, |_, member| !member.is_drained, PlacementError::AllDrained)?;
+        retain_or_fail(&mut fit, |_, member| !member.is_drained, PlacementError::AllDrained)?;
 
         let megabytes = target.reserved_memory_bytes / 1_000_000;
-        keep(
+        retain_or_fail(
             &mut fit,
-            |node, member| self.has_room(node, member, target),
+            |node, member| self.has_free_memory(node, member, target),
             PlacementError::NoFreeMemory { megabytes },
         )?;
-        keep(
+        retain_or_fail(
             &mut fit,
             |node, _| self.is_port_free(node, target, replaced),
             PlacementError::PortInUse,
         )?;
 
         let max_per_member = target.placement.max_per_member;
-        keep(
+        retain_or_fail(
             &mut fit,
-            |node, _| max_per_member == 0 || self.count(node, service) < max_per_member,
+            |node, _| max_per_member == 0 || self.replica_count(node, service) < max_per_member,
             PlacementError::ReplicaLimit { max_per_member },
         )?;
 
-        // Compose's containers stop before a task starts on their member, and not before one elsewhere.
+        // Compose's containers stop before a task starts on their member, but not before a task starts elsewhere.
         let preferred = self.view.takeover.or_else(|| self.place_of_related_data(service, target));
         let rank = |(node, member): &(NodeId, &MemberView)| {
             (
@@ -534,7 +579,7 @@ impl<'a> Placer<'a> {
         best.ok_or(PlacementError::NoReachableMember)
     }
 
-    fn has_room(&self, node: NodeId, member: &MemberView, target: &ServiceTarget) -> bool {
+    fn has_free_memory(&self, node: NodeId, member: &MemberView, target: &ServiceTarget) -> bool {
         if target.reserved_memory_bytes == 0 || member.memory_bytes == 0 {
             return true;
         }
@@ -543,7 +588,7 @@ impl<'a> Placer<'a> {
         target.reserved_memory_bytes <= member.memory_bytes.saturating_sub(reserved)
     }
 
-    /// The service of each replica on a member.
+    /// Returns the service name of each replica on `node`.
     fn services_on(&self, node: NodeId) -> impl Iterator<Item = &'a str> {
         self.replicas.get(&node).into_iter().flatten().map(|(service, _)| *service)
     }
@@ -575,7 +620,7 @@ impl<'a> Placer<'a> {
         target.is_some_and(|target| target.holds.iter().any(|resource| ports.contains(resource)))
     }
 
-    fn count(&self, node: NodeId, service: &str) -> u32 {
+    fn replica_count(&self, node: NodeId, service: &str) -> u32 {
         u32::try_from(self.services_on(node).filter(|other| *other == service).count())
             .unwrap_or(u32::MAX)
     }
@@ -584,14 +629,22 @@ impl<'a> Placer<'a> {
         let hosts = self.hosts.get(service).into_iter().flatten();
         let same = hosts.filter(|other| shares_computer(self.members, node, **other));
         Crowding {
-            on_computer: same.map(|other| self.count(*other, service) as usize).sum(),
-            on_member: self.count(node, service) as usize,
+            on_computer: same.map(|other| self.replica_count(*other, service) as usize).sum(),
+            on_member: self.replica_count(node, service) as usize,
         }
     }
 
-    /// The least is the best: the member to which it moves; one that has fetched for this slot; that of the
-    /// replaced task; then one whose zone, whose computer, and which itself, has the fewest tasks of the service;
-    /// then one that is no stand-in; then one with other services of the app; then the one with the most room.
+    /// Returns a sort key for `member` as the place of a new task. The lowest key wins.
+    ///
+    /// The main criteria, in order, prefer:
+    /// 1. the destination of a `service move`;
+    /// 2. a member with free disk space, on which the replaced task has not failed;
+    /// 3. a member that has fetched the image for this slot;
+    /// 4. the member of the replaced task;
+    /// 5. the zone, then the host, then the member with the fewest tasks of the service;
+    /// 6. a member that is not a stand-in;
+    /// 7. a member with other tasks of the app;
+    /// 8. the member with the least load.
     fn rank(
         &self,
         node: NodeId,
@@ -609,12 +662,12 @@ impl<'a> Placer<'a> {
             .iter()
             .map(|label| {
                 let zone = member.labels.get(label);
-                let same = self.members.iter().filter(|(_, it)| it.labels.get(label) == zone);
-                same.map(|(other, _)| self.count(*other, service)).sum()
+                let same = self.members.iter().filter(|(_, other)| other.labels.get(label) == zone);
+                same.map(|(other, _)| self.replica_count(*other, service)).sum()
             })
             .collect();
         let neighbours = self.task_counts.get(&node).copied().unwrap_or(0);
-        let has_folder =
+        let has_directory =
             target.binds.iter().any(|resource| matches!(resource, HostResource::Folder(_)));
         let is_home = self.view.home == Some(node);
         let is_destination = self.view.moves.get(service) == Some(&node);
@@ -626,7 +679,7 @@ impl<'a> Placer<'a> {
         let load = (member.reserved_bytes, member.tasks);
         (
             (!is_destination, member.is_full, has_failed),
-            (!has_fetched, !is_fetching, !is_same_place, has_folder && !is_home, cannot_fetch),
+            (!has_fetched, !is_fetching, !is_same_place, has_directory && !is_home, cannot_fetch),
             zones,
             self.crowding(node, service),
             member.is_stand_in,
@@ -642,7 +695,7 @@ pub(super) mod testing {
 
     use super::*;
 
-    /// The id of a member of [`members`], from 1.
+    /// Returns the id of the member with this number in [`members`], counting from 1.
     pub(in crate::services) fn node(number: u64) -> NodeId {
         key(number).node_id()
     }

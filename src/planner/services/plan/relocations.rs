@@ -10,16 +10,19 @@ use raptor_model::{Name, NodeId};
 use crate::services::plan::placement::{MemberViews, Placer};
 use crate::services::plan::view::{AppView, FetchState, TaskView};
 
-/// How an entry of [`AppView::moves`] has ended.
+/// The result of a `service move` of a service without data, which ends its entry in [`AppView::moves`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MoveOutcome {
     /// All replicas serve on the destination.
     Arrived,
-    /// The destination cannot run all replicas. The reason is for people.
-    Abandoned { reason: String },
+    /// The destination cannot run all replicas, so the move is given up.
+    Abandoned {
+        /// An explanation for the user.
+        reason: String,
+    },
 }
 
-/// The moves that are over, by service.
+/// Returns the outcome of each move that has finished or cannot succeed, by service name.
 pub(super) fn ended(view: &AppView, members: &MemberViews) -> BTreeMap<String, MoveOutcome> {
     let mut ended = BTreeMap::new();
     for (service, destination) in &view.moves {
@@ -33,7 +36,7 @@ pub(super) fn ended(view: &AppView, members: &MemberViews) -> BTreeMap<String, M
     ended
 }
 
-/// Why a service will never arrive at its destination.
+/// The reason why a service will never arrive at its destination.
 #[derive(Debug, thiserror::Error)]
 enum Obstacle {
     #[error("the service has been removed")]
@@ -86,7 +89,7 @@ fn has_arrived(
         if let Some(FetchState::Failed { reason }) = view.fetch_state(service, slot, destination) {
             return Err(Obstacle::FetchFailed { name, reason: reason.clone() });
         }
-        if placer.place((service, slot), target, &[]) != Ok(destination) {
+        if placer.place(service, slot, target, &[]) != Ok(destination) {
             return Err(Obstacle::DoesNotFit(name));
         }
     }

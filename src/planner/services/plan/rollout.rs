@@ -1,5 +1,5 @@
-//! Brings the tasks of one service to what its revision says: starts the missing ones, and retires the others
-//! before or after that, as its update order says.
+//! Plans the rolling update of one service: starts the missing tasks, and retires the others before or after that,
+//! depending on the update order.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -15,29 +15,30 @@ use crate::services::plan::view::{
 };
 use crate::services::plan::{ServicePlan, Step, Waiting};
 
-/// A task that was ready and has been unhealthy for so long is replaced.
+/// The time after which a task that was ready and has become unhealthy is replaced.
 const UNHEALTHY_MAX: Duration = Duration::from_secs(30);
 
+/// The desired state and the existing tasks of one service, from which its steps are planned.
 pub(super) struct Rollout<'a> {
     pub(super) name: &'a str,
     pub(super) revision: &'a Revision,
     pub(super) target: &'a ServiceTarget,
-    /// The fingerprint in the last good revision.
-    pub(super) good: Option<&'a Fingerprint>,
+    /// The service's fingerprint in the last good revision, or `None` if the service is new.
+    pub(super) good_fingerprint: Option<&'a Fingerprint>,
     pub(super) tasks: Vec<&'a TaskView>,
-    /// Tasks of other services that must end before a task of this one starts.
-    pub(super) foreign: Vec<&'a TaskView>,
-    /// True if all dependencies are there.
+    /// The tasks that occupy data or ports of this service, and must stop before it starts.
+    pub(super) blocking_tasks: Vec<&'a TaskView>,
+    /// Whether new tasks may start: the dependencies are met, and no takeover is waiting for a fetch.
     pub(super) can_start: bool,
     pub(super) view: &'a AppView,
     pub(super) members: &'a MemberViews,
 }
 
-/// A task that the service must have.
+/// A position that one task of the service must fill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) slot: u32,
-    /// Its member, if the service is global.
+    /// The member that must run the task, as for a global service, or `None` if the placer chooses.
     pub(super) node: Option<NodeId>,
 }
 
@@ -47,22 +48,32 @@ impl Place {
     }
 }
 
-/// The tasks of a service, compared with its places.
+/// The tasks of a service, compared with the places that it must fill.
 struct Inventory<'a> {
+    /// The number of places.
     places: usize,
-    /// One task of this revision for each place that has one.
+    /// One task of the target revision for each place that has such a task.
     current: Vec<&'a TaskView>,
-    /// How many of these do their work.
+    /// The number of `current` tasks that can be relied on.
     working: usize,
-    /// All others: of another revision, on the wrong member, or too many.
+    /// The remaining tasks, which belong to another revision, run on the wrong member, or are surplus.
     outdated: Vec<&'a TaskView>,
     /// The places without a current task.
     missing: Vec<Place>,
 }
 
-/// The next step to end a task; none while it is being done. Only a ready task has requests to drain.
+/// The tasks of a service to start and to retire in one plan.
+struct Replacements<'a> {
+    starts: Vec<Place>,
+    retired: Vec<&'a TaskView>,
+}
+
+/// Returns the next step towards removing `task`, or `None` while a drain or a stop is in progress.
+///
+/// Only a ready task has requests to drain. Any other task is stopped at once.
 pub(super) fn retire(task: &TaskView) -> Option<Step> {
-    let (id, node) = (task.id.clone(), task.node);
+    let id = task.id.clone();
+    let node = task.node;
     match (task.state, task.traffic) {
         (TaskState::Stopping, _)
         | (TaskState::Ready { .. }, Traffic::DrainPending | Traffic::Draining) => None,
@@ -72,7 +83,7 @@ pub(super) fn retire(task: &TaskView) -> Option<Step> {
 }
 
 impl<'a> Rollout<'a> {
-    /// Adds the steps that are due. Returns true if all tasks are there and no other one takes requests.
+    /// Adds the steps that are due to `plan`. Returns true if all tasks work and no outdated task takes requests.
     pub(super) fn plan(
         &self,
         placer: &mut Placer<'a>,
@@ -84,11 +95,12 @@ impl<'a> Rollout<'a> {
         plan.replicas.insert(self.name.to_owned(), u32::try_from(tasks.places).unwrap_or(u32::MAX));
 
         // A renamed service must wait for the data of its old name, whatever order its file asks for.
-        let (starts, mut retired) = if self.target.is_stop_first || !self.foreign.is_empty() {
-            self.stop_first(&tasks, placer, gate)
-        } else {
-            self.start_first(&tasks)
-        };
+        let Replacements { starts, mut retired } =
+            if self.target.is_stop_first || !self.blocking_tasks.is_empty() {
+                self.stop_first(&tasks, placer, gate)
+            } else {
+                self.start_first(&tasks)
+            };
 
         // A task must not run on an outdated volume, even if its successor cannot start.
         for task in &tasks.outdated {
@@ -101,8 +113,8 @@ impl<'a> Rollout<'a> {
         plan.steps.extend(retired.into_iter().filter_map(retire));
         self.spread(&tasks, placer, gate, plan);
 
-        // During an update an unhealthy task makes the attempt fail. Afterwards it is stopped, and the next
-        // plan finds its place empty. One that runs and has data stays: it may be repairing it.
+        // During an update, an unhealthy task makes the attempt fail. Afterwards, such a task is stopped, and the next
+        // plan finds its place empty. A running task with data is kept, because it may be repairing that data.
         if self.is_accepted() {
             for task in &tasks.current {
                 if let TaskState::Unready { lasted, was_ready: true, has_failed } = task.state
@@ -113,16 +125,17 @@ impl<'a> Rollout<'a> {
                 }
             }
         }
+
         is_placed
             && tasks.missing.is_empty()
             && tasks.working == tasks.current.len()
             && !tasks
                 .outdated
                 .iter()
-                .any(|task| is_open(task) || task.traffic == Traffic::DrainPending)
+                .any(|task| is_open_to_traffic(task) || task.traffic == Traffic::DrainPending)
     }
 
-    /// Moves one replica away from a member that has several, once nothing else goes on.
+    /// Moves one replica away from a host that has several, once the service has no other changes in progress.
     fn spread(
         &self,
         tasks: &Inventory<'a>,
@@ -136,6 +149,7 @@ impl<'a> Rollout<'a> {
         if !is_free || !is_at_rest || target.beside.is_some() || !self.is_accepted() {
             return;
         }
+
         let serving = tasks.current.iter().filter(|task| task.is_serving());
         let crowded = serving.max_by_key(|task| (self.crowding(task), task.slot));
         let Some(task) = crowded.filter(|task| self.crowding(task).on_computer > 0) else { return };
@@ -143,6 +157,7 @@ impl<'a> Rollout<'a> {
             return;
         };
         plan.uneven.insert(self.name.to_owned());
+
         // Ordering the fetch has ended the quiet period, and must not postpone the rest of the move.
         let has_begun = self.view.fetch_state(self.name, task.slot, node).is_some();
         if !(self.view.is_quiet || has_begun) || !self.can_start || self.view.is_attempt() {
@@ -151,10 +166,12 @@ impl<'a> Rollout<'a> {
 
         let place = Place { slot: task.slot, node: Some(node) };
         if !target.is_stop_first {
-            // The next plan finds two tasks in the slot, and keeps the one that has more room.
+            // The next plan finds two tasks in the slot, and keeps the task with fewer replicas beside it.
             self.start(&[place], &[], placer, gate, plan);
-        } else if self.may_make_way(task, place, placer, gate) {
-            plan.steps.extend(retire(task));
+        } else if self.may_make_way(task, place, placer, gate)
+            && let Some(step) = retire(task)
+        {
+            plan.steps.push(step);
         }
     }
 
@@ -178,13 +195,16 @@ impl<'a> Rollout<'a> {
         gate.may_stop(old, Successor { service: self.name, slot: place.slot, node }, placer)
     }
 
-    /// True if the task's data has been restored elsewhere while its member was away. A global service has data
-    /// of its own on each member.
+    /// Returns whether the data of `task` now belongs to another member, as after a recovery while its member was away.
+    ///
+    /// This is false for a global service, which has separate data on each member.
     fn has_lost_data(&self, task: &TaskView) -> bool {
         self.is_data_elsewhere(self.target, task)
     }
 
-    /// Like [`Self::has_lost_data`], but ignores data that only a later revision of the task mounts.
+    /// Returns whether data that `task` really mounts now belongs to another member.
+    ///
+    /// Unlike [`Self::has_lost_data`], this ignores data that only a later revision mounts.
     fn uses_outdated_data(&self, task: &TaskView) -> bool {
         let revisions = self.view.revisions.values();
         let mut targets = revisions.filter_map(|services| services.get(self.name));
@@ -198,14 +218,15 @@ impl<'a> Rollout<'a> {
         !target.is_global && owners.any(|node| *node != task.node)
     }
 
-    /// False if the data of a slot is on an unreachable member, or on several members.
+    /// Returns false if the data of `slot` is on an unreachable member, or on several members.
     fn is_data_usable(&self, placer: &Placer<'a>, slot: u32) -> bool {
         self.target.is_global || placer.place_of_data(self.name, self.target, slot).is_ok()
     }
 
-    /// How many other replicas share the computer and the member of a task.
+    /// Counts the other replicas on the host and on the member of `task`.
     fn crowding(&self, task: &TaskView) -> Crowding {
-        let others = self.tasks.iter().filter(|other| other.slot != task.slot && is_open(other));
+        let others =
+            self.tasks.iter().filter(|other| other.slot != task.slot && is_open_to_traffic(other));
         let beside = others.filter(|other| shares_computer(self.members, task.node, other.node));
         Crowding {
             on_computer: beside.clone().count(),
@@ -213,32 +234,34 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// True if the service cannot become ready now, and the deploy does not wait for it.
+    /// Returns whether the service cannot become ready now, and the deploy need not wait for it.
     pub(super) fn is_stuck(&self, waiting: &[Waiting]) -> bool {
         let has_failed =
             self.view.current_tasks(self.name).any(|task| task.has_given_up(self.target));
         if self.is_accepted() {
-            // This deploy does not change the service, and so is not to blame for it.
+            // The deploy does not change this service, so it has not caused the problem.
             has_failed || waiting.iter().any(|waiting| waiting.service == self.name)
         } else {
             has_failed && self.target.on_failure == FailureAction::Continue
         }
     }
 
-    /// True if the last good revision runs the same: no update of this service is under way.
+    /// Returns whether the service runs the same as in the last good revision, so that it is not being updated.
     fn is_accepted(&self) -> bool {
-        self.good == Some(&self.target.fingerprint)
+        self.good_fingerprint == Some(&self.target.fingerprint)
     }
 
     fn inventory(&self, leaving: &[&TaskView]) -> Inventory<'a> {
         let places = self.places();
-        let (mut current, mut missing) = (Vec::new(), Vec::new());
+        let mut current = Vec::new();
+        let mut missing = Vec::new();
         for place in &places {
             match self.current_in(*place, leaving) {
                 Some(task) => current.push(task),
                 None => missing.push(*place),
             }
         }
+
         let mut outdated = self.tasks.clone();
         // Two members that could not reach each other may have used the same id.
         outdated.retain(|task| {
@@ -253,12 +276,13 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// The tasks that the service must have: a number, or one on each member that may run it.
+    /// Returns the places to fill: one for each replica, or one on each eligible member for a global service.
     pub(super) fn places(&self) -> Vec<Place> {
-        // A global service that a person has stopped has no replicas.
+        // A global service that a user has stopped has no replicas.
         if !self.target.is_global || self.target.replicas == 0 {
             return (1..=self.target.replicas).map(|slot| Place { slot, node: None }).collect();
         }
+
         let mut places = Vec::new();
         let runs = self.view.job_runs.iter().filter(|((service, _), _)| service == self.name);
         let runs = runs.map(|((_, slot), run)| (*slot, run.node));
@@ -266,13 +290,13 @@ impl<'a> Rollout<'a> {
             runs.chain(self.tasks.iter().map(|task| (task.slot, task.node))).collect();
         let mut taken: BTreeSet<u32> = known.iter().map(|(slot, _)| *slot).collect();
         for (node, member) in self.members {
-            // A task outlasts a pause of its engine.
+            // A task keeps its place while the member's Docker engine does not respond.
             let stays = !member.has_docker
                 && member.has_plugin_for(self.target)
                 && self.tasks.iter().any(|task| task.node == *node);
             let fits = member.may_run(*node, self.target)
                 && !self.view.would_pin_stand_in(self.name, *node, member);
-            if !member.is_open() || !(stays || fits) {
+            if !member.is_schedulable() || !(stays || fits) {
                 continue;
             }
             // A member keeps its slot when others come and go.
@@ -286,9 +310,11 @@ impl<'a> Rollout<'a> {
         places
     }
 
-    /// The task of this revision in a place. There are two while a replica moves, or after a network was
-    /// split. The one that a user has moved stays, else the one with fewer replicas beside it, else the one whose
-    /// member does not flap, else the one that has been ready for longer.
+    /// Returns the task of the target revision that keeps `place`, or `None` if there is no such task.
+    ///
+    /// A place has two tasks while a replica moves, or after a network partition. The task that a user has moved is
+    /// preferred, then the task with fewer replicas beside it, then the task whose member is not flapping, and finally
+    /// the task that has been ready for longer.
     fn current_in(&self, place: Place, leaving: &[&TaskView]) -> Option<&'a TaskView> {
         let mut best = None;
         for task in &self.tasks {
@@ -301,6 +327,7 @@ impl<'a> Rollout<'a> {
             {
                 continue;
             }
+
             let progress = match task.state {
                 TaskState::Ready { lasted } => (3, lasted),
                 TaskState::Unready { lasted, .. } => (2, lasted),
@@ -313,12 +340,10 @@ impl<'a> Rollout<'a> {
             // A member that was unreachable during a move returns with older tasks, which must not undo the move.
             let has_arrived = self.target.moved_to == Some(task.node) && task.is_serving();
             let is_stable = self.members.get(&task.node).is_none_or(|member| !member.is_flapping);
-            let rank = (
-                has_arrived,
-                may_work.then(|| (Reverse(self.crowding(task)), is_stable)),
-                progress,
-            );
-            // The first of equals, so that the next plan makes the same choice.
+            let placement =
+                if may_work { Some((Reverse(self.crowding(task)), is_stable)) } else { None };
+            let rank = (has_arrived, placement, progress);
+            // The first of equal tasks wins, so that the next plan makes the same choice.
             if best.is_none_or(|(best, _)| rank > best) {
                 best = Some((rank, *task));
             }
@@ -326,15 +351,15 @@ impl<'a> Rollout<'a> {
         best.map(|(_, task)| task)
     }
 
-    /// True if the task must be replaced by one on another member.
+    /// Returns whether `task` must be replaced by a task on another member.
     fn must_move(&self, task: &TaskView) -> bool {
         if let Some(other) = &self.target.beside {
-            // It uses the network of the other, and follows it.
+            // The task uses the network of another service, so it follows that service.
             return self.has_lost_data(task)
                 || member_of(self.view, other).is_some_and(|node| node != task.node);
         }
         if self.target.binds_of(task.slot).next().is_some() {
-            // It stays with its data, even on a drained member.
+            // A task stays with its data, even on a drained member.
             return self.has_lost_data(task);
         }
         // A suspected destination gets no tasks, so the move waits for it.
@@ -345,11 +370,11 @@ impl<'a> Rollout<'a> {
             return true;
         }
         if self.target.is_global {
-            // Its places follow the members.
+            // The places of a global service already follow the members.
             return false;
         }
 
-        // If the same has worked before, the member may be at fault. During an update, the revision is.
+        // If the same revision has worked before, the member may be at fault. During an update, the revision is blamed.
         let fails_here = self.is_accepted() && task.is_failing();
         let may_stay = self
             .members
@@ -360,25 +385,26 @@ impl<'a> Rollout<'a> {
             && self.members.keys().any(|node| self.is_alternative(*node, task))
     }
 
-    /// Whether `node` could run the successor of `task`, if it had room.
+    /// Returns whether `node` could run the successor of `task` if it had the capacity.
     fn is_alternative(&self, node: NodeId, task: &TaskView) -> bool {
         node != task.node
             && self.members.get(&node).is_some_and(|member| {
-                member.is_open()
+                member.is_schedulable()
                     && member.may_run(node, self.target)
                     && !self.view.would_pin_stand_in(self.name, node, member)
             })
     }
 
-    /// Returns the tasks that should leave their member, and for which another member has room. The room is
-    /// reserved, because two tasks that stop first could otherwise count on the same memory or port.
+    /// Returns the tasks that should leave their member, and for which another member has capacity.
+    ///
+    /// The capacity is reserved, because two tasks that stop first could otherwise count on the same memory or port.
     fn reserve_moves(&self, placer: &mut Placer<'a>) -> Vec<&'a TaskView> {
         let mut leaving = Vec::new();
         if !self.tasks.iter().any(|task| self.should_leave(task)) {
             return leaving;
         }
 
-        // A replica that has stopped already gets its room before the next one does.
+        // A replica that has already stopped gets its reservation before the next replica does.
         for slot in 1..=self.target.replicas {
             if self.tasks.iter().all(|task| task.slot != slot)
                 && let Some(node) = placer.predict(self.name, slot)
@@ -405,7 +431,7 @@ impl<'a> Rollout<'a> {
         leaving
     }
 
-    /// Whether `task` is free to move, and is on a drained member or would bring data to a stand-in.
+    /// Returns whether `task` is free to move, and is on a drained member or would bring data to a stand-in.
     fn should_leave(&self, task: &TaskView) -> bool {
         let target = self.target;
         let is_wanted = task.fingerprint == target.fingerprint && task.slot <= target.replicas;
@@ -421,34 +447,33 @@ impl<'a> Rollout<'a> {
             && !self.view.has_data_on(self.name, task.node)
     }
 
-    /// How many of the current tasks can be relied on, so that their predecessors may go.
+    /// Counts the `current` tasks that can be relied on, so that their predecessors may stop.
     fn count_working(&self, current: &[&TaskView]) -> usize {
-        // The first new task of an update is watched for `monitor`. A first revision has nothing to lose.
-        let is_proven = self.good.is_none()
+        // The first new task of an update must stay ready for `monitor`. A new service has no old tasks to protect.
+        let is_proven = self.good_fingerprint.is_none()
             || self.is_accepted()
             || current.iter().any(|task| match task.state {
                 TaskState::Ready { lasted } => lasted >= self.target.monitor,
                 _ => false,
             });
         let working = current.iter().filter(|task| match task.state {
-            // One that has ended meanwhile may end again.
+            // A task that has restarted recently may exit again.
             TaskState::Ready { lasted } => {
                 is_proven && lasted >= self.target.delay && task.restarts == 0
             }
-            // A job has done its work. A server has not.
+            // A task without ports that exits successfully has done its work, unlike a server.
             TaskState::Ended { exit_code } => exit_code == 0 && !self.target.has_ports,
             _ => false,
         });
         working.count()
     }
 
-    /// New tasks first; an old one ends when its successor works. Returns the places to fill and the tasks to
-    /// retire.
-    fn start_first(&self, tasks: &Inventory<'a>) -> (Vec<Place>, Vec<&'a TaskView>) {
+    /// Plans the update order `start-first`, in which an old task is retired only once its successor works.
+    fn start_first(&self, tasks: &Inventory<'a>) -> Replacements<'a> {
         let serving = tasks.outdated.iter().filter(|task| task.is_serving()).count();
         let mut starts = Vec::new();
         if self.can_start {
-            // `parallelism` protects the tasks that serve. Without any, all start at once.
+            // `parallelism` protects the serving tasks. If there are none, all new tasks start at once.
             let budget = if serving == 0 {
                 usize::MAX
             } else {
@@ -457,8 +482,8 @@ impl<'a> Rollout<'a> {
             starts.extend(tasks.missing.iter().take(budget));
         }
 
-        // The old task of a slot whose new one serves goes first, so that no slot is empty. Then the highest
-        // slots, which are those that scaling down removes.
+        // Old tasks whose successor already serves are retired first, so that no slot is empty. The highest slots
+        // come next, because scaling down removes those.
         let mut outdated = tasks.outdated.clone();
         outdated.sort_by_key(|old| {
             let has_successor =
@@ -467,33 +492,38 @@ impl<'a> Rollout<'a> {
             let is_obsolete = self.is_accepted() && old.fingerprint != self.target.fingerprint;
             (!has_successor, !is_obsolete, Reverse(old.slot))
         });
+
         let mut surplus = (tasks.working + serving).saturating_sub(tasks.places);
         let mut retired = Vec::new();
         for task in outdated {
             if task.is_serving() {
-                // Never fewer tasks serve than the service asks for.
+                // The number of serving tasks must never drop below the number of replicas.
                 if surplus > 0 {
                     surplus -= 1;
                     retired.push(task);
                 }
-            } else if !is_open(task) || self.is_abandoned(task) || tasks.working >= tasks.places {
-                // One of the last good revision that is not ready may recover, and stays until it is
-                // replaced.
+            } else if !is_open_to_traffic(task)
+                || self.is_abandoned(task)
+                || tasks.working >= tasks.places
+            {
+                // An unready task of the last good revision may recover, so it stays until it is replaced.
                 retired.push(task);
             }
         }
-        (starts, retired)
+        Replacements { starts, retired }
     }
 
-    /// The old task of a place ends before the new one starts, because both would use the same data or port.
-    /// Returns the places to fill and the tasks to retire.
+    /// Plans the update order `stop-first`, in which the old task of a place stops before the new task starts,
+    /// because both would use the same data or port.
     fn stop_first(
         &self,
         tasks: &Inventory<'a>,
         placer: &Placer<'a>,
         gate: &mut FetchGate<'a>,
-    ) -> (Vec<Place>, Vec<&'a TaskView>) {
-        let (mut starts, mut retired) = (Vec::new(), Vec::new());
+    ) -> Replacements<'a> {
+        let mut starts = Vec::new();
+        let mut retired = Vec::new();
+
         // A place is out of service from the drain of its old task until the new one works.
         let mut out_of_service = tasks.current.len() - tasks.working;
         for place in &tasks.missing {
@@ -502,17 +532,17 @@ impl<'a> Rollout<'a> {
             if holders.iter().all(|task| task.is_ending()) {
                 out_of_service += 1;
             }
-            // A task that is stopping still holds its data: its member reports it until nothing of it can
-            // run.
-            let is_free = holders.is_empty() && self.foreign.is_empty();
+            // A stopping task still occupies its data. Its member reports it until none of its processes can run.
+            let is_free = holders.is_empty() && self.blocking_tasks.is_empty();
             // Without usable data, the attempt to start only reports why the service waits.
             if self.can_start && (is_free || !self.is_data_usable(placer, place.slot)) {
                 starts.push(*place);
             }
         }
+
         // Nothing is stopped for a successor that would then wait for its dependencies.
         if self.can_start {
-            for task in &self.foreign {
+            for task in &self.blocking_tasks {
                 let place =
                     tasks.missing.iter().find(|place| place.has(task)).or(tasks.missing.first());
                 if place.is_none_or(|place| self.may_make_way(task, *place, placer, gate)) {
@@ -520,11 +550,13 @@ impl<'a> Rollout<'a> {
                 }
             }
         }
+
         let mut budget = self.budget(out_of_service);
         for task in &tasks.outdated {
-            let place = tasks.missing.iter().find(|place| place.has(task) && is_open(task));
+            let place =
+                tasks.missing.iter().find(|place| place.has(task) && is_open_to_traffic(task));
             let Some(place) = place else {
-                // Its end takes no further place out of service.
+                // Retiring this task takes no further place out of service.
                 retired.push(*task);
                 continue;
             };
@@ -538,25 +570,26 @@ impl<'a> Rollout<'a> {
                 }
             }
         }
-        (starts, retired)
+        Replacements { starts, retired }
     }
 
-    /// How many more tasks may be replaced now.
+    /// Returns how many more tasks `parallelism` allows to be replaced while `in_progress` replacements are running.
     fn budget(&self, in_progress: usize) -> usize {
         let limit = match self.target.parallelism {
             0 => usize::MAX,
-            some => some as usize,
+            parallelism => parallelism as usize,
         };
         limit.saturating_sub(in_progress)
     }
 
-    /// True for an outdated task that is not ready and that no rollback needs, such as one of a failed
-    /// attempt.
+    /// Returns whether an outdated task is neither ready nor needed for a rollback, like a task of a failed attempt.
     fn is_abandoned(&self, task: &TaskView) -> bool {
-        !matches!(task.state, TaskState::Ready { .. }) && self.good != Some(&task.fingerprint)
+        !matches!(task.state, TaskState::Ready { .. })
+            && self.good_fingerprint != Some(&task.fingerprint)
     }
 
-    /// Starts tasks in these places. Returns false if one has no member, or waits for a fetch.
+    /// Adds a start to `plan` for each of the `missing` places. Returns false if a place gets no member, or has to
+    /// wait for a fetch.
     pub(super) fn start(
         &self,
         missing: &[Place],
@@ -568,20 +601,21 @@ impl<'a> Rollout<'a> {
         let mut is_placed = true;
         let mut awaits_fetch = false;
         for place in missing {
-            let (service, replica) = (self.name.to_owned(), (self.name, place.slot));
+            let service = self.name.to_owned();
             let node = if let Some(node) = place.node {
-                placer.take(replica, self.target, node);
+                placer.assign((self.name, place.slot), self.target, node);
                 node
             } else {
                 let replaced: Vec<&TaskView> =
                     outdated.iter().copied().filter(|task| place.has(task)).collect();
-                match placer.place(replica, self.target, &replaced) {
+                match placer.place(self.name, place.slot, self.target, &replaced) {
                     Ok(node) => node,
                     Err(error) => {
-                        // The data of other slots may be on members that answer.
-                        if std::mem::replace(&mut is_placed, false) {
+                        if is_placed {
                             plan.waiting.push(Waiting { service, reason: error.to_string() });
                         }
+                        is_placed = false;
+                        // The data of other slots may be on reachable members.
                         continue;
                     }
                 }
@@ -602,7 +636,7 @@ impl<'a> Rollout<'a> {
     }
 }
 
-/// True if a task takes requests, or will when it is ready.
-fn is_open(task: &TaskView) -> bool {
+/// Returns whether `task` takes requests, or will take them when it is ready.
+fn is_open_to_traffic(task: &TaskView) -> bool {
     task.is_alive() && task.traffic == Traffic::Open && !task.is_cancelled()
 }

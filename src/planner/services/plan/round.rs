@@ -12,29 +12,37 @@ use crate::services::plan::{AppView, MemberViews, ServicePlan, Step, TaskView, p
 pub use crate::services::plan::brake::BrakeInput;
 pub use crate::services::plan::task_start::{ServiceSlot, TaskStart};
 
-/// All that one round depends on. The maps of apps have their names as keys.
+/// The state of the cluster from which the coordinator plans one round.
 pub struct RoundInput<'a> {
+    /// The state of each app, by app name.
     pub views: &'a BTreeMap<String, AppView>,
+    /// All members, without any load.
     pub members: &'a MemberViews,
+    /// The safety conditions of each app, by app name. An app without an entry has no restrictions.
     pub conditions: BTreeMap<&'a str, AppConditions<'a>>,
+    /// The recent member failures and start orders, for the rate limit on rescheduling.
     pub brake: BrakeInput,
     /// The starts that were sent to a member that has not responded yet. `views` may lack their tasks.
     pub starts_in_flight: Vec<TaskStart>,
 }
 
-/// What can keep the steps of one app from being safe now.
+/// The circumstances that can make some steps of one app unsafe, so that they must be postponed.
 pub struct AppConditions<'a> {
+    /// The app's record in the document.
     pub record: &'a AppRecord,
-    /// The failover leases that members report for the app.
+    /// The failover leases that members report for the app, by reporting member.
     pub leases: BTreeMap<NodeId, &'a LeaseReport>,
-    /// False while an unreachable member could know that the app's data has another owner.
+    /// Whether held tasks may resume. This is false while an unreachable member could know that the app's data has
+    /// another owner.
     pub may_resume: bool,
-    /// The attempt has failed, but the document does not say so yet.
+    /// Whether the attempt has failed without the document saying so yet.
     pub has_unrecorded_failure: bool,
 }
 
+/// The result of one planning round for all apps.
 #[derive(Debug)]
 pub struct Round {
+    /// The plan of each app, by app name.
     pub plans: BTreeMap<String, ServicePlan>,
     /// The steps of `plans` that members perform.
     pub orders: Vec<Order>,
@@ -42,14 +50,18 @@ pub struct Round {
     pub is_changing: bool,
 }
 
-/// A step for a member, and what must have happened before it is sent.
+/// A step for a member, and the preconditions for sending it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Order {
+    /// The name of the app.
     pub app: String,
+    /// The step that the member performs.
     pub step: Step,
-    /// The round's changes must be in the document, because they name the owner of a volume or the slot of a worker.
+    /// Whether the round's changes must be in the document first, because they name the owner of a volume or the
+    /// slot of a worker.
     pub needs_write: bool,
-    /// The other members must know the run of this job. Otherwise the next coordinator could run the job again.
+    /// The job run that this step starts, if any. The other members must know of the run first, because the next
+    /// coordinator could otherwise run the job again.
     pub job: Option<ServiceSlot>,
 }
 
@@ -80,8 +92,9 @@ pub fn plan_round(input: &RoundInput<'_>) -> Round {
     Round { plans, orders, is_changing }
 }
 
-/// Returns the orders that are right whatever a suspected member runs. They have no preconditions. This is for a
-/// coordinator that lacks the report of that member, which was perhaps the last coordinator.
+/// Plans only the starts of spare tasks, which are safe whatever a suspected member runs and have no preconditions.
+///
+/// This is for a coordinator that lacks the report of that member, which was perhaps the previous coordinator.
 pub fn plan_spares(
     views: &BTreeMap<String, AppView>,
     members: &MemberViews,
@@ -108,7 +121,7 @@ pub fn plan_spares(
     orders
 }
 
-/// An order for a suspected member would make the whole round wait for its response.
+/// Plans all apps, and drops the steps for suspected members. The whole round would wait for their responses.
 fn plan_without_suspects(
     views: &BTreeMap<String, AppView>,
     members: &MemberViews,
@@ -122,6 +135,7 @@ fn plan_without_suspects(
 }
 
 impl AppConditions<'_> {
+    /// Removes from `plan` whatever these conditions make unsafe.
     fn restrict(&self, plan: &mut ServicePlan) {
         if !self.may_resume {
             plan.steps.retain(|step| !matches!(step, Step::Resume { .. }));
@@ -144,6 +158,7 @@ impl AppConditions<'_> {
     }
 }
 
+/// Returns the order for `step`, or `None` if the step is not for a member or must wait for a later round.
 fn order_for(
     step: &Step,
     view: &AppView,
@@ -175,7 +190,7 @@ fn is_worker(members: &MemberViews, node: NodeId) -> bool {
 }
 
 fn is_app_changing(view: &AppView, plan: &ServicePlan) -> bool {
-    // Without a revision, the document lacks it or this version cannot read it.
+    // The plan has no revision if the document lacks it, or if this version of raptor cannot read it.
     !plan.revision.is_empty()
         && (!plan.steps.is_empty()
             || !plan.job_runs.is_empty()

@@ -1,5 +1,4 @@
-//! Runs the planner on simulated apps whose tasks, members and controller fail at random, and checks each
-//! step.
+//! Runs the planner on simulated apps whose tasks, members and coordinator fail at random, and checks each step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,14 +12,14 @@ use crate::services::plan::placement::testing::members;
 const MEMBERS: u64 = 4;
 
 const TICK: Duration = Duration::from_millis(500);
-/// Longest time until an app is at rest after the last event.
+/// The number of ticks that an app is given to settle after the last fault.
 const REST_MAX: u32 = 600;
 const SEEDS: u64 = 100;
 
-/// A mistake that a planner could make. The checks must find each.
+/// A mistake that a planner could make. The simulation must detect each mistake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mistake {
-    /// Ends old tasks when it starts new ones.
+    /// Stops old tasks as soon as it starts new tasks.
     StopsTooEarly,
     /// Starts a task while the old one still uses its volume.
     SharesData,
@@ -35,9 +34,9 @@ enum Mistake {
 #[derive(Debug, Clone)]
 struct Task {
     view: TaskView,
-    /// Ticks until it is ready; none: never.
+    /// The number of ticks until the task is ready, or `None` if it never becomes ready.
     ready_in: Option<u32>,
-    /// Ticks until it has ended.
+    /// The number of ticks until the task has stopped, or `None` if it was not ordered to stop.
     ends_in: Option<u32>,
 }
 
@@ -45,20 +44,25 @@ struct World {
     rng: SmallRng,
     view: AppView,
     members: MemberViews,
-    /// All tasks, also those on members that do not answer.
+    /// All tasks, including those on unreachable members.
     tasks: Vec<Task>,
     serial: u32,
-    /// The attempts whose program is broken.
+    /// The revisions in which `web` never becomes ready.
     broken: BTreeSet<Revision>,
     mistake: Option<Mistake>,
 }
 
 impl World {
     fn new(seed: u64, mistake: Option<Mistake>) -> Self {
-        let rng = SmallRng::seed_from_u64(seed);
-        let (view, broken) = (AppView::default(), BTreeSet::new());
-        let (members, tasks) = (members(MEMBERS), Vec::new());
-        let mut world = Self { rng, view, members, tasks, serial: 0, broken, mistake };
+        let mut world = Self {
+            rng: SmallRng::seed_from_u64(seed),
+            view: AppView::default(),
+            members: members(MEMBERS),
+            tasks: Vec::new(),
+            serial: 0,
+            broken: BTreeSet::new(),
+            mistake,
+        };
         world.deploy();
         world
     }
@@ -144,8 +148,9 @@ impl World {
         match self.mistake {
             Some(Mistake::StopsTooEarly) if plan.steps.iter().any(is_start) => {
                 let old = view.tasks.iter().find(|task| task.is_serving() && task.service == "web");
-                plan.steps
-                    .extend(old.map(|task| Step::Stop { task: task.id.clone(), node: task.node }));
+                if let Some(task) = old {
+                    plan.steps.push(Step::Stop { task: task.id.clone(), node: task.node });
+                }
             }
             Some(Mistake::Restless) if plan.steps.is_empty() => {
                 plan.steps.push(Step::Accept { revision: plan.revision.clone() });
@@ -158,12 +163,12 @@ impl World {
         plan
     }
 
-    /// Performs the steps. The controller may crash between any two.
+    /// Performs the steps of `plan`. If `can_crash` is true, the coordinator may crash between any two steps.
     fn perform(&mut self, plan: ServicePlan, can_crash: bool) -> Result<(), String> {
         self.view.volumes.extend(plan.volumes);
         for step in plan.steps {
             if can_crash && self.rng.random_bool(0.05) {
-                // What only the controller's memory knows is lost.
+                // Drains exist only in the coordinator's memory, so a crash undoes them.
                 for task in &mut self.tasks {
                     task.view.traffic = Traffic::Open;
                 }
@@ -217,11 +222,11 @@ impl World {
             program: ProgramState::Running,
             age: Duration::ZERO,
         };
-        let ready_in = (!is_broken).then(|| self.rng.random_range(1..8));
+        let ready_in = if is_broken { None } else { Some(self.rng.random_range(1..8)) };
         self.tasks.push(Task { view, ready_in, ends_in: None });
     }
 
-    /// Two promises: an update never takes away what it could have kept, and data has one user.
+    /// Checks that `step` neither gives data a second user, nor leaves fewer serving tasks than the service needs.
     fn check(&self, revision: &Revision, step: &Step) -> Result<(), String> {
         let alive = || self.tasks.iter().map(|task| &task.view).filter(|task| task.is_alive());
         match step {
@@ -240,7 +245,7 @@ impl World {
                 let Some(target) = self.view.revisions[revision].get(&task.service) else {
                     return Ok(());
                 };
-                let is_reached = |it: &&TaskView| self.members[&it.node].is_alive;
+                let is_reached = |task: &&TaskView| self.members[&task.node].is_alive;
                 let serving = alive().filter(is_reached);
                 let serving =
                     serving.filter(|other| other.service == task.service && other.is_serving());
@@ -273,16 +278,17 @@ impl World {
         }
     }
 
-    /// Members stop answering, return and are drained. A machine that died ends its tasks; one that is cut
-    /// off goes on.
+    /// Randomly makes a member unreachable, brings it back, or drains it.
+    ///
+    /// A machine that dies loses its tasks. A machine that is only cut off keeps running them.
     fn disturb_members(&mut self) {
         let nodes: Vec<NodeId> = self.members.keys().copied().collect();
         let node = nodes[self.rng.random_range(0..nodes.len())];
-        let answering = self.members.values().filter(|member| member.is_alive).count();
+        let reachable_count = self.members.values().filter(|member| member.is_alive).count();
         let Some(member) = self.members.get_mut(&node) else { return };
         if !member.is_alive {
             member.is_alive = self.rng.random_bool(0.05);
-        } else if answering > 1 && self.rng.random_bool(0.01) {
+        } else if reachable_count > 1 && self.rng.random_bool(0.01) {
             member.is_alive = false;
             if self.rng.random_bool(0.5) {
                 self.tasks.retain(|task| task.view.node != node);
@@ -293,7 +299,7 @@ impl World {
         }
     }
 
-    /// Random events for some minutes, and then rest.
+    /// Injects random faults for some minutes, and then checks that the app settles in its desired state.
     fn run(&mut self) -> Result<(), String> {
         for _ in 0..400 {
             self.disturb();
@@ -303,7 +309,8 @@ impl World {
             self.perform(plan, true)?;
         }
         for member in self.members.values_mut() {
-            (member.is_alive, member.is_drained) = (true, false);
+            member.is_alive = true;
+            member.is_drained = false;
         }
         let mut calm = 0;
         for _ in 0..REST_MAX {
@@ -318,7 +325,7 @@ impl World {
         self.check_result()
     }
 
-    /// At rest, exactly the tasks of the target run.
+    /// Checks that exactly the tasks of the target revision run.
     fn check_result(&self) -> Result<(), String> {
         let target = self.view.target();
         let wanted = self.view.revisions[target].values().map(|target| {

@@ -1,7 +1,7 @@
 //! Starts the successor of a service's only task while its member is still suspected (decision 39).
 //!
-//! The member counts as failed only seconds later. If it answers again, the next plan finds two tasks in one
-//! slot and keeps the older one.
+//! The member counts as failed only seconds later. If it responds again, the next plan finds two tasks in one
+//! slot and keeps the older task.
 
 use std::collections::BTreeSet;
 
@@ -9,24 +9,36 @@ use crate::services::plan::placement::MemberViews;
 use crate::services::plan::view::AppView;
 
 impl AppView {
-    /// The services whose users wait for one task, and for which a second one does no harm: an update starts
-    /// that, too.
+    /// Returns the services that get a spare task as soon as their member is suspected.
+    ///
+    /// Their clients depend on a single task, and a second task does no harm, because an update starts one as well.
     pub fn services_with_spares(&self) -> BTreeSet<String> {
-        let Some(services) = self.revisions.get(self.target()).filter(|_| !self.is_attempt())
-        else {
-            return BTreeSet::new();
-        };
-        let followed: BTreeSet<&String> = services.values().flat_map(|it| &it.beside).collect();
-        let services = services.iter().filter(|(name, it)| {
-            (it.replicas == 1 && it.has_ports && it.job.is_none() && !it.is_global)
-                && !(it.is_stop_first || it.has_data || it.is_bound())
-                && (it.holds.is_empty() && it.beside.is_none())
-                && !(followed.contains(name) || self.is_paused(name))
-        });
-        services.map(|(name, _)| name.clone()).collect()
+        let mut with_spares = BTreeSet::new();
+        if self.is_attempt() {
+            return with_spares;
+        }
+
+        let followed: BTreeSet<&String> =
+            self.services().flat_map(|(_, target)| &target.beside).collect();
+        for (name, target) in self.services() {
+            let is_single_server = target.replicas == 1
+                && target.has_ports
+                && target.job.is_none()
+                && !target.is_global;
+            let may_run_twice = !target.is_stop_first
+                && !target.has_data
+                && !target.is_bound()
+                && target.holds.is_empty();
+            let shares_network = target.beside.is_some() || followed.contains(name);
+            if is_single_server && may_run_twice && !shares_network && !self.is_paused(name) {
+                with_spares.insert(name.clone());
+            }
+        }
+        with_spares
     }
 
-    /// Forgets the tasks of these services on suspected members, so that the plan replaces them.
+    /// Removes the tasks of [`Self::services_with_spares`] on suspected members from the view, so that the next plan
+    /// replaces them.
     pub fn ignore_suspects(&mut self, members: &MemberViews) {
         if members.values().any(|member| member.is_suspect) {
             let services = self.services_with_spares();
@@ -59,7 +71,8 @@ mod tests {
 
     #[test]
     fn only_task_on_a_suspected_member_gets_a_spare_if_it_may_run_twice() {
-        let (service, revision) = ("web".to_owned(), "a".into());
+        let service = "web".to_owned();
+        let revision = "a".into();
         assert_eq!(steps(|_| {}), [Step::Start { service, slot: 1, revision, node: node(2) }]);
         let others: [fn(&mut ServiceTarget); 8] = [
             |web| web.replicas = 2,

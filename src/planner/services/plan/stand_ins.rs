@@ -11,8 +11,9 @@ use crate::services::plan::placement::{MemberView, MemberViews, PlacementError, 
 use crate::services::plan::view::AppView;
 
 impl AppView {
-    /// Whether `member` may get data of `service`. A stand-in may if the operator has named it in the placement,
-    /// or has already put such data there.
+    /// Returns whether `member` may get data of `service`.
+    ///
+    /// A stand-in may only if the operator has named it in the placement, or has already put such data there.
     pub(super) fn allows_data(&self, service: &str, node: NodeId, member: &MemberView) -> bool {
         if !member.is_stand_in {
             return true;
@@ -22,7 +23,7 @@ impl AppView {
         named.any(|name| name == member.name.as_str()) || self.has_data_on(service, node)
     }
 
-    /// Whether a task of `service` on `member` would bring data that [`Self::allows_data`] forbids.
+    /// Returns whether a task of `service` would bring data to a stand-in that [`Self::allows_data`] forbids.
     pub(super) fn would_pin_stand_in(
         &self,
         service: &str,
@@ -58,7 +59,7 @@ pub(super) fn obstacle_to_leaving(
         return None;
     }
 
-    Placer::new(view, members).place((leader, 1), view.service(leader)?, &[]).err()
+    Placer::new(view, members).place(leader, 1, view.service(leader)?, &[]).err()
 }
 
 /// Sets [`super::ServiceTarget::has_data`] for the services in whose image a stand-in has found volumes. The document

@@ -12,9 +12,13 @@ use crate::services::plan::view::{AppView, ServiceTarget};
 /// Members with the same value of this label may fail together.
 pub(crate) const ZONE_LABEL: &str = "zone";
 
-/// A standby stays while no other member is clearly better: a new one needs all data again. `unfit` are the
-/// members that have been away for long, have no room, or cannot save a fork. An owner without another member is its
-/// own standby. A worker is never a standby, not even its own. A stand-in keeps no copies for others.
+/// Chooses the members that store the snapshots of `group`. `current` are its standbys so far.
+///
+/// A standby is kept unless another member is clearly better, because a new standby needs all data again. `unfit` are
+/// the members that have been unreachable for long, lack free space, or cannot save a fork.
+///
+/// An owner without another suitable member is its own standby. A worker is never a standby, not even its own. A
+/// stand-in keeps no copies for others. Nothing changes while the owner is unreachable.
 pub fn choose_standbys(
     (group, current): (&VolumeGroup, &BTreeSet<NodeId>),
     view: &AppView,
@@ -24,10 +28,11 @@ pub fn choose_standbys(
     let Some(owner) = members.get(&group.owner).filter(|owner| owner.is_alive) else {
         return current.clone();
     };
+
     let targets = targets(group, view);
     let fits = |node: NodeId, member: &MemberView| can_run(&targets, node, member);
     let mut candidates: Vec<(&NodeId, &MemberView)> = members.iter().collect();
-    // A full member that the placement excludes is better than none, and may read all data anyway.
+    // A full member that the placement excludes is better than no standby, and may read all data anyway.
     candidates.retain(|(node, member)| {
         **node != group.owner
             && !member.refuses_tasks
@@ -44,12 +49,12 @@ pub fn choose_standbys(
             !member.has_docker && targets.iter().any(|target| target.needs_docker),
             member.architecture != owner.architecture,
             member.labels.get(ZONE_LABEL) == owner.labels.get(ZONE_LABEL),
-            // The nearest id spreads the owners over the members.
+            // Preferring the next higher id spreads the copies of different owners over the members.
             **node < group.owner,
         )
     });
 
-    // Copies on one computer are lost together, and a copy on the owner's computer is lost with the volume.
+    // Copies on one host are lost together, and a copy on the owner's host is lost with the volume.
     let mut computers = BTreeSet::from([owner.computer]);
     let (separate, mut sharing): (Vec<_>, Vec<_>) =
         candidates.into_iter().partition(|(_, member)| computers.insert(member.computer));
@@ -70,11 +75,16 @@ fn can_run(targets: &[&ServiceTarget], node: NodeId, member: &MemberView) -> boo
         !member.is_alive || targets.iter().all(|target| member.has_plugin_for(target));
     !targets.is_empty()
         && has_plugins
-        && targets.iter().all(|it| member.is_allowed(node, it) && member.can_execute(it))
+        && targets
+            .iter()
+            .all(|target| member.is_allowed(node, target) && member.can_execute(target))
 }
 
-/// One of `standbys` that can run the services, and a third member; none if either is missing. `absent` are
-/// the members that have been away for long.
+/// Chooses the standby and the witness that grant the lease of the owner of `group`.
+///
+/// The standby is one of `standbys` that can run the services, and the witness is a third, full member. Returns `None`
+/// if either is missing. `absent` are the members that have been unreachable for long. The `current` grantors are
+/// kept while the owner is unreachable.
 pub fn choose_grantors(
     (group, standbys, current): (&VolumeGroup, &BTreeSet<NodeId>, Option<Grantors>),
     view: &AppView,
@@ -84,18 +94,22 @@ pub fn choose_grantors(
     let Some(owner) = members.get(&group.owner).filter(|owner| owner.is_alive) else {
         return current;
     };
+
     let targets = targets(group, view);
     let others = || members.iter().filter(|(node, _)| **node != group.owner);
-    let is_current = |node: &NodeId| current.is_some_and(|it| it.standby == *node);
-    let (standby, place) = others()
+    let is_current = |node: &NodeId| current.is_some_and(|grantors| grantors.standby == *node);
+    let (standby, standby_member) = others()
         .filter(|(node, member)| standbys.contains(node) && can_run(&targets, **node, member))
-        // What a silent member has is unknown.
+        // It is unknown whether an unreachable member has Docker.
         .filter(|(_, member)| {
-            member.has_docker || !member.is_alive || !targets.iter().any(|it| it.needs_docker)
+            member.has_docker
+                || !member.is_alive
+                || !targets.iter().any(|target| target.needs_docker)
         })
         .min_by_key(|(node, member)| {
             (absent.contains(node), !is_current(node), !member.is_alive)
         })?;
+
     let is_current = |node: &NodeId| current.is_some_and(|grantors| grantors.witness == *node);
     let (witness, _) = others()
         .filter(|(node, member)| {
@@ -105,14 +119,14 @@ pub fn choose_grantors(
         .min_by_key(|(node, member)| {
             let shares_zone =
                 |other: &MemberView| member.labels.get(ZONE_LABEL) == other.labels.get(ZONE_LABEL);
-            // One that dies with the owner prevents the failover.
+            // A witness that dies together with the owner prevents the failover.
             (
                 member.computer == owner.computer,
-                member.computer == place.computer,
+                member.computer == standby_member.computer,
                 member.is_drained || member.is_stand_in,
                 shares_zone(owner),
                 !is_current(node),
-                shares_zone(place),
+                shares_zone(standby_member),
                 **node < group.owner,
             )
         })?;
@@ -128,7 +142,7 @@ mod tests {
     use crate::services::copies::volume_groups;
     use crate::services::plan::placement::testing::{members, node};
 
-    /// Member 1 has a volume, after `change` to a cluster of `count`.
+    /// Builds a cluster of `count` members in which member 1 has a volume. `change` is called for each member.
     fn cluster(
         count: u64,
         change: impl Fn(u64, &mut MemberView, &mut ServiceTarget),
@@ -140,8 +154,11 @@ mod tests {
             "desired": "a", "revisions": {"a": spec.to_string()}, "volumes": {"shop_db": node(1)},
         });
         let group = volume_groups("shop", &AppRecord::read(&record.to_string())).remove(0);
-        let (mut members, mut target) = (members(count), ServiceTarget::default());
-        (1..=count).for_each(|it| change(it, members.get_mut(&node(it)).unwrap(), &mut target));
+        let mut members = members(count);
+        let mut target = ServiceTarget::default();
+        for number in 1..=count {
+            change(number, members.get_mut(&node(number)).unwrap(), &mut target);
+        }
         let revisions = [("a".into(), [("db".to_owned(), target)].into())].into();
         let view = AppView { desired: "a".into(), revisions, ..AppView::default() };
         (group, view, members)
@@ -151,10 +168,11 @@ mod tests {
         numbers.iter().copied().map(node).collect()
     }
 
-    /// Its standbys, by their numbers.
+    /// Returns the numbers of the standbys that are chosen for member 1.
     fn chosen(
         count: u64,
-        (current, unfit): (&[u64], &[u64]),
+        current: &[u64],
+        unfit: &[u64],
         change: impl Fn(u64, &mut MemberView, &mut ServiceTarget),
     ) -> Vec<u64> {
         let (group, view, members) = cluster(count, change);
@@ -168,13 +186,13 @@ mod tests {
         let choose = |(group, view, members), current, absent: &[u64]| {
             choose_grantors((&group, &nodes(&[2]), current), &view, &members, &nodes(absent))
         };
-        let without = |dead| cluster(4, move |it, member, _| member.is_alive = it != dead);
+        let without = |dead| cluster(4, move |number, member, _| member.is_alive = number != dead);
         assert_eq!(choose(without(3), None, &[]), pair(4));
         assert_eq!(choose(without(3), pair(3), &[]), pair(3));
         assert_eq!(choose(without(3), pair(3), &[3]), pair(4));
         assert_eq!(choose(without(1), pair(3), &[3]), pair(3));
-        let worker = cluster(3, |it, member, _| {
-            member.role = if it == 3 { raptor_model::Role::Worker } else { member.role };
+        let worker = cluster(3, |number, member, _| {
+            member.role = if number == 3 { raptor_model::Role::Worker } else { member.role };
         });
         assert_eq!(choose(worker, None, &[]), None);
         assert_eq!(choose(cluster(2, |_, _, _| {}), pair(3), &[]), None);
@@ -184,10 +202,7 @@ mod tests {
 
     #[test]
     fn stand_in_is_no_standby_and_witness_is_on_a_third_computer() {
-        assert_eq!(
-            chosen(3, (&[2], &[]), |number, member, _| member.is_stand_in = number == 2),
-            [3]
-        );
+        assert_eq!(chosen(3, &[2], &[], |number, member, _| member.is_stand_in = number == 2), [3]);
 
         for host in [1, 2] {
             let (group, view, mut members) = cluster(4, |_, _, _| {});
@@ -216,45 +231,47 @@ mod tests {
 
     #[test]
     fn standby_stays_until_another_is_clearly_better() {
-        assert_eq!(chosen(1, (&[], &[]), |_, _, _| {}), [1]);
-        assert_eq!(chosen(2, (&[1], &[]), |_, _, _| {}), [2]);
+        assert_eq!(chosen(1, &[], &[], |_, _, _| {}), [1]);
+        assert_eq!(chosen(2, &[1], &[], |_, _, _| {}), [2]);
         for current in [2, 3] {
             assert_eq!(
-                chosen(3, (&[current], &[]), |it, member, _| member.is_alive = it != current),
+                chosen(3, &[current], &[], |number, member, _| member.is_alive = number != current),
                 [current]
             );
-            assert_eq!(chosen(3, (&[current], &[current]), |_, _, _| {}), [5 - current]);
+            assert_eq!(chosen(3, &[current], &[current], |_, _, _| {}), [5 - current]);
             assert_eq!(
-                chosen(3, (&[current], &[current]), |it, member, _| member.is_alive = it != 1),
+                chosen(3, &[current], &[current], |number, member, _| member.is_alive =
+                    number != 1),
                 [current]
             );
         }
-        assert_eq!(chosen(2, (&[2], &[2]), |it, member, _| member.is_alive = it == 1), [2]);
+        assert_eq!(chosen(2, &[2], &[2], |number, member, _| member.is_alive = number == 1), [2]);
     }
 
     #[test]
     fn standby_can_run_the_app_and_is_never_a_worker() {
-        let worker = |it, member: &mut MemberView| {
-            member.role = if it == 2 { raptor_model::Role::Worker } else { member.role }
+        let worker = |number, member: &mut MemberView| {
+            member.role = if number == 2 { raptor_model::Role::Worker } else { member.role }
         };
-        assert_eq!(chosen(2, (&[2], &[]), |it, member, _| worker(it, member)), [1]);
-        let named = |it, member: &mut MemberView, target: &mut ServiceTarget| {
-            worker(it, member);
+        assert_eq!(chosen(2, &[2], &[], |number, member, _| worker(number, member)), [1]);
+        let named = |number, member: &mut MemberView, target: &mut ServiceTarget| {
+            worker(number, member);
             target.placement.members = ["m1".to_owned(), "m2".to_owned()].into();
         };
-        assert_eq!(chosen(3, (&[2], &[]), named), [3]);
-        let only_workers = chosen(2, (&[], &[]), |_, member, _| worker(2, member));
+        assert_eq!(chosen(3, &[2], &[], named), [3]);
+        let only_workers = chosen(2, &[], &[], |_, member, _| worker(2, member));
         assert!(only_workers.is_empty());
         assert_eq!(
-            chosen(2, (&[], &[]), |_, _, target| target.placement.members =
-                ["m1".to_owned()].into()),
+            chosen(2, &[], &[], |_, _, target| target.placement.members = ["m1".to_owned()].into()),
             [2]
         );
         for far in [2, 3] {
-            let zones = |it, member: &mut MemberView, _: &mut _| {
-                member.labels.extend((it == far).then(|| ("zone".into(), "b".into())));
+            let zones = |number, member: &mut MemberView, _: &mut _| {
+                if number == far {
+                    member.labels.insert("zone".into(), "b".into());
+                }
             };
-            assert_eq!(chosen(3, (&[], &[]), zones), [far]);
+            assert_eq!(chosen(3, &[], &[], zones), [far]);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::services::plan::jobs;
 use crate::services::plan::view::{AppView, TaskView};
 
-/// Every list has the order of [`AppView::tasks`].
+/// The tasks of an app, grouped for fast lookup. Every list has the order of [`AppView::tasks`].
 pub(super) struct TaskIndex<'a> {
     pub(super) view: &'a AppView,
     by_service: BTreeMap<&'a str, Vec<&'a TaskView>>,

@@ -1,3 +1,5 @@
+//! Tests of rolling updates, rollbacks and dependencies, and the helpers that the other planner tests share.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -47,7 +49,7 @@ pub(super) fn starting(slot: u32, fingerprint: &str) -> TaskView {
     task(slot, fingerprint, state)
 }
 
-/// An app with the service `web`: revision `a` is good, `b` is desired.
+/// Returns an update of the service `web` from the last good revision `a` to the desired revision `b`.
 pub(super) fn update(old: ServiceTarget, new: ServiceTarget, tasks: Vec<TaskView>) -> AppView {
     let services = |target| BTreeMap::from([("web".to_owned(), target)]);
     AppView {
@@ -238,7 +240,7 @@ fn update_that_no_member_can_run_fails_at_once() {
     assert!(reason.starts_with("web: no member"), "{reason}");
     view.is_member_missing = true;
     assert_eq!(plan(&view).steps, [], "the member may return");
-    // The task that runs is the same.
+    // The attempt also fails if only the placement has changed, and the running task could stay.
     view.is_member_missing = false;
     view.revisions.get_mut("b").unwrap().get_mut("web").unwrap().fingerprint = "1".into();
     assert!(matches!(plan(&view).steps[0], Step::Fail { task: None, .. }));
@@ -330,7 +332,8 @@ fn unhealthy_task_is_replaced_unless_it_runs_and_has_data() {
 #[test]
 fn failed_takeover_stops_everything() {
     let mut view = update(target(1, "1"), target(2, "2"), vec![starting(1, "2")]);
-    (view.last_good, view.takeover) = (None, Some(node(1)));
+    view.last_good = None;
+    view.takeover = Some(node(1));
     view.failed.insert("b".into());
     assert_eq!(plan(&view).steps, [stop("web.1.2")]);
     view.tasks.clear();

@@ -1,4 +1,4 @@
-//! What the planner knows about an app.
+//! The planner's input for one app: its revisions, its tasks, and the locations of its data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,50 +8,57 @@ use raptor_model::service::{FailureAction, Placement, paths_overlap};
 use raptor_model::{Attempt, Fingerprint, JobRun, JobTrigger, Name, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
-/// A task that ended so often since it last stayed ready is tried on another member.
+/// The number of restarts since a task last stayed ready at which it is tried on another member.
 const FAILING_RESTARTS: u32 = 5;
 
-/// The exit status of a program that nobody saw end.
+/// The exit status that stands for a process whose exit nobody has observed.
 pub const EXIT_UNKNOWN: i32 = -1;
 
 /// The last run of each replica of each job, by service and slot.
 pub type JobRuns = BTreeMap<(String, u32), JobRun>;
 
-/// One app on all members that answer.
+/// The desired state of one app, and its tasks on all reachable members.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AppView {
+    /// The name of the app.
     pub name: String,
-    /// The member that the last deploy talked to.
+    /// The member to which the last deploy connected. Placement prefers it for tasks with directories, and in a tie.
     pub home: Option<NodeId>,
-    /// The member that has the data of each volume or folder.
+    /// The owner of each volume, written path and exclusive service, by [`HostResource::key`].
     pub volumes: BTreeMap<String, NodeId>,
-    /// The members to which services move.
+    /// The destination of each `service move` in progress, by service name.
     pub moves: BTreeMap<String, NodeId>,
-    /// True if members were lost a moment ago. What does not become ready may miss them, so that no attempt
-    /// is called failed.
+    /// Whether members were lost a moment ago. No attempt is declared failed then, because their absence may be why
+    /// a task does not become ready.
     pub is_member_missing: bool,
-    /// True if a member has not said yet whether it could run containers.
+    /// Whether some member has not yet reported if it can run containers.
     pub awaits_engine: bool,
-    /// The reachable members whose report is on its way, or may lack a task because it is older than the document
-    /// or than an order.
+    /// The reachable members whose report has not arrived yet, or may lack a task because it is older than the
+    /// document or than an order.
     pub outdated_reports: BTreeSet<NodeId>,
-    /// The members whose report may predate another member's write. It may show a task that was removed before it.
+    /// The members whose report may predate another member's write, and so may show a task that was since removed.
     pub unconfirmed_reports: BTreeSet<NodeId>,
-    /// True if neither the members nor the app's tasks have changed for a while.
+    /// Whether the members and the app's tasks have been unchanged for a while, so that replicas may be rebalanced.
     pub is_quiet: bool,
-    /// The member whose Compose app it replaces, until its first revision is ready.
+    /// The member whose Compose project the app takes over. This is set only until the first revision is ready.
     pub takeover: Option<NodeId>,
-    /// The services that a person has stopped.
+    /// The services that a user has stopped.
     pub stopped: BTreeSet<String>,
-    /// By service.
+    /// The latest request to run each job, by service name.
     pub job_triggers: BTreeMap<String, JobTrigger>,
+    /// The last recorded run of each job replica.
     pub job_runs: JobRuns,
+    /// The latest deploy attempt, which names the revision that the user wants.
     pub desired: Attempt,
+    /// The last revision that became ready, or `None` if no revision has.
     pub last_good: Option<Revision>,
+    /// The attempts that are recorded as failed.
     pub failed: BTreeSet<Attempt>,
-    /// The services of these revisions, by revision and name.
+    /// The desired state of the services in each relevant revision, by revision and service name.
     pub revisions: BTreeMap<Revision, BTreeMap<String, ServiceTarget>>,
+    /// The app's tasks, as the members report them.
     pub tasks: Vec<TaskView>,
+    /// The downloads for future tasks, as the members report them.
     pub fetches: Vec<FetchView>,
 }
 
@@ -72,7 +79,7 @@ impl AppView {
         }
     }
 
-    /// The revision that must run: the desired one, or the last good one if that has failed.
+    /// Returns the target revision, which must run: the desired revision, or the last good revision after a failure.
     pub fn target(&self) -> &Revision {
         let has_failed = self.failed.contains(&self.desired);
         match &self.last_good {
@@ -81,12 +88,12 @@ impl AppView {
         }
     }
 
-    /// A service of the revision that must run.
+    /// Returns the service `name` of the target revision.
     pub(super) fn service(&self, name: &str) -> Option<&ServiceTarget> {
         self.revisions.get(self.target())?.get(name)
     }
 
-    /// All services of the revision that must run.
+    /// Returns all services of the target revision, with their names.
     pub(super) fn services(&self) -> impl Iterator<Item = (&String, &ServiceTarget)> {
         self.revisions.get(self.target()).into_iter().flatten()
     }
@@ -105,14 +112,14 @@ impl AppView {
             .map(|(_, target)| target)
     }
 
-    /// Whether `node` has data of `service`, or of a service that shares its network.
+    /// Returns whether `node` has data of `service`, or of a service that shares its network.
     pub(super) fn has_data_on(&self, service: &str, node: NodeId) -> bool {
         self.network_group(service).any(|target| {
             target.all_binds().any(|resource| self.volumes.get(&resource.key()) == Some(&node))
         })
     }
 
-    /// How far `node` is with the fetch for a replica of the revision that must run. `None` if it has not begun.
+    /// Returns the progress of the fetch on `node` for a replica of the target revision, or `None` if it has not begun.
     pub(super) fn fetch_state(
         &self,
         service: &str,
@@ -129,7 +136,7 @@ impl AppView {
         Some(&fetch.state)
     }
 
-    /// Records that `node` has everything for a replica, as a dry run or a simulation assumes.
+    /// Records that `node` has fetched the image and files for a replica, as a dry run or a simulation assumes.
     pub(super) fn assume_fetched(&mut self, service: &str, slot: u32, node: NodeId) {
         let Some(target) = self.service(service) else { return };
         let fingerprint = target.fingerprint.clone();
@@ -143,27 +150,31 @@ impl AppView {
         });
     }
 
-    /// The memory that each task of a service reserves.
+    /// Returns the memory that each task of `service` reserves, or 0 for an unknown service.
     pub(super) fn reserved_bytes(&self, service: &str) -> u64 {
         self.service(service).map_or(0, |target| target.reserved_memory_bytes)
     }
 
-    /// True if the last good revision asks the same of a service.
+    /// Returns whether all settings of `service` are the same in the target revision and the last good revision.
+    ///
+    /// This is stricter than `!is_changed`, which ignores settings such as the replicas and the placement.
     pub(super) fn is_unchanged(&self, service: &str) -> bool {
         self.good_service(service) == self.service(service)
     }
 
+    /// Returns the service `name` of the last good revision.
     pub(super) fn good_service(&self, name: &str) -> Option<&ServiceTarget> {
         self.revisions.get(self.last_good.as_ref()?)?.get(name)
     }
 
-    /// True if the revision that must run adds the service, or changes what its tasks run.
+    /// Returns whether the target revision adds `service`, or changes what its tasks run.
     pub(super) fn is_changed(&self, service: &str) -> bool {
-        let fingerprint = |target: Option<&ServiceTarget>| target.map(|it| it.fingerprint.clone());
+        let fingerprint =
+            |target: Option<&ServiceTarget>| target.map(|target| target.fingerprint.clone());
         fingerprint(self.good_service(service)) != fingerprint(self.service(service))
     }
 
-    /// The tasks of a service that run what the revision says.
+    /// Returns the tasks of `service` that match its fingerprint in the target revision.
     pub(super) fn current_tasks<'a>(
         &'a self,
         service: &'a str,
@@ -174,7 +185,7 @@ impl AppView {
             .filter(move |task| task.service == service && Some(&task.fingerprint) == fingerprint)
     }
 
-    /// True if a service keeps the tasks of a failed update, because its file says so.
+    /// Returns whether `service` keeps the tasks of a failed update, because it has `failure_action: pause`.
     pub(super) fn is_paused(&self, service: &str) -> bool {
         let desired =
             self.revisions.get(self.desired.revision()).and_then(|services| services.get(service));
@@ -187,98 +198,103 @@ impl AppView {
             && self.tasks.iter().any(is_new)
     }
 
-    /// True while it is open whether the desired revision becomes ready.
-    pub fn is_attempt(&self) -> bool {
+    /// Returns whether a deploy is in progress: the desired revision has neither become ready nor failed.
+    pub(super) fn is_attempt(&self) -> bool {
         let is_good = self.last_good.as_ref() == Some(self.desired.revision());
         !is_good && !self.failed.contains(&self.desired)
     }
 }
 
-/// What must run of one service.
+/// The desired state of one service in one revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[allow(clippy::struct_excessive_bools)] // They are independent of each other.
 pub struct ServiceTarget {
+    /// The number of tasks to run. For a global service, this only matters if it is 0, which stops the service.
     pub replicas: u32,
+    /// Whether the service runs one task on every eligible member.
     pub is_global: bool,
+    /// Whether the tasks are containers, and so need a member with a Docker engine.
     pub needs_docker: bool,
-    /// The runtime plug-in that its member must have.
+    /// The runtime plug-in that a member must have to run the service, if any.
     pub plugin: Option<Name>,
-    /// Whether its tasks answer on a port. One that has ended does not, whatever its exit status.
+    /// Whether the tasks listen on a port. Such a task has failed if it exits, whatever its exit status.
     pub has_ports: bool,
+    /// The rules that select the members which may run the service.
     pub placement: Placement,
-    /// Memory that a member must have free for each task.
+    /// The memory that a member must have free for each task.
     pub reserved_memory_bytes: u64,
-    /// Identifies what runs. A task with the same fingerprint stays.
+    /// A hash of what the tasks run. A task with the same fingerprint is not replaced.
     pub fingerprint: Fingerprint,
-    /// How many tasks are replaced at a time; 0 for all.
+    /// The number of tasks that an update replaces at a time, or 0 for all at once.
     pub parallelism: u32,
-    /// True if the old task must end before the new one starts.
+    /// Whether an old task must stop before its replacement starts.
     pub is_stop_first: bool,
-    /// Data that its tasks write, and ports on which they listen themselves. An old task must free them
-    /// first.
+    /// The data that the tasks write, and the host ports on which they listen. An old task must free these first.
     pub holds: BTreeSet<HostResource>,
-    /// What binds all its tasks to one member: each key of [`AppView::volumes`].
+    /// The resources that tie all tasks to one member. [`AppView::volumes`] has their owners.
     pub binds: BTreeSet<HostResource>,
-    /// The service whose network its tasks use. They run on the member of that one.
+    /// The service whose network the tasks use, if any. The tasks must run on the member of that service.
     pub beside: Option<String>,
+    /// The dependencies that must be met before a task starts.
     pub needs: Vec<Need>,
-    /// How long a task may take until it is ready.
+    /// The time that a task may take to become ready.
     pub ready_timeout: Duration,
-    /// How long the first new task must stay ready before others are replaced.
+    /// The time for which the first new task must stay ready before other tasks are replaced.
     pub monitor: Duration,
-    /// How long each new task must be ready before the next is replaced.
+    /// The time for which each new task must stay ready before the next task is replaced.
     pub delay: Duration,
-    /// What happens when a new task does not become ready.
+    /// The reaction to a new task that does not become ready.
     pub on_failure: FailureAction,
-    /// Whether its tasks write data that must not get lost.
+    /// Whether the tasks write data that must not be lost.
     pub has_data: bool,
-    /// Whether the file itself says how a task shows that it is ready.
+    /// Whether the Compose file defines a health check for the service.
     pub has_healthcheck: bool,
-    /// The unnamed volumes of each slot. They bind only its task.
+    /// The unnamed volumes of each slot. They tie only the task of that slot to a member.
     pub slot_binds: BTreeMap<u32, BTreeSet<HostResource>>,
-    /// Members that lack a path which it mounts.
+    /// The members that lack an absolute path which the service mounts.
     pub lacking: BTreeSet<NodeId>,
     /// The destination of the last `raptor service move` of this service. The next deploy clears it.
     pub moved_to: Option<NodeId>,
-    /// None for a server.
+    /// The kind of job, or `None` for a long-running server.
     pub job: Option<JobKind>,
-    /// Whether ending with status 0 would show it to be a job.
+    /// Whether the service would count as a job if its tasks exited with status 0.
     pub may_be_job: bool,
 }
 
 impl ServiceTarget {
-    /// The resources that tie any replica of the service to a member.
+    /// Returns the resources that tie any replica of the service to a member.
     pub(super) fn all_binds(&self) -> impl Iterator<Item = &HostResource> {
         self.binds.iter().chain(self.slot_binds.values().flatten())
     }
 
-    /// All that binds the task of a slot to a member.
+    /// Returns the resources that tie the task of `slot` to a member.
     pub(super) fn binds_of(&self, slot: u32) -> impl Iterator<Item = &HostResource> {
         self.binds.iter().chain(self.slot_binds.get(&slot).into_iter().flatten())
     }
 
-    /// True if one of its tasks cannot go to another member.
+    /// Returns whether data or exclusivity ties any task of the service to its member.
     pub fn is_bound(&self) -> bool {
         !self.binds.is_empty() || !self.slot_binds.is_empty()
     }
 }
 
-/// Why a service is a job.
+/// The reason why a service counts as a job, which runs to completion instead of being kept running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JobKind {
-    /// Another service waits for its success, and so does a deploy.
+    /// Another service waits for the job to succeed, and so does a deploy.
     Awaited,
-    /// Only its schedule or a person starts it.
+    /// Only the job's schedule or a user starts it.
     Scheduled,
-    /// It has ended with status 0 before.
+    /// The service is not declared as a job, but its tasks have exited with status 0 before.
     Observed,
 }
 
+/// Something on a member that a task occupies, or that ties a task to that member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HostResource {
-    /// A volume, by its name on the machine.
+    /// A volume, identified by its name on the machine.
     Volume(String),
-    /// An absolute path, or one of the project folder.
+    /// An absolute path, or a path in the project directory such as `./data`.
     Folder(String),
     /// The right to run a service that must never run twice.
     Exclusive(String),
@@ -289,7 +305,7 @@ pub enum HostResource {
 }
 
 impl HostResource {
-    /// Its key in [`AppView::volumes`].
+    /// Returns the key under which [`AppView::volumes`] records the owner of this resource.
     pub fn key(&self) -> String {
         match self {
             Self::Volume(name) | Self::Folder(name) | Self::Exclusive(name) => name.clone(),
@@ -298,7 +314,7 @@ impl HostResource {
         }
     }
 
-    /// True if both are or may be the same, or one folder is inside the other.
+    /// Returns whether both resources are or may be the same, or one directory is inside the other.
     pub(super) fn overlaps(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Folder(one), Self::Folder(other)) => paths_overlap(one, other),
@@ -307,7 +323,7 @@ impl HostResource {
         }
     }
 
-    /// The members that have it, or a part of it, according to `volumes`.
+    /// Returns the members that own this resource or an overlapping path, according to `volumes`.
     pub(super) fn owners<'a>(
         &self,
         volumes: &'a BTreeMap<String, NodeId>,
@@ -321,9 +337,11 @@ impl HostResource {
 /// A dependency on another service of the app.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Need {
+    /// The name of the service to wait for.
     pub service: String,
+    /// The state that the service must reach.
     pub condition: Condition,
-    /// Whether it is awaited even after it has failed.
+    /// Whether the dependent service keeps waiting even after this dependency has failed.
     pub is_required: bool,
 }
 
@@ -338,91 +356,121 @@ impl fmt::Display for Need {
     }
 }
 
+/// The state that a dependency must reach before the dependent service starts, as in `depends_on`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
+    /// A task of the dependency has started (`service_started`).
     Started,
+    /// A task of the dependency is ready (`service_healthy`).
     Ready,
-    /// A task has ended with exit status 0.
+    /// The dependency has exited with status 0 (`service_completed_successfully`).
     Completed,
 }
 
 /// A member's download of the image and the files for a task that has not been started yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchView {
+    /// The service of the future task.
     pub service: String,
+    /// The replica number of the future task, starting at 1.
     pub slot: u32,
+    /// The member that downloads.
     pub node: NodeId,
+    /// The fingerprint of the future task. The planner ignores a fetch for any other version of the service.
     pub fingerprint: Fingerprint,
+    /// The progress of the download.
     pub state: FetchState,
     /// Whether the task would get volumes that the Compose file does not name. This is false until the fetch is done.
     pub has_unnamed_volumes: bool,
 }
 
-/// How far a fetch is. The texts are for people.
+/// The progress of a member's download of an image and files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FetchState {
-    Running { stage: String },
+    /// The download is in progress.
+    Running {
+        /// A description of the current stage for the user. It may be empty.
+        stage: String,
+    },
+    /// The member has everything that the task needs to start.
     Done,
-    Failed { reason: String },
+    /// The member could not get the image or the files.
+    Failed {
+        /// The error message for the user.
+        reason: String,
+    },
 }
 
+/// The state of one task, as its member has reported it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskView {
+    /// The id of the task. After a network partition, tasks on two members may have the same id.
     pub id: String,
+    /// The member that has the task.
     pub node: NodeId,
+    /// The name of the task's service.
     pub service: String,
-    /// Its number within the service, from 1.
+    /// The task's replica number within its service, starting at 1.
     pub slot: u32,
+    /// The fingerprint that the service had when the task was started.
     pub fingerprint: Fingerprint,
+    /// The task's stage between starting and stopping.
     pub state: TaskState,
+    /// Whether the task gets requests or is being drained.
     pub traffic: Traffic,
-    /// How often its program was started again since it last stayed ready for a while.
+    /// The number of times that the task's process has restarted since the task last stayed ready for a while.
     pub restarts: u32,
-    /// Data and ports that it uses.
+    /// The data and the host ports that the task occupies.
     pub holds: BTreeSet<HostResource>,
-    /// Why it is not ready, if that is known.
+    /// The reason why the task is not ready, or an empty string if no reason is known.
     pub problem: String,
+    /// Whether the task's process has started or exited.
     pub program: ProgramState,
-    /// Time since it was ordered, or since its member's agent started.
+    /// The time since the task was ordered, or since its member's agent started.
     pub age: Duration,
 }
 
+/// The state of a task's main process, which shows whether the task may already have had side effects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProgramState {
+    /// The process has never started.
     #[default]
     NotBegun,
-    /// The member has accepted a cancellation, so the program will never begin.
+    /// The member has accepted a cancellation, so the process will never start.
     Cancelled,
-    /// The runtime may have started the program, but has not confirmed that yet.
+    /// The runtime may have started the process, but has not confirmed that yet.
     Starting,
+    /// The runtime has confirmed that the process runs.
     Running,
-    /// It has run. It may be started again.
+    /// The process has run and exited. It may be restarted.
     Exited,
 }
 
 impl TaskView {
+    /// Returns false if the task has exited and will not be restarted.
     pub fn is_alive(&self) -> bool {
         !matches!(self.state, TaskState::Ended { .. })
     }
 
-    pub fn is_ending(&self) -> bool {
+    /// Returns whether the task is being drained or stopped.
+    pub(super) fn is_ending(&self) -> bool {
         self.traffic != Traffic::Open || self.state == TaskState::Stopping
     }
 
-    /// True if its program will never begin.
+    /// Returns whether the task was cancelled, so that its process will never start.
     pub(super) fn is_cancelled(&self) -> bool {
         self.program == ProgramState::Cancelled
     }
 
-    /// True if it has been tried often enough on its member.
-    pub fn is_failing(&self) -> bool {
+    /// Returns whether the task has failed for good on its member, or keeps restarting there.
+    pub(super) fn is_failing(&self) -> bool {
         matches!(self.state, TaskState::Unready { has_failed: true, .. })
             || self.restarts >= FAILING_RESTARTS
     }
 
-    /// True if it will not become ready in time, or has ended.
+    /// Returns whether the task has exited, keeps failing, or has missed the deadline for becoming ready.
     pub(super) fn has_given_up(&self, target: &ServiceTarget) -> bool {
         match self.state {
             TaskState::Unready { lasted, .. } if lasted >= target.ready_timeout => true,
@@ -431,40 +479,51 @@ impl TaskView {
         }
     }
 
+    /// Returns whether the task is ready and is not being drained.
     pub fn is_serving(&self) -> bool {
         matches!(self.state, TaskState::Ready { .. }) && self.traffic == Traffic::Open
     }
 }
 
+/// The stage of a task between its start and its removal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskState {
-    /// Its image is fetched, or its container is created. Its program has not run yet.
+    /// The image is being fetched, or the container is being created. The process has not run yet.
     Starting,
-    /// It starts, restarts, or fails its health check.
+    /// The task is starting up, restarting, or failing its health check.
     Unready {
+        /// The time for which the task has been unready.
         lasted: Duration,
+        /// Whether the task has been ready before.
         was_ready: bool,
-        /// True if waiting does not help: it cannot be started, or its health check failed too often.
+        /// Whether waiting is pointless, because the task cannot be started or its health check failed too often.
         has_failed: bool,
     },
-    /// Its engine has not started it again, as after a boot. It waits for [`super::Step::Resume`].
+    /// The engine has left the task stopped, for example after a reboot. The task waits for [`super::Step::Resume`].
     Held,
-    /// It can take requests.
-    Ready { lasted: Duration },
-    /// Its program has ended and is not started again.
-    Ended { exit_code: i32 },
-    /// It was ordered to stop.
+    /// The task can take requests.
+    Ready {
+        /// The time for which the task has been ready.
+        lasted: Duration,
+    },
+    /// The process has exited and will not be restarted.
+    Ended {
+        /// The exit status of the process, or [`EXIT_UNKNOWN`].
+        exit_code: i32,
+    },
+    /// The task was ordered to stop.
     Stopping,
 }
 
+/// The progress of draining a task, which decides whether the gateway sends requests to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Traffic {
-    /// It gets requests as soon as it is ready.
+    /// The task gets requests whenever it is ready.
     Open,
-    /// It was ordered to drain, and gets requests until the gateway knows.
+    /// The task was ordered to drain, but gets requests until the gateway learns of that.
     DrainPending,
-    /// It gets no new requests.
+    /// The task gets no new requests, and finishes those in flight.
     Draining,
-    /// Its last request has ended, or had enough time.
+    /// The task's last request has finished or timed out.
     Drained,
 }

@@ -5,19 +5,19 @@ use raptor_model::{AppRecord, AppSpec, ServiceSpec};
 
 use crate::services::desired::volume_name;
 use crate::services::survey::{
-    Claims, DataKind, DataPlan, Found, Situation, data_of, is_container, mounted,
+    DataKind, DataPlan, DataUses, Found, Situation, data_of, is_container, mounted,
 };
 use crate::services::volumes::driver_change_error;
 
 /// Rejects a change of a volume's driver, and asks before a service starts without its data.
-pub(super) fn check(situation: &Situation<'_>, claims: &Claims<'_>, plan: &mut DataPlan) {
+pub(super) fn check(situation: &Situation<'_>, data_uses: &DataUses<'_>, plan: &mut DataPlan) {
     let record = situation.record;
     let good = record.observed.last_good.as_ref().and_then(|good| record.spec(good));
-    check_drivers(record, good, claims, plan);
+    check_drivers(record, good, data_uses, plan);
 
     let abandoned = match good {
         Some(good) => replaced_data(situation, good),
-        None => unclaimed_kept_data(situation, claims),
+        None => unmounted_kept_data(situation, data_uses),
     };
     for key in &abandoned {
         plan.warnings.push(format!(
@@ -30,16 +30,18 @@ pub(super) fn check(situation: &Situation<'_>, claims: &Claims<'_>, plan: &mut D
     }
 }
 
-/// Histories and snapshots know a volume only by its name, so a name must stay with one driver.
+/// Rejects a volume that processes and containers share, or that changes between the two.
+///
+/// Histories and snapshots identify a volume only by its name, so a name must stay with one driver.
 fn check_drivers(
     record: &AppRecord,
     good: Option<&AppSpec>,
-    claims: &Claims<'_>,
+    data_uses: &DataUses<'_>,
     plan: &mut DataPlan,
 ) {
-    for (key, claim) in claims.iter().filter(|(_, claim)| claim.kind.is_volume()) {
-        let wants_docker = claim.kind == DataKind::DockerVolume;
-        if claim.services.iter().any(|service| is_container(service) != wants_docker) {
+    for (key, data_use) in data_uses.iter().filter(|(_, data_use)| data_use.kind.is_volume()) {
+        let wants_docker = data_use.kind == DataKind::DockerVolume;
+        if data_use.services.iter().any(|service| is_container(service) != wants_docker) {
             plan.refusals.push(format!(
                 "a process and a container cannot share the volume {key}: give each its own \
                  volume, or mount an absolute path in both"
@@ -52,13 +54,13 @@ fn check_drivers(
             Some(kind) => vec![kind],
             None => record.all_specs().filter_map(kind_in).collect(),
         };
-        if has_owner(record, key) && !earlier.is_empty() && !earlier.contains(&claim.kind) {
+        if has_owner(record, key) && !earlier.is_empty() && !earlier.contains(&data_use.kind) {
             plan.refusals.push(driver_change_error(key, wants_docker));
         }
     }
 }
 
-/// The data that a service writes in the last good revision, and lacks in the new revision.
+/// Returns the keys of the data that a service writes in the last good revision, and lacks in the new revision.
 fn replaced_data(situation: &Situation<'_>, good: &AppSpec) -> Vec<String> {
     let Situation { spec, record, .. } = *situation;
     let mut keys = Vec::new();
@@ -95,11 +97,13 @@ fn replaced_data(situation: &Situation<'_>, good: &AppSpec) -> Vec<String> {
     keys
 }
 
-/// The data that `service rm` has kept and the file does not mount, if the file starts with new data.
-fn unclaimed_kept_data(situation: &Situation<'_>, claims: &Claims<'_>) -> Vec<String> {
+/// Returns the keys of the data that `service rm` has kept and the deploy does not mount.
+///
+/// The result is empty unless the deploy starts with some new, empty data.
+fn unmounted_kept_data(situation: &Situation<'_>, data_uses: &DataUses<'_>) -> Vec<String> {
     let record = situation.record;
-    let starts_empty = claims.iter().any(|(key, claim)| {
-        claim.is_written && !has_owner(record, key) && !is_found(situation, key)
+    let starts_empty = data_uses.iter().any(|(key, data_use)| {
+        data_use.is_written && !has_owner(record, key) && !is_found(situation, key)
     });
     if !starts_empty {
         return Vec::new();
@@ -107,11 +111,14 @@ fn unclaimed_kept_data(situation: &Situation<'_>, claims: &Claims<'_>) -> Vec<St
 
     let kept =
         record.ownership.volumes.keys().filter(|key| record.ownership.data.is_inherited(key));
-    kept.filter(|key| !claims.keys().any(|claimed| paths_overlap(claimed, key))).cloned().collect()
+    kept.filter(|key| !data_uses.keys().any(|mounted_key| paths_overlap(mounted_key, key)))
+        .cloned()
+        .collect()
 }
 
-/// The service `name` of `good` in `spec`. If it is gone, an added service with the same image, or with a
-/// mount at `target`, counts as the same service under a new name.
+/// Returns the service in `spec` that continues the service `name` of the last good revision.
+///
+/// If the name is gone, an added service with the same image, or with a mount at `target`, counts as its renamed form.
 fn successor<'a>(
     spec: &'a AppSpec,
     good: &AppSpec,
@@ -146,7 +153,7 @@ fn is_same_source(old_spec: &AppSpec, old: &Mount, new_spec: &AppSpec, new: &Mou
     }
 }
 
-/// Whether `service` mounts existing data at `target`, such as a volume that the user has restored.
+/// Returns whether `service` mounts existing data at `target`, such as a volume that the user has restored.
 fn gets_other_data(situation: &Situation<'_>, service: &ServiceSpec, target: &str) -> bool {
     let data = mount_at(service, target).and_then(|mount| data_of(situation.spec, service, mount));
     data.is_some_and(|(key, _)| is_found(situation, &key))

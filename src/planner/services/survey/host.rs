@@ -1,4 +1,4 @@
-//! What a member's firewall and container engine mean for a deploy.
+//! Checks how a member's firewall and container engine affect a deploy.
 //!
 //! Docker forwards a published port, so its packets pass the chain `FORWARD`. The gateway listens on the
 //! port, so its packets pass `INPUT`. A takeover therefore changes which rules apply.
@@ -16,15 +16,17 @@ use serde_json::Value;
 use crate::services::exposure::label;
 use crate::services::survey::{DataPlan, MemberInventory, Situation, is_container};
 
-/// Where a host filters packets. The rules are not evaluated, because their effect depends on the client.
+/// The firewall chains in which a host filters packets.
+///
+/// The rules are not evaluated, because their effect depends on the client.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostFirewall {
-    /// The user has rules that apply to Docker's ports, but not to the gateway's.
+    /// Whether the user has rules that apply to Docker's ports, but not to the gateway's ports.
     pub filters_forwarding: bool,
-    /// There are rules that apply to the gateway's ports, but not to Docker's.
+    /// Whether there are rules that apply to the gateway's ports, but not to Docker's ports.
     pub filters_input: bool,
-    /// The rules could not be listed.
+    /// Whether the rules could not be listed.
     pub is_unknown: bool,
 }
 
@@ -73,12 +75,13 @@ impl HostFirewall {
     }
 }
 
-/// Whether this target of a `FORWARD` rule belongs to the engine, or to ufw, which the engine bypasses.
+/// Returns whether the target of a `FORWARD` rule belongs to the engine, or to ufw, which the engine bypasses.
 fn spares_published_ports(target: &str) -> bool {
     ["DOCKER", "NETAVARK", "ufw"].iter().any(|prefix| target.starts_with(*prefix))
 }
 
-/// Adds to the question of a takeover on `member` how it may change who reaches the app's ports.
+/// Warns if the firewall on `member` may treat the app's ports differently after a takeover, and adds that risk to
+/// the question that the user must confirm.
 pub(super) fn check_firewall(spec: &AppSpec, member: &MemberInventory, plan: &mut DataPlan) {
     let Some(inventory) = &member.inventory else { return };
     let ports = external_ports(spec);
@@ -117,7 +120,7 @@ pub(super) fn check_firewall(spec: &AppSpec, member: &MemberInventory, plan: &mu
     }
 }
 
-/// The ports that other hosts can connect to, such as `53/udp, 80/tcp`.
+/// Lists the ports of `spec` that other hosts can connect to, such as `53/udp, 80/tcp`.
 fn external_ports(spec: &AppSpec) -> String {
     let mut labels = BTreeSet::new();
     for port in spec.services.values().flat_map(|service| &service.ports) {
@@ -136,10 +139,10 @@ fn is_internal(port: &PublishedPort) -> bool {
 /// A port on which a host accepts connections from other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PortBinding {
-    /// `None` if any free port is used.
+    /// The port number on the host, or `None` if any free port is used.
     port: Option<u16>,
     protocol: PortProtocol,
-    /// `None` for all addresses.
+    /// The address to listen on, or `None` for all addresses.
     address: Option<IpAddr>,
 }
 
@@ -184,8 +187,10 @@ impl fmt::Display for PortBinding {
     }
 }
 
-/// Adds to the question of a takeover how the file's ports differ from those of Compose's containers. The
-/// containers may have been created with an override file or variables that this deploy lacks.
+/// Warns if `spec` publishes other ports than Compose's containers did `before` a takeover, and adds the differences
+/// to the question that the user must confirm.
+///
+/// The containers may have been created with an override file or variables that this deploy lacks.
 pub(super) fn check_port_bindings(
     spec: &AppSpec,
     before: &BTreeSet<PortBinding>,

@@ -1,4 +1,4 @@
-//! Decides for one volume or path where it is, who lacks it, and whether it may be created.
+//! Decides for one volume or path which member has it, which members lack it, and whether it may be created.
 
 use raptor_model::service::{Replicas, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, NodeId, Revision};
@@ -6,61 +6,71 @@ use raptor_model::{AppRecord, AppSpec, NodeId, Revision};
 use crate::services::desired::{targets, written_keys};
 use crate::services::plan::HostResource;
 use crate::services::survey::{
-    Claim, ComposeProject, DataKind, DataPlan, EngineState, Found, MemberInventory, Situation,
-    is_container, names, one_per_computer,
+    ComposeProject, DataKind, DataPlan, DataUse, EngineState, Found, MemberInventory, Situation,
+    is_container, names, one_per_host,
 };
 use crate::services::volumes::{app_volumes, data_name, is_exclusive};
 
-struct Place<'a> {
+/// The members on which one volume or path may be, according to the app's record and the survey.
+struct DataLocator<'a> {
     situation: &'a Situation<'a>,
     key: &'a str,
-    claim: &'a Claim<'a>,
-    /// The member that a takeover or the record has chosen.
+    data_use: &'a DataUse<'a>,
+    /// The member that a takeover or the app's record has already chosen for the data.
     fixed: Option<NodeId>,
-    /// Without that, the member of the other data of its services.
+    /// The member that has other data of the same services. This is set only if `fixed` is `None`.
     bound: Option<NodeId>,
-    /// The members on which it may be used, and those of them whose answer is missing.
+    /// The members on which the services could use the data.
     possible: Vec<&'a MemberInventory>,
+    /// The `possible` members that have not said whether they have the data.
     silent: Vec<&'a MemberInventory>,
-    /// The most that one of them has.
+    /// The most that any `possible` member has of the data, or `None` if it was found on none of them.
     best: Option<Found>,
 }
 
-/// `taken` is the project whose containers this deploy stops.
+/// Adds the owner of the volume or path `key` to `plan`, with any warnings and reasons to reject the deploy.
+///
+/// `taken` is the Compose project whose containers this deploy stops.
 pub(super) fn plan(
     situation: &Situation<'_>,
-    (key, claim): (&str, &Claim<'_>),
+    key: &str,
+    data_use: &DataUse<'_>,
     taken: Option<&ComposeProject>,
     plan: &mut DataPlan,
 ) {
-    let place = Place::new(situation, key, claim, plan);
-    if claim.is_new && !claim.pinned.is_empty() {
-        place.pin(plan);
-        if claim.kind != DataKind::HostPath && situation.pending_takeover().is_none() {
-            place.check_inherited(plan);
+    let locator = DataLocator::new(situation, key, data_use, plan);
+    if data_use.is_new && !data_use.pinned.is_empty() {
+        locator.choose_owner(plan);
+        if data_use.kind != DataKind::HostPath && situation.pending_takeover().is_none() {
+            locator.check_inherited(plan);
         }
-        if claim.kind != DataKind::HostPath {
-            place.check_outdated(plan);
+        if data_use.kind != DataKind::HostPath {
+            locator.check_outdated(plan);
         }
     }
-    if claim.kind == DataKind::HostPath {
-        place.record_path(plan);
+    if data_use.kind == DataKind::HostPath {
+        locator.record_path(plan);
     }
-    if claim.is_new && !is_settled(situation.record, key) {
-        place.check_answers(plan);
+    if data_use.is_new && !has_settled_owner(situation.record, key) {
+        locator.check_responses(plan);
     }
     // `external` says that others use the volume, too.
-    let is_shared = claim.must_exist && claim.kind == DataKind::DockerVolume;
-    if claim.is_new && claim.is_written && !is_shared {
-        place.check_writers(taken, plan);
+    let is_shared = data_use.must_exist && data_use.kind == DataKind::DockerVolume;
+    if data_use.is_new && data_use.is_written && !is_shared {
+        locator.check_writers(taken, plan);
     }
 }
 
-/// Whether the recorded member of `key` counts. That of an absolute path does not if only failed deploys have
-/// written it: the members say again where it is.
-fn is_settled(record: &AppRecord, key: &str) -> bool {
+/// Returns whether `key` has a recorded owner that the deploy must respect.
+///
+/// The owner of an absolute path is not binding if only failed deploys have written the path. The survey then decides
+/// again where the path is.
+fn has_settled_owner(record: &AppRecord, key: &str) -> bool {
     let writes = |spec: &AppSpec| {
-        spec.services.values().flat_map(|it| written_keys(spec, it)).any(|other| other == key)
+        spec.services
+            .values()
+            .flat_map(|service| written_keys(spec, service))
+            .any(|other| other == key)
     };
     let has_failed = |revision: &Revision| {
         record.observed.failed.keys().any(|attempt| attempt.revision() == revision)
@@ -71,16 +81,22 @@ fn is_settled(record: &AppRecord, key: &str) -> bool {
                 .chain(&record.observed.previous_good)
                 .all(|good| good != revision)
     };
-    let mut revisions =
-        record.intent.revisions.keys().filter(|it| record.spec(it).is_some_and(writes)).peekable();
+
+    let mut revisions = record
+        .intent
+        .revisions
+        .keys()
+        .filter(|revision| record.spec(revision).is_some_and(writes))
+        .peekable();
     let is_only_tried =
         key.starts_with('/') && revisions.peek().is_some() && revisions.all(has_failed);
     record.ownership.volumes.contains_key(key) && !is_only_tried
 }
 
-/// The member of the data that binds the same services as `key`.
+/// Returns the member that has other data of the services which use `key`, or `None` if no such data has an owner.
 fn bound_member(situation: &Situation<'_>, key: &str, plan: &DataPlan) -> Option<NodeId> {
-    let (record, mut related) = (situation.record, Vec::<String>::new());
+    let record = situation.record;
+    let mut related: Vec<String> = Vec::new();
     for target in targets(record, situation.spec, &|_| String::new()).into_values() {
         let data = target.binds.iter().chain(target.slot_binds.values().flatten());
         let keys: Vec<String> = data.map(HostResource::key).collect();
@@ -88,65 +104,77 @@ fn bound_member(situation: &Situation<'_>, key: &str, plan: &DataPlan) -> Option
             related.extend(keys);
         }
     }
-    let settled = record.ownership.volumes.iter().filter(|(other, _)| is_settled(record, other));
+
+    let settled =
+        record.ownership.volumes.iter().filter(|(other, _)| has_settled_owner(record, other));
     let mut known = settled.chain(&plan.volumes);
     known
-        .find(|(other, _)| related.iter().any(|it| paths_overlap(it, other)))
+        .find(|(other, _)| related.iter().any(|related| paths_overlap(related, other)))
         .map(|(_, node)| *node)
 }
 
-impl<'a> Place<'a> {
+impl<'a> DataLocator<'a> {
     fn new(
         situation: &'a Situation<'a>,
         key: &'a str,
-        claim: &'a Claim<'a>,
+        data_use: &'a DataUse<'a>,
         plan: &DataPlan,
     ) -> Self {
-        let is_pinned = !claim.pinned.is_empty();
+        let is_pinned = !data_use.pinned.is_empty();
         let is_taken = situation.in_place.contains(key)
             || (is_pinned && situation.pending_takeover().is_some());
-        let taken = situation.takeover.filter(|_| is_taken).map(|takeover| takeover.node);
-        let recorded = situation.record.ownership.volumes.get(key).copied();
-        let fixed = taken.or(recorded.filter(|_| is_pinned && is_settled(situation.record, key)));
-        let is_open = claim.is_new && is_pinned && fixed.is_none();
+        let fixed = if is_taken && let Some(takeover) = situation.takeover {
+            Some(takeover.node)
+        } else if is_pinned && has_settled_owner(situation.record, key) {
+            situation.record.ownership.volumes.get(key).copied()
+        } else {
+            None
+        };
+        let is_open = data_use.is_new && is_pinned && fixed.is_none();
         let bound = if is_open { bound_member(situation, key, plan) } else { None };
+
         let is_possible = |member: &&MemberInventory| match fixed.or(bound) {
             Some(node) => member.node == node,
-            None if is_pinned => claim.pinned.iter().all(|service| member.may_run(service)),
-            None => claim.services.iter().any(|service| member.may_run(service)),
+            None if is_pinned => data_use.pinned.iter().all(|service| member.may_run(service)),
+            None => data_use.services.iter().any(|service| member.may_run(service)),
         };
         let possible: Vec<&MemberInventory> =
             situation.members.iter().filter(is_possible).collect();
         let silent =
-            possible.iter().copied().filter(|member| member.is_silent(claim.kind)).collect();
+            possible.iter().copied().filter(|member| member.is_silent(data_use.kind)).collect();
         let best = possible.iter().filter_map(|member| member.found(key)).max();
-        Self { situation, key, claim, fixed, bound, possible, silent, best }
+        Self { situation, key, data_use, fixed, bound, possible, silent, best }
     }
 
-    fn pin(&self, plan: &mut DataPlan) {
-        let Self { situation, key, claim, best, .. } = *self;
+    /// Records the member that already has the data as its owner. Rejects the deploy if that member is ambiguous.
+    fn choose_owner(&self, plan: &mut DataPlan) {
+        let Self { situation, key, data_use, best, .. } = *self;
         let mut holders = self.possible.clone();
         holders.retain(|member| member.found(key) == best);
-        let tried =
-            situation.record.ownership.volumes.iter().find(|(other, _)| {
-                paths_overlap(other, key) && !is_settled(situation.record, other)
-            });
+        let tried = situation.record.ownership.volumes.iter().find(|(other, _)| {
+            paths_overlap(other, key) && !has_settled_owner(situation.record, other)
+        });
         holders.sort_by_key(|member| tried.is_some_and(|(_, node)| *node != member.node));
-        // Any of the members with an empty folder will do, but the planner would follow a failed deploy.
-        if best.is_none() || (claim.kind == DataKind::HostPath && best == Some(Found::Empty)) {
-            plan.volumes.extend(tried.and(holders.first()).map(|it| (key.to_owned(), it.node)));
+        // Any member with an empty directory will do, but the planner would follow the owner from a failed deploy.
+        if best.is_none() || (data_use.kind == DataKind::HostPath && best == Some(Found::Empty)) {
+            if tried.is_some()
+                && let Some(holder) = holders.first()
+            {
+                plan.volumes.insert(key.to_owned(), holder.node);
+            }
             return;
         }
+
         let is_in_use = |member: &&MemberInventory| {
             situation.apps.values().any(|app| app.ownership.volumes.get(key) == Some(&member.node))
         };
-        let is_volume = claim.kind.is_volume();
+        let is_volume = data_use.kind.is_volume();
         if is_volume && holders.iter().any(is_in_use) {
-            // Apps that share a volume mean the same one.
+            // Apps that share a volume must all use the same instance of it.
             holders.retain(is_in_use);
         }
-        if matches!(claim.kind, DataKind::DockerVolume | DataKind::HostPath) {
-            holders = one_per_computer(holders);
+        if matches!(data_use.kind, DataKind::DockerVolume | DataKind::HostPath) {
+            holders = one_per_host(holders);
         }
         let Some(holder) = holders.first() else { return };
         if holders.len() > 1 && best == Some(Found::Data) {
@@ -156,10 +184,14 @@ impl<'a> Place<'a> {
                 "{key} is on several members ({holders}): choose one with `x-machines: [NAME]`{or}"
             ));
         }
+
         plan.volumes.insert(key.to_owned(), holder.node);
         let is_left_by_compose = self.fixed.is_none()
-            && !claim.must_exist
-            && holder.inventory.as_ref().is_some_and(|it| it.compose_volumes.contains(key));
+            && !data_use.must_exist
+            && holder
+                .inventory
+                .as_ref()
+                .is_some_and(|inventory| inventory.compose_volumes.contains(key));
         if is_left_by_compose {
             plan.findings.push(format!(
                 "uses {key} on {}, which Compose has made. Without Compose's containers, raptor does not \
@@ -172,10 +204,12 @@ impl<'a> Place<'a> {
         }
     }
 
-    /// The members with kept data that the deploy must continue with: the data of this app before its
-    /// removal, or a volume of the same name that another app has left, as after a renaming.
+    /// Returns the members with kept data that the deploy must continue with.
+    ///
+    /// That is the data of this app before its removal, or a volume of the same name that another app has left, for
+    /// example because the app was renamed.
     fn kept_owners(&self) -> Vec<NodeId> {
-        let Self { situation, key, claim, .. } = *self;
+        let Self { situation, key, data_use, .. } = *self;
         if let Some(owner) = situation.record.ownership.volumes.get(key) {
             return if situation.record.ownership.data.is_inherited(key) {
                 vec![*owner]
@@ -187,7 +221,7 @@ impl<'a> Place<'a> {
         let is_used = app_volumes(situation.apps)
             .iter()
             .any(|volume| volume.name == key && volume.node.is_some());
-        if !claim.kind.is_volume() || claim.must_exist || is_used {
+        if !data_use.kind.is_volume() || data_use.must_exist || is_used {
             return Vec::new();
         }
 
@@ -195,7 +229,7 @@ impl<'a> Place<'a> {
         others.filter_map(|record| record.ownership.volumes.get(key).copied()).collect()
     }
 
-    /// Whether the services can run on a member that has the files of `owner`.
+    /// Returns whether the services can run on a member that has the files of `owner`.
     fn can_use_data_of(&self, owner: &MemberInventory) -> bool {
         if owner.has_replaced(self.key) {
             return false;
@@ -203,17 +237,17 @@ impl<'a> Place<'a> {
 
         self.possible.iter().any(|member| {
             let shares_engine =
-                self.claim.kind == DataKind::DockerVolume && member.shares_computer(owner);
+                self.data_use.kind == DataKind::DockerVolume && member.shares_computer(owner);
             (member.node == owner.node || shares_engine)
-                && !member.is_silent(self.claim.kind)
+                && !member.is_silent(self.data_use.kind)
                 && member.found(self.key).is_some()
-                && self.claim.pinned.iter().all(|service| member.may_run(service))
+                && self.data_use.pinned.iter().all(|service| member.may_run(service))
         })
     }
 
     /// Rejects a deploy that cannot continue with the data which `service rm` has kept.
     fn check_inherited(&self, plan: &mut DataPlan) {
-        let Self { situation, key, claim, .. } = *self;
+        let Self { situation, key, data_use, .. } = *self;
         let kept = self.kept_owners();
         let owners: Vec<&MemberInventory> =
             situation.members.iter().filter(|member| kept.contains(&member.node)).collect();
@@ -237,12 +271,12 @@ impl<'a> Place<'a> {
         };
 
         let node = owner.name.as_str();
-        if owner.is_silent(claim.kind) {
+        if owner.is_silent(data_use.kind) {
             plan.refusals.push(format!(
                 "{name} is on {node}, which does not answer: bring it back. Otherwise {}",
                 choices("NAME")
             ));
-        } else if !claim.pinned.iter().all(|service| owner.may_run(service)) {
+        } else if !data_use.pinned.iter().all(|service| owner.may_run(service)) {
             plan.refusals.push(format!(
                 "{name} is on {node}, where its services may not run: allow {node} in the file, deploy, \
                  and use `raptor service move`. `raptor volume rm {name} --node {node}` deletes the data"
@@ -257,7 +291,7 @@ impl<'a> Place<'a> {
                 "{name} is on {node}, and other data of its services is not: deploy without {name}, \
                  run `raptor service move APP/SERVICE {node}`, and add it again"
             ));
-        } else if claim.kind == DataKind::ProjectPath {
+        } else if data_use.kind == DataKind::ProjectPath {
             // No command creates a single path, and the app itself may have deleted this one.
             plan.warnings.push(format!("{key} is missing on {node}; `raptor volume restore {name} --at latest` brings it back"));
             plan.question.get_or_insert_with(|| format!("start {key} without its data"));
@@ -270,19 +304,19 @@ impl<'a> Place<'a> {
         }
     }
 
-    /// Rejects the volume that a former owner has kept since the data was moved or recovered.
+    /// Rejects a deploy that would use the old volume of a former owner, whose data has since been moved or recovered.
     fn check_outdated(&self, plan: &mut DataPlan) {
-        let Self { situation, key, claim, .. } = *self;
+        let Self { situation, key, data_use, .. } = *self;
         let member = |node: NodeId| situation.members.iter().find(|member| member.node == node);
         let Some(chosen) = plan.volumes.get(key).copied().and_then(member) else { return };
         let is_chosen = |node: NodeId| {
             let shares_engine = member(node).is_some_and(|other| other.shares_computer(chosen));
-            node == chosen.node || (claim.kind == DataKind::DockerVolume && shares_engine)
+            node == chosen.node || (data_use.kind == DataKind::DockerVolume && shares_engine)
         };
 
         // Apps can share a named volume, but not the paths of their project directories.
         let mut apps = Vec::new();
-        if claim.kind != DataKind::ProjectPath {
+        if data_use.kind != DataKind::ProjectPath {
             apps.extend(situation.apps.values().map(AsRef::as_ref));
         }
         apps.push(situation.record);
@@ -310,27 +344,29 @@ impl<'a> Place<'a> {
     fn create_command(&self, node: &str) -> String {
         let name = data_name(&self.situation.spec.name, self.key);
         let driver =
-            if self.claim.kind == DataKind::DockerVolume { "" } else { " --driver folder" };
+            if self.data_use.kind == DataKind::DockerVolume { "" } else { " --driver folder" };
         format!("`raptor volume create {name} --node {node}{driver}`")
     }
 
+    /// Records which members lack an absolute path, and whether the path may be created as an empty directory.
     fn record_path(&self, plan: &mut DataPlan) {
-        let Self { situation, key, claim, best, .. } = *self;
+        let Self { situation, key, data_use, best, .. } = *self;
         let mut path = situation.record.ownership.host_paths.get(key).cloned().unwrap_or_default();
-        // Each task of a global service has its own, also on a member that joins later.
-        let is_global = claim.services.iter().any(|service| service.replicas == Replicas::Global);
+        // Each task of a global service has its own directory, including on a member that joins later.
+        let is_global =
+            data_use.services.iter().any(|service| service.replicas == Replicas::Global);
         let stays_new = path.is_new && (is_global || best < Some(Found::Data));
-        // What the app has had and is gone now is never replaced by an empty folder.
-        let is_unused = claim.is_new && !is_settled(situation.record, key);
+        // Data that the app once had and that is missing now is never replaced by an empty directory.
+        let is_unused = data_use.is_new && !has_settled_owner(situation.record, key);
         let is_nowhere = best.is_none() && self.silent.is_empty() && !self.possible.is_empty();
-        path.is_new = !claim.must_exist && (stays_new || (is_unused && is_nowhere));
+        path.is_new = !data_use.must_exist && (stays_new || (is_unused && is_nowhere));
 
         let is_in_place = situation.in_place.contains(key);
         let chosen = self.fixed.or(situation.pending_takeover().map(|takeover| takeover.node));
         let lacks = |member: &&MemberInventory| {
             let lacked = path.lacking.contains(&member.node);
-            // An empty folder may be where a disk is not mounted. It drives no running task away.
-            let needs_data = !is_global && (claim.is_new || lacked);
+            // An empty directory may be the mount point of a missing disk. That must not drive a running task away.
+            let needs_data = !is_global && (data_use.is_new || lacked);
             let needed = if needs_data { best } else { best.min(Some(Found::Empty)) };
             let is_lacking =
                 if member.inventory.is_some() { member.found(key) < needed } else { lacked };
@@ -338,26 +374,32 @@ impl<'a> Place<'a> {
         };
         let lacking = situation.members.iter().filter(lacks).map(|member| member.node).collect();
         path.lacking = lacking;
-        if let Some(node) = self.fixed.filter(|_| is_in_place && claim.is_written) {
+
+        if is_in_place
+            && data_use.is_written
+            && let Some(node) = self.fixed
+        {
             plan.volumes.insert(key.to_owned(), node);
         }
-        if claim.is_new && path.is_new {
+        if data_use.is_new && path.is_new {
             plan.findings.push(format!("creates the empty folder {key}"));
-            let inner = key.strip_prefix(situation.folder).filter(|inner| inner.starts_with('/'));
-            plan.warnings.extend(inner.filter(|_| !is_in_place).map(|inner| {
-                format!("{key} starts empty: an absolute path is the member's; `.{inner}` sends your files")
-            }));
+            if !is_in_place
+                && let Some(inner) = key.strip_prefix(situation.folder)
+                && inner.starts_with('/')
+            {
+                plan.warnings.push(format!("{key} starts empty: an absolute path is the member's; `.{inner}` sends your files"));
+            }
         }
         plan.host_paths.insert(key.to_owned(), path);
     }
 
-    /// The members that do not answer, and that have the data as far as the document knows.
+    /// Lists the names of the members that have the data according to the document, but have not responded.
     fn silent_holders(&self) -> String {
-        let Self { situation, key, claim, .. } = *self;
+        let Self { situation, key, data_use, .. } = *self;
         let name = data_name(&situation.spec.name, key);
         let is_holder = |member: &&MemberInventory| {
-            member.is_silent(claim.kind)
-                && claim.pinned.iter().all(|service| member.may_run(service))
+            member.is_silent(data_use.kind)
+                && data_use.pinned.iter().all(|service| member.may_run(service))
                 && situation
                     .other_data
                     .iter()
@@ -367,32 +409,34 @@ impl<'a> Place<'a> {
     }
 
     fn is_missing_external_volume(&self) -> bool {
-        let is_external = self.claim.kind == DataKind::DockerVolume && self.claim.must_exist;
-        let have_all_answered =
+        let is_external = self.data_use.kind == DataKind::DockerVolume && self.data_use.must_exist;
+        let have_all_responded =
             self.possible.iter().all(|member| member.engine() == EngineState::Answered);
-        is_external && self.best.is_none() && !self.possible.is_empty() && have_all_answered
+        is_external && self.best.is_none() && !self.possible.is_empty() && have_all_responded
     }
 
-    /// Says what is uncertain about data that the app uses for the first time.
-    fn check_answers(&self, plan: &mut DataPlan) {
-        let Self { situation, key, claim, best, .. } = *self;
-        let (is_path, silent) = (claim.kind == DataKind::HostPath, names(&self.silent));
-        let enough = if claim.is_written { Found::Data } else { Found::Empty };
-        // Compose may run the app there.
+    /// Rejects the deploy or warns if data that the app uses for the first time is missing, or may be on
+    /// another member.
+    fn check_responses(&self, plan: &mut DataPlan) {
+        let Self { situation, key, data_use, best, .. } = *self;
+        let is_path = data_use.kind == DataKind::HostPath;
+        let silent = names(&self.silent);
+        let enough = if data_use.is_written { Found::Data } else { Found::Empty };
+        // Compose may be running the app on a member whose engine does not respond.
         let mut hidden = self.possible.clone();
         hidden.retain(|member| member.is_alive && member.engine() == EngineState::Unknown);
         let is_first = situation.record.observed.last_good.is_none();
         let away = self.silent_holders();
-        if !away.is_empty() && !claim.pinned.is_empty() && self.fixed.is_none() {
+        if !away.is_empty() && !data_use.pinned.is_empty() && self.fixed.is_none() {
             plan.refusals.push(format!(
                 "{} is on {away}, which does not answer: bring it back, choose others with `x-machines: \
                  [NAME]`, or give its data up with `raptor destroy` or `raptor evict`",
                 data_name(&situation.spec.name, key)
             ));
         } else if is_first
-            && claim.is_written
+            && data_use.is_written
             && !hidden.is_empty()
-            && claim.services.iter().copied().any(is_container)
+            && data_use.services.iter().copied().any(is_container)
         {
             plan.refusals.push(format!(
                 "{key} may be in use on {}, whose Docker engine does not answer: bring it back, or choose \
@@ -404,9 +448,9 @@ impl<'a> Place<'a> {
                 "{key} may be on {silent}, which does not answer: bring it back, or choose others with \
                  `x-machines: [NAME]`"
             ));
-        } else if !silent.is_empty() && !claim.pinned.is_empty() {
+        } else if !silent.is_empty() && !data_use.pinned.is_empty() {
             plan.warnings.push(format!("{key} may also be on {silent}, which does not answer"));
-        } else if is_path && claim.must_exist && best.is_none() && !self.possible.is_empty() {
+        } else if is_path && data_use.must_exist && best.is_none() && !self.possible.is_empty() {
             let possible = names(&self.possible);
             plan.refusals.push(format!(
                 "{key} is not on {possible}, and raptor does not create it: correct the path, or create it"
@@ -417,10 +461,12 @@ impl<'a> Place<'a> {
                 "the external volume {key} is not on {possible}: create it there, or remove `external` from the file"
             ));
         }
+
         let holders =
             situation.members.iter().filter(|member| member.found(key) == Some(Found::Data));
-        let holders = one_per_computer(holders);
-        let (has_twins, holders) = (holders.len() > 1 && !is_path, names(&holders));
+        let holders = one_per_host(holders);
+        let has_twins = holders.len() > 1 && !is_path;
+        let holders = names(&holders);
         // An old owner keeps its volumes after a recovery, and one of these may have chosen the member.
         if self.bound.is_some() && best == Some(Found::Data) && has_twins {
             let bound = names(&self.possible);
@@ -430,7 +476,7 @@ impl<'a> Place<'a> {
             ));
             plan.question.get_or_insert_with(|| format!("use the {key} of {bound}"));
         }
-        if !claim.pinned.is_empty() && best < Some(Found::Data) && !holders.is_empty() {
+        if !data_use.pinned.is_empty() && best < Some(Found::Data) && !holders.is_empty() {
             plan.warnings.push(format!(
                 "{key} starts without the data on {holders}, where its services may not run"
             ));
@@ -440,9 +486,11 @@ impl<'a> Place<'a> {
         }
     }
 
+    /// Rejects the deploy if a running container writes the data, unless the takeover of `taken` stops that container.
     fn check_writers(&self, taken: Option<&ComposeProject>, plan: &mut DataPlan) {
-        let (key, stopped) = (self.key, taken.map_or(&[][..], |project| &project.containers));
-        for member in one_per_computer(self.possible.iter().copied()) {
+        let key = self.key;
+        let stopped = taken.map_or(&[][..], |project| &project.containers);
+        for member in one_per_host(self.possible.iter().copied()) {
             let writers = member.inventory.iter().flat_map(|inventory| &inventory.writers);
             for writer in writers.filter(|writer| writer.writes(key)) {
                 if stopped.iter().all(|container| container.id != writer.id) {

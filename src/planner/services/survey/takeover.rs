@@ -11,26 +11,34 @@ use raptor_model::{
 
 use crate::services::survey::host::{check_firewall, check_port_bindings};
 use crate::services::survey::{
-    Claims, ComposeProject, Container, ContainerMount, DataKind, DataPlan, EngineState,
-    MemberInventory, Situation, data_of, is_container, names, one_per_computer,
+    ComposeProject, Container, ContainerMount, DataKind, DataPlan, DataUses, EngineState,
+    MemberInventory, Situation, data_of, is_container, names, one_per_host,
 };
 
-/// Docker names an anonymous volume with so many hexadecimal digits.
+/// The number of hexadecimal digits in the name that Docker gives to an anonymous volume.
 const ANONYMOUS_DIGITS: usize = 64;
 
+/// The reason why a deploy cannot decide which Compose project to take over.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TakeoverError {
+    /// At least two different Compose projects match the app.
     #[error(
         "two Compose projects may be this app: {}, and {}. Deploy in the folder of one, or choose its member \
          with `x-machines: [NAME]`",
         .0[0], .0[1]
     )]
     Ambiguous(Box<[FoundProject; 2]>),
+    /// A worker reports a matching project, but could use the takeover to reach data that is not its own.
     #[error(
         "the worker {worker} reports the Compose project {project} as this app. A takeover on a worker needs the \
          same name for both, and `x-machines: [{worker}]` in every service"
     )]
-    UntrustedWorker { worker: Name, project: String },
+    UntrustedWorker {
+        /// The worker that reports the project.
+        worker: Name,
+        /// The name of the Compose project.
+        project: String,
+    },
 }
 
 /// A Compose project on a member.
@@ -70,8 +78,9 @@ pub fn find_takeover(
     if record.observed.last_good.is_some() {
         return Ok(record.intent.takeover.clone());
     }
+
     let is_possible =
-        |member: &&MemberInventory| spec.services.values().any(|it| member.may_run(it));
+        |member: &&MemberInventory| spec.services.values().any(|service| member.may_run(service));
     let mut found: Vec<(&MemberInventory, &ComposeProject)> = Vec::new();
     for member in members.iter().filter(is_possible) {
         let projects = member.projects().iter().filter(|project| is_this_app(spec, project));
@@ -80,26 +89,36 @@ pub fn find_takeover(
     if found.iter().any(|(_, project)| project.is_same_folder) {
         found.retain(|(_, project)| project.is_same_folder);
     }
-    // Of the members on one computer, the one that has stopped the containers knows how they were.
+
+    // Among the members on one host, only the member that has stopped the containers knows their earlier state.
     let earlier = record.intent.takeover.as_ref().map(|takeover| takeover.node);
     found.sort_by_key(|(member, project)| {
         let fits = spec.services.values().all(|service| member.may_run(service));
         (earlier != Some(member.node), !project.was_taken_over, !fits)
     });
     let Some(&(member, project)) = found.first() else { return Ok(record.intent.takeover.clone()) };
-    let rival =
-        found.iter().find(|(other, its)| !member.shares_computer(other) || !is_same(project, its));
-    if let Some((other, its)) = rival {
-        let projects = [FoundProject::new(project, member), FoundProject::new(its, other)];
+
+    let rival = found.iter().find(|(other, other_project)| {
+        !member.shares_computer(other) || !is_same_project(project, other_project)
+    });
+    if let Some((other, other_project)) = rival {
+        let projects =
+            [FoundProject::new(project, member), FoundProject::new(other_project, other)];
         return Err(TakeoverError::Ambiguous(Box::new(projects)));
     }
     if member.role.is_worker() {
         check_takeover_on_worker(spec, member, project, members)?;
     }
-    let (name, folder) = (project.name.clone(), project.folder.clone());
-    Ok(Some(Takeover { node: member.node, project: name, folder }))
+
+    Ok(Some(Takeover {
+        node: member.node,
+        project: project.name.clone(),
+        folder: project.folder.clone(),
+    }))
 }
 
+/// Rejects a takeover on a worker, unless the project has the app's name and the app can run on no other member.
+///
 /// The project's name and directory become the names of volumes and paths that the app mounts. A worker must
 /// not choose those for other members, or name the volumes of another app.
 fn check_takeover_on_worker(
@@ -122,34 +141,36 @@ fn check_takeover_on_worker(
     })
 }
 
-fn is_same(one: &ComposeProject, other: &ComposeProject) -> bool {
+fn is_same_project(one: &ComposeProject, other: &ComposeProject) -> bool {
     one.name == other.name && one.folder == other.folder
 }
 
 fn is_this_app(spec: &AppSpec, project: &ComposeProject) -> bool {
     let ComposeProject { is_same_folder, has_same_file, was_taken_over, .. } = *project;
     if project.name != spec.name {
-        // One folder may hold the files of several apps.
+        // One directory may hold the Compose files of several apps.
         return was_taken_over || (is_same_folder && has_same_file);
     }
     let is_alike = |container: &Container| {
         let service = spec.services.get(&container.service);
-        service.is_some_and(|service| is_like(container, service))
+        service.is_some_and(|service| resembles(container, service))
     };
     was_taken_over || is_same_folder || has_same_file || project.containers.iter().all(is_alike)
 }
 
-fn is_like(container: &Container, service: &ServiceSpec) -> bool {
+/// Returns whether `container` has the same image repository and the same mount targets as `service`.
+fn resembles(container: &Container, service: &ServiceSpec) -> bool {
     let Runtime::Docker { image, .. } = &service.runtime else { return false };
     let [ours, theirs] = [image, &container.image].map(|image| ImageReference::parse(image));
     let mut needed = service.mounts.iter().filter(|mount| {
         !matches!(mount.source, MountSource::Tmpfs { .. } | MountSource::Inline { .. })
     });
-    // The image adds anonymous volumes, and secrets are mounts that are only read.
-    let mut written = container.mounts.iter().filter(|it| it.is_written && !is_anonymous(it));
+    // The image adds anonymous volumes, and secrets appear as read-only mounts.
+    let mut written =
+        container.mounts.iter().filter(|mount| mount.is_written && !is_anonymous(mount));
     ours.familiar_repository() == theirs.familiar_repository()
-        && needed.all(|mount| container.mounts.iter().any(|it| it.target == mount.target))
-        && written.all(|it| service.mounts.iter().any(|mount| mount.target == it.target))
+        && needed.all(|mount| container.mounts.iter().any(|other| other.target == mount.target))
+        && written.all(|mount| service.mounts.iter().any(|other| other.target == mount.target))
 }
 
 fn is_anonymous(mount: &ContainerMount) -> bool {
@@ -157,20 +178,23 @@ fn is_anonymous(mount: &ContainerMount) -> bool {
     name.len() == ANONYMOUS_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Makes `spec` mount the volumes and the written paths of the Compose project. `is_here` says whether the
-/// person has a path of the project folder. Returns the absolute paths that take the place of such paths.
+/// Changes `spec` to mount the existing volumes and written paths of the Compose project that is taken over.
+///
+/// `exists_locally` says whether the user's project directory has a path. Returns the absolute paths on the member
+/// that now replace paths of the project directory.
 pub fn use_in_place(
     spec: &mut AppSpec,
     record: &AppRecord,
     takeover: &Takeover,
-    is_here: &dyn Fn(&str) -> bool,
+    exists_locally: &dyn Fn(&str) -> bool,
 ) -> BTreeSet<String> {
     if takeover.project != spec.name {
         for (key, volume) in &mut spec.volumes {
             volume.name.get_or_insert_with(|| format!("{}_{key}", takeover.project));
         }
     }
-    // What was written once stays where it is.
+
+    // A path that was written once stays where it is.
     let mut written: Vec<String> = record.ownership.volumes.keys().cloned().collect();
     let containers = spec.services.values().filter(|service| is_container(service));
     for mount in containers.flat_map(|service| &service.mounts).filter(|mount| !mount.read_only) {
@@ -181,6 +205,7 @@ pub fn use_in_place(
         }
     }
     written.retain(|path| path.starts_with('/') && path != "/");
+
     let mut in_place = BTreeSet::new();
     let containers = spec.services.values_mut().filter(|service| is_container(service));
     for mount in containers.flat_map(|service| &mut service.mounts) {
@@ -190,7 +215,7 @@ pub fn use_in_place(
             continue;
         }
         let absolute = join(&takeover.folder, path);
-        if !is_here(path) || written.iter().any(|other| paths_overlap(other, &absolute)) {
+        if !exists_locally(path) || written.iter().any(|other| paths_overlap(other, &absolute)) {
             in_place.insert(absolute.clone());
             mount.source = MountSource::HostPath { path: absolute };
         }
@@ -226,7 +251,11 @@ pub(super) fn plan<'a>(
             ));
         }
     }
-    let project = member.projects().iter().find(|it| it.name == *name && it.folder == *folder)?;
+
+    let project = member
+        .projects()
+        .iter()
+        .find(|project| project.name == *name && project.folder == *folder)?;
     if let Some(ports) = &project.ports {
         check_port_bindings(situation.spec, ports, plan);
     }
@@ -235,42 +264,52 @@ pub(super) fn plan<'a>(
         let verb = if container.is_running { "stops" } else { "leaves stopped" };
         plan.findings.push(format!("{verb} the container {}", container.name));
         let service = situation.spec.services.get(&container.service);
-        if container.is_running && service.is_none_or(|it| it.replicas == Replicas::Count(0)) {
+        if container.is_running
+            && service.is_none_or(|service| service.replicas == Replicas::Count(0))
+        {
             plan.refusals.push(format!(
                 "Compose runs {} on {place}, and this deploy does not start {}: `raptor deploy` the whole \
                  app, with each `--profile`, or stop the container",
                 container.name, container.service
             ));
         }
-        keep_data(situation.spec, (member, project), container, plan);
+        keep_data(situation.spec, member, project, container, plan);
     }
     Some(project)
 }
 
-/// Makes sure that the service finds all that its container has written.
+/// Records the anonymous volumes of `container`, and rejects the deploy if its service would lack any other data
+/// that the container writes.
 fn keep_data(
     spec: &AppSpec,
-    (member, project): (&MemberInventory, &ComposeProject),
+    member: &MemberInventory,
+    project: &ComposeProject,
     container: &Container,
     plan: &mut DataPlan,
 ) {
-    let (name, service) = (&container.service, spec.services.get(&container.service));
-    // Compose's numbers may have gaps.
-    let before =
-        project.containers.iter().filter(|it| it.service == *name && it.number < container.number);
+    let name = &container.service;
+    let service = spec.services.get(name);
+    // Compose's replica numbers may have gaps.
+    let before = project
+        .containers
+        .iter()
+        .filter(|other| other.service == *name && other.number < container.number);
     let is_global = service.is_some_and(|service| service.replicas == Replicas::Global);
     let slot = if is_global { 0 } else { u32::try_from(before.count() + 1).unwrap_or(u32::MAX) };
+
     for mount in container.mounts.iter().filter(|mount| mount.is_written) {
         let ContainerMount { source, target, .. } = mount;
         let ours = service.and_then(|service| {
-            data_of(spec, service, service.mounts.iter().find(|it| it.target == *target)?)
+            data_of(spec, service, service.mounts.iter().find(|mount| mount.target == *target)?)
         });
         let ours = ours.map(|(key, _)| key);
-        // With `volumes_from`, two containers have the same one.
+        // With `volumes_from`, two containers have the same anonymous volume.
         if ours.is_none() && is_anonymous(mount) && !plan.unnamed_volumes.contains_key(source) {
             let volume = UnnamedVolume { service: name.clone(), slot, target: target.clone() };
             plan.unnamed_volumes.insert(source.clone(), volume);
-            plan.volumes.extend((!is_global).then(|| (source.clone(), member.node)));
+            if !is_global {
+                plan.volumes.insert(source.clone(), member.node);
+            }
             plan.findings
                 .push(format!("uses the unnamed volume at {target} of {}", container.name));
         } else if service.is_some() && ours.as_ref() != Some(source) {
@@ -285,29 +324,31 @@ fn keep_data(
     }
 }
 
-/// Finds the projects that have only the name in common with the app.
+/// Warns about Compose projects that have only the name in common with the app. Rejects the deploy if the app would
+/// use one of their volumes.
 pub(super) fn check_namesakes(
     situation: &Situation<'_>,
     taken: Option<&ComposeProject>,
-    claims: &Claims<'_>,
+    data_uses: &DataUses<'_>,
     plan: &mut DataPlan,
 ) {
     let app = &situation.spec.name;
     let node = situation.takeover.map(|takeover| takeover.node);
     let own = situation.members.iter().find(|member| Some(member.node) == node);
-    for member in one_per_computer(situation.members) {
+    for member in one_per_host(situation.members) {
         let is_own = own.is_some_and(|own| own.shares_computer(member));
         let sharers: Vec<&MemberInventory> =
             situation.members.iter().filter(|other| other.shares_computer(member)).collect();
         let collides = |mount: &&ContainerMount| {
-            let claim = claims.get(&mount.source);
-            let claim =
-                claim.filter(|claim| claim.kind == DataKind::DockerVolume && !claim.must_exist);
-            let mut services = claim.into_iter().flat_map(|claim| &claim.services);
-            (own.is_none() || is_own) && services.any(|it| sharers.iter().any(|on| on.may_run(it)))
+            let data_use = data_uses.get(&mount.source);
+            let data_use = data_use
+                .filter(|data_use| data_use.kind == DataKind::DockerVolume && !data_use.must_exist);
+            let mut services = data_use.into_iter().flat_map(|data_use| &data_use.services);
+            (own.is_none() || is_own)
+                && services.any(|service| sharers.iter().any(|sharer| sharer.may_run(service)))
         };
         for project in member.projects().iter().filter(|project| project.name == *app) {
-            if is_own && taken.is_some_and(|taken| is_same(taken, project)) {
+            if is_own && taken.is_some_and(|taken| is_same_project(taken, project)) {
                 continue;
             }
             let other = format!(
@@ -315,7 +356,7 @@ pub(super) fn check_namesakes(
                 project.folder,
                 names(&sharers)
             );
-            match project.containers.iter().flat_map(|it| &it.mounts).find(collides) {
+            match project.containers.iter().flat_map(|container| &container.mounts).find(collides) {
                 Some(mount) => plan.refusals.push(format!(
                     "{other}: it has only the name in common with this app, and both would use the volume \
                      {}. Choose another name with `--app NAME`, or deploy that project's own file",

@@ -1,3 +1,5 @@
+//! Tests of where a deploy finds its data, and of takeovers of Compose projects.
+
 use std::sync::Arc;
 
 use raptor_model::Attempt;
@@ -11,7 +13,7 @@ use crate::services::plan::HostResource;
 
 const DATA: Found = Found::Data;
 
-/// An app `shop` on the members `m1`, `m2` and `m3`, each on a computer of its own.
+/// A deploy of the app `shop` to the members `m1`, `m2` and `m3`, each on its own host.
 struct Case {
     spec: AppSpec,
     record: AppRecord,
@@ -24,7 +26,7 @@ fn node(number: u64) -> NodeId {
     key(number).node_id()
 }
 
-/// `SOURCE:TARGET[:OPTION]`.
+/// Parses a mount of the form `SOURCE:TARGET[:OPTION]`.
 fn mount(text: &str) -> Mount {
     let parts: Vec<&str> = text.split(':').collect();
     let path = parts[0].to_owned();
@@ -39,7 +41,7 @@ fn mount(text: &str) -> Mount {
     Mount { target: parts[1].to_owned(), source, read_only: parts.contains(&"ro"), options }
 }
 
-/// A running container of the service `db`, which writes each `SOURCE:TARGET`.
+/// Returns a running container of the service `db`, which writes each `SOURCE:TARGET`.
 fn container(name: &str, mounts: &[&str]) -> Container {
     let mounts = mounts.iter().map(|text| {
         let (source, target) = text.split_once(':').unwrap();
@@ -57,7 +59,7 @@ fn container(name: &str, mounts: &[&str]) -> Container {
 }
 
 impl Case {
-    /// With the service `db`.
+    /// Creates a deploy with one service, `db`, that has these mounts.
     fn new(mounts: &[&str]) -> Self {
         let db = ServiceSpec {
             runtime: Runtime::Docker { image: "postgres:17".to_owned(), pull: PullPolicy::Missing },
@@ -106,7 +108,8 @@ impl Case {
 
     /// Gives `m2` a project in `/srv/shop` with one container.
     fn compose(&mut self, name: &str, mounts: &[&str]) -> &mut ComposeProject {
-        let (db, inventory) = (container("shop-db-1", mounts), self.on(2));
+        let db = container("shop-db-1", mounts);
+        let inventory = self.on(2);
         inventory.found.extend(db.mounts.iter().map(|mount| (mount.source.clone(), DATA)));
         inventory.writers.push(db.clone());
         inventory.projects.push(ComposeProject {
@@ -118,9 +121,10 @@ impl Case {
         inventory.projects.last_mut().unwrap()
     }
 
-    /// The person has all paths but `./certs`.
+    /// Plans the deploy, and returns the adapted spec with the plan. The user has all project paths except `./certs`.
     fn deploy(&self) -> (AppSpec, DataPlan) {
-        let (mut spec, record) = (self.spec.clone(), &self.record);
+        let mut spec = self.spec.clone();
+        let record = &self.record;
         let takeover = find_takeover(&spec, record, &self.members).unwrap();
         let mut in_place = BTreeSet::new();
         if let Some(takeover) = &takeover {
@@ -151,7 +155,7 @@ impl Case {
         assert_has(&self.deploy().1.refusals, part);
     }
 
-    /// Makes the deploy the last good one.
+    /// Records the deploy as the app's last good revision.
     fn accept(&mut self) {
         let (spec, plan) = self.deploy();
         self.record.intent.revisions.insert(spec.revision(), spec.to_canonical_json().into());
@@ -229,7 +233,8 @@ fn read_only_path_keeps_tasks_off_the_members_that_lack_it() {
 fn path_is_created_only_if_all_possible_members_say_that_they_lack_it() {
     let mut case = Case::new(&["/opt/new:/data", "db:/db"]);
     assert!(case.plan().host_paths["/opt/new"].is_new);
-    (case.members[2].inventory, case.members[2].is_alive) = (None, false);
+    case.members[2].inventory = None;
+    case.members[2].is_alive = false;
     case.assert_refused("/opt/new may be on m3, which does not answer");
     assert_has(&case.deploy().1.warnings, "shop_db may also be on m3");
     case.db().placement.members = ["m1".to_owned()].into();
@@ -356,9 +361,11 @@ fn written_and_missing_paths_stay_in_the_folder_of_compose() {
 
 #[test]
 fn project_of_another_name_keeps_its_named_and_anonymous_volumes() {
-    let (mut case, anonymous) = (Case::new(&["db:/db"]), "a".repeat(64));
+    let mut case = Case::new(&["db:/db"]);
+    let anonymous = "a".repeat(64);
     let project = case.compose("prod", &["prod_db:/db", format!("{anonymous}:/var/x").as_str()]);
-    (project.is_same_folder, project.containers[0].number) = (true, 2);
+    project.is_same_folder = true;
+    project.containers[0].number = 2;
     assert_eq!(case.plan().takeover, None);
     case.on(2).projects[0].has_same_file = true;
     let plan = case.plan();
@@ -443,7 +450,8 @@ fn reader_is_bound_to_the_written_paths_and_not_to_its_own() {
 fn deployed_copy_is_not_replaced_by_the_folder_of_compose() {
     let mut case = Case::new(&["./certs:/c:ro"]);
     case.compose("shop", &[]).is_same_folder = true;
-    let (path, digest) = ("./certs".to_owned(), "ab".to_owned());
+    let path = "./certs".to_owned();
+    let digest = "ab".to_owned();
     case.db().mounts[0].source = MountSource::Project { path, digest, is_written: false };
     assert_eq!(case.deploy().0, case.spec);
 }
@@ -472,10 +480,11 @@ fn recorded_data_of_a_silent_member_is_not_replaced() {
     for (mount, name) in
         [("db:/d", "shop_db"), ("./up:/d", "shop.project"), ("/srv/a:/d", "/srv/a")]
     {
-        // Its other data must not decide for another member.
+        // The service's other data must not decide for another member.
         let mut case = Case::new(&[mount, "logs:/logs"]).has(1, "shop_logs", DATA);
         case.other_data.insert((node(2), name.to_owned()));
-        (case.members[1].inventory, case.members[1].is_alive) = (None, false);
+        case.members[1].inventory = None;
+        case.members[1].is_alive = false;
         case.assert_refused(&format!("{name} is on m2, which does not answer"));
         case.db().placement.members = ["m1".to_owned()].into();
         case.plan();
@@ -492,14 +501,14 @@ fn reader_finds_what_a_removed_writer_has_left() {
     assert!(Survey::new(&case.spec, &case.record).is_needed);
     assert_eq!(case.plan().volumes, BTreeMap::from([("./up/a".to_owned(), node(2))]));
 
-    // A service that is not chosen writes it.
+    // A service that this deploy does not select writes the path.
     case.db().mounts[1].source = mount("./up:/d").source;
     case.members[1].inventory = None;
     case.other_data.insert((node(2), "shop.project".to_owned()));
     case.assert_refused("shop.project is on m2");
 }
 
-/// A removed app whose volume `shop_db` went from `m1` to `m2`.
+/// Returns a removed app whose volume `shop_db` went from `m1` to `m2`.
 fn removed_after_recovery() -> AppRecord {
     let app_removed_at = Some(raptor_model::Timestamp::from_millis(1));
     let mut data = DataRecord { app_removed_at, ..DataRecord::default() };

@@ -1,4 +1,4 @@
-//! Whether the volumes of an app would fail over, and what is in the way.
+//! Assesses whether the volumes of an app would fail over, and what prevents that.
 
 use std::time::Duration;
 
@@ -10,28 +10,34 @@ use raptor_model::{NodeId, Problem, Reason, Timestamp};
 use super::{Assessment, REASON_LENGTH_MAX, names};
 use crate::services::copies::{VolumeGroup, failover, is_fresh};
 
-/// About how long a member has been silent when it counts as failed.
+/// The approximate time that the failure detector needs to declare an unreachable member failed.
 const DETECTION_TIME: Duration = Duration::from_secs(5);
 
 const NO_GRANTORS: &str =
     "it needs a standby that can run its services, and a third full member as witness";
 
-/// What will happen to the volumes of an unreachable owner.
+/// The prediction of whether the volumes of an unreachable owner will fail over.
 pub(super) enum FailoverOutlook {
     Expected { standby: NodeId, at: Timestamp },
     Blocked { cause: String },
 }
 
+/// Something that would prevent a failover, described for the user.
+struct Obstacle {
+    cause: String,
+    remedy: &'static str,
+}
+
 impl Assessment<'_> {
-    fn is_silent(&self, node: NodeId) -> bool {
-        self.members.get(&node).is_none_or(|it| it.silent_since.is_some())
+    fn is_unreachable(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_none_or(|member| member.silent_since.is_some())
     }
 
-    fn list(&self, nodes: impl Iterator<Item = NodeId>, separator: &str) -> String {
+    fn join_names(&self, nodes: impl Iterator<Item = NodeId>, separator: &str) -> String {
         nodes.map(|node| self.name(node)).collect::<Vec<_>>().join(separator)
     }
 
-    /// What a grantor has against a failover.
+    /// Returns the error that keeps the standby or the witness from agreeing to a failover, if there is one.
     fn grantor_error(&self, owner: NodeId, grantors: Grantors) -> Option<String> {
         if self.fork_error(grantors.standby).is_some() {
             let standby = self.name(grantors.standby);
@@ -40,7 +46,7 @@ impl Assessment<'_> {
 
         let id = StoreId { app: self.app.to_owned(), owner };
         let error = |node| self.members.get(&node)?.report?.failover_errors.get(&id);
-        grantors.all().find_map(error).map(|it| printable_prefix(it, REASON_LENGTH_MAX))
+        grantors.all().find_map(error).map(|error| printable_prefix(error, REASON_LENGTH_MAX))
     }
 
     /// Returns `None` if the owner is reachable, or if only an operator recovers its volumes.
@@ -51,7 +57,7 @@ impl Assessment<'_> {
             return Some(FailoverOutlook::Blocked { cause: NO_GRANTORS.to_owned() });
         };
 
-        if let Some(grantor) = grantors.all().find(|node| self.is_silent(*node)) {
+        if let Some(grantor) = grantors.all().find(|node| self.is_unreachable(*node)) {
             let cause = format!("{} does not answer", self.name(grantor));
             return Some(FailoverOutlook::Blocked { cause });
         }
@@ -61,50 +67,76 @@ impl Assessment<'_> {
         Some(FailoverOutlook::Expected { standby: grantors.standby, at: since.after(after) })
     }
 
-    /// Why a group whose owner answers could not fail over, and the remedy. What ends by itself in a moment
-    /// is left out.
-    fn obstacle(&self, group: &VolumeGroup, own: &LeaseReport) -> Option<(String, &'static str)> {
+    /// Returns why a group with a reachable owner could not fail over. Obstacles that pass in a moment are ignored.
+    fn obstacle(&self, group: &VolumeGroup, lease: &LeaseReport) -> Option<Obstacle> {
         let owner = self.name(group.owner);
         let Some(grantors) = self.record.ownership.grantors.get(&group.owner).copied() else {
             let remedy =
                 "add or bring back a full member, check `x-machines`, or write `failover: manual`";
-            return Some((NO_GRANTORS.to_owned(), remedy));
+            return Some(Obstacle { cause: NO_GRANTORS.to_owned(), remedy });
         };
+        let report = self.members.get(&group.owner)?.report?;
+
+        if let Some(cause) = &lease.obstacle {
+            let cause = printable_prefix(cause, REASON_LENGTH_MAX);
+            return Some(Obstacle { cause, remedy: "end that, or write `failover: manual`" });
+        }
+
         let silent =
-            grantors.all().filter(|node| own.silent.contains(node) || self.is_silent(*node));
-        let (silent, report) =
-            (self.list(silent, " and "), self.members.get(&group.owner)?.report?);
-        let mut left_out = report.owned.get(self.app).into_iter().flat_map(|it| it.left_out.keys());
-        let left_out = left_out.find(|name| group.volumes.iter().any(|it| it.name == **name));
-        Some(if let Some(why) = &own.obstacle {
-            (printable_prefix(why, REASON_LENGTH_MAX), "end that, or write `failover: manual`")
-        } else if !silent.is_empty() {
+            grantors.all().filter(|node| lease.silent.contains(node) || self.is_unreachable(*node));
+        let silent = self.join_names(silent, " and ");
+        if !silent.is_empty() {
             let remedy = "`raptor members` shows who answers; an owner with a lease stops if nobody renews it";
-            (format!("{owner} gets no lease from {silent}"), remedy)
-        } else if let Some(name) = left_out {
-            (format!("{name} is not copied"), "`copies: 0` lets a failover go on without it")
-        } else {
-            (self.grantor_error(group.owner, grantors)?, "look at the disks of standby and witness")
-        })
+            return Some(Obstacle {
+                cause: format!("{owner} gets no lease from {silent}"),
+                remedy,
+            });
+        }
+
+        let mut left_out =
+            report.owned.get(self.app).into_iter().flat_map(|owned| owned.left_out.keys());
+        if let Some(name) =
+            left_out.find(|name| group.volumes.iter().any(|volume| volume.name == **name))
+        {
+            let remedy = "`copies: 0` lets a failover go on without it";
+            return Some(Obstacle { cause: format!("{name} is not copied"), remedy });
+        }
+
+        let cause = self.grantor_error(group.owner, grantors)?;
+        Some(Obstacle { cause, remedy: "look at the disks of standby and witness" })
     }
 
-    /// None if only a person recovers the volumes.
+    /// Returns whether both `grantors` renew the owner's lease, and the standby has a recent copy of each volume.
+    fn is_armed(&self, group: &VolumeGroup, lease: &LeaseReport, grantors: Grantors) -> bool {
+        let stores = self.stores().filter(|store| store.holder == grantors.standby);
+        lease.grantors == Some(grantors)
+            && grantors.all().all(|node| lease.granted_by.contains(&node))
+            && is_fresh((self.record, group), &stores.cloned().collect::<Vec<_>>(), self.now)
+    }
+
+    /// Records the problems with the lease of `group`, and returns its failover status.
+    ///
+    /// Returns `None` if the volumes are only recovered manually.
     pub(super) fn check_failover(&mut self, group: &VolumeGroup) -> Option<FailoverStatus> {
-        let own = self.members.get(&group.owner).and_then(|it| it.report?.leases.get(self.app));
-        let (owner, volumes, known) =
-            (self.name(group.owner), names(&group.volumes), self.problems.len());
+        let lease =
+            self.members.get(&group.owner).and_then(|member| member.report?.leases.get(self.app));
+        let owner = self.name(group.owner);
+        let volumes = names(&group.volumes);
+        let earlier_problem_count = self.problems.len();
         let subjects = self.subjects(&group.volumes, group.owner);
         let problem = |reason, message: String, remedy: &str| {
             Problem::new(reason, subjects.clone(), message, remedy)
         };
 
-        if let Some(error) = own.and_then(|own| own.error.as_ref()) {
+        if let Some(error) = lease.and_then(|lease| lease.error.as_ref()) {
             let error = printable_prefix(error, REASON_LENGTH_MAX);
             let message = format!("{volumes}: the lease of {owner} fails: {error}");
             self.problems.push(problem(Reason::LeaseFails, message, "raptor tries again"));
         }
-        if let Some(own) = own.filter(|own| own.is_expired) {
-            let asked = self.list(own.grantors.into_iter().flat_map(Grantors::all), " or ");
+        if let Some(lease) = lease
+            && lease.is_expired
+        {
+            let asked = self.join_names(lease.grantors.into_iter().flat_map(Grantors::all), " or ");
             let message = format!(
                 "{volumes}: {owner} has stopped its tasks with data: it gets no lease from {asked}"
             );
@@ -114,28 +146,31 @@ impl Assessment<'_> {
             );
             self.problems.push(problem(Reason::LeaseExpired, message, &remedy));
         }
+
         let after_ms = failover(self.record)?;
-        let obstacle = own.filter(|own| !own.is_expired).and_then(|own| self.obstacle(group, own));
-        if let Some((why, remedy)) = obstacle {
-            let message = format!("{volumes} cannot fail over: {why}");
+        if let Some(lease) = lease
+            && !lease.is_expired
+            && let Some(Obstacle { cause, remedy }) = self.obstacle(group, lease)
+        {
+            let message = format!("{volumes} cannot fail over: {cause}");
             self.problems.push(problem(Reason::CannotFailOver, message, remedy).warning());
         }
+
         let grantors = self.record.ownership.grantors.get(&group.owner).copied();
-        let is_armed = |(own, wanted): (&LeaseReport, Grantors)| {
-            let stores = self.stores().filter(|store| store.holder == wanted.standby);
-            own.grantors == Some(wanted)
-                && wanted.all().all(|node| own.granted_by.contains(&node))
-                && is_fresh((self.record, group), &stores.cloned().collect::<Vec<_>>(), self.now)
+        let witness = grantors.and_then(|grantors| self.members.get(&grantors.witness));
+        let is_ready = match self.failover_outlook(group) {
+            Some(outlook) => matches!(outlook, FailoverOutlook::Expected { .. }),
+            None => {
+                self.problems.len() == earlier_problem_count
+                    && lease
+                        .zip(grantors)
+                        .is_some_and(|(lease, grantors)| self.is_armed(group, lease, grantors))
+            }
         };
         Some(FailoverStatus {
             after_ms,
-            witness: grantors
-                .and_then(|grantors| self.members.get(&grantors.witness))
-                .map(|it| it.name.clone()),
-            is_ready: self.failover_outlook(group).map_or_else(
-                || self.problems.len() == known && own.zip(grantors).is_some_and(is_armed),
-                |outlook| matches!(outlook, FailoverOutlook::Expected { .. }),
-            ),
+            witness: witness.map(|member| member.name.clone()),
+            is_ready,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! `shop_db` has moved from member 1 to its standby, member 2.
+//! Tests of how a volume is protected after `shop_db` has moved from member 1 to its standby, member 2.
 
 use super::*;
 use crate::services::volumes::{UnusedData, unused_data};
@@ -28,21 +28,21 @@ fn moved_volume_needs_a_copy_on_a_member_that_stays() {
     };
 
     for useless in [
-        store((2, 1), vec![snapshot(5, 1)]),
-        store((1, 2), vec![snapshot_of_the_move()]),
-        store((1, 3), vec![snapshot(1, 0)]),
+        store(2, 1, vec![snapshot(5, 1)]),
+        store(1, 2, vec![snapshot_of_the_move()]),
+        store(1, 3, vec![snapshot(1, 0)]),
     ] {
         assert_eq!(missing(useless)[0].candidates, [node(3)]);
     }
-    assert!(missing(store((1, 3), vec![snapshot_of_the_move()])).is_empty());
-    assert!(missing(store((2, 3), vec![snapshot(5, 1)])).is_empty());
+    assert!(missing(store(1, 3, vec![snapshot_of_the_move()])).is_empty());
+    assert!(missing(store(2, 3, vec![snapshot(5, 1)])).is_empty());
 }
 
 #[test]
 fn status_warns_until_another_computer_has_the_moved_data() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
     let warnings = |snapshots: Vec<Snapshot>| {
-        let report = CopyReport { stores: vec![store((1, 1), snapshots)], ..CopyReport::default() };
+        let report = CopyReport { stores: vec![store(1, 1, snapshots)], ..CopyReport::default() };
         let members = BTreeMap::from([
             (node(1), CopyMember { name: &names[0], report: Some(&report), silent_since: None }),
             (node(2), CopyMember { name: &names[1], report: None, silent_since: None }),
@@ -60,8 +60,8 @@ fn status_warns_until_another_computer_has_the_moved_data() {
 fn named_snapshot_that_only_the_new_owner_has_is_unprotected() {
     let named = |name: &str| Snapshot { name: name.to_owned(), ..snapshot(1, 0) };
     let stores = [
-        store((1, 2), vec![named("once"), named("twice"), snapshot(2, 0)]),
-        store((1, 3), vec![named("twice")]),
+        store(1, 2, vec![named("once"), named("twice"), snapshot(2, 0)]),
+        store(1, 3, vec![named("twice")]),
     ];
     let volumes = volumes_of("shop", &moved());
 

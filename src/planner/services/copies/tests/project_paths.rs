@@ -1,9 +1,9 @@
-//! A project directory whose paths have been on different members.
+//! Tests with a project directory whose paths have been on different members.
 
 use super::*;
 use raptor_model::AppIntent;
 
-/// `./a` starts on member 1, and `./b` on member 2. If `has_moved`, member 2 now has both.
+/// Returns an app whose path `./a` starts on member 1, and `./b` on member 2. If `has_moved`, member 2 now has both.
 fn project(has_moved: bool) -> AppRecords {
     let mounts = ["./a", "./b"].map(|path| {
         json!({"target": path, "source": {"type": "project", "path": path, "is_written": true}})
@@ -41,7 +41,7 @@ fn project(has_moved: bool) -> AppRecords {
 fn copy_by(author: u64, minute: u32, epoch: u64) -> StoreReport {
     let taken = SnapshotVolume { epoch, ..SnapshotVolume::default() };
     let volumes = [("shop.project".to_owned(), taken)].into();
-    store((author, 3), vec![Snapshot { volumes, ..snapshot(minute, epoch) }])
+    store(author, 3, vec![Snapshot { volumes, ..snapshot(minute, epoch) }])
 }
 
 #[test]

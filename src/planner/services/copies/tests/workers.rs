@@ -1,4 +1,4 @@
-//! Snapshots of a worker that lies.
+//! Tests of the checks on snapshots that a dishonest worker uploads.
 
 use super::*;
 use crate::workers::{Grant, Worker};

@@ -1,3 +1,5 @@
+//! Tests of when a deploy attempt counts as failed.
+
 use std::collections::BTreeSet;
 
 use super::*;

@@ -1,3 +1,5 @@
+//! Tests that no task stops before the image and files of its successor are fetched.
+
 use raptor_model::{JobTrigger, Timestamp};
 
 use super::*;

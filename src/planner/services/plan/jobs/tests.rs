@@ -1,3 +1,5 @@
+//! Tests that a job runs once for each trigger, and is never interrupted.
+
 use std::collections::BTreeMap;
 
 use rand::rngs::SmallRng;
@@ -8,13 +10,13 @@ use super::*;
 use crate::services::plan::placement::testing::members;
 use crate::services::plan::tests::{target, task};
 
-/// An app whose `web` awaits `job`, with what has happened to it.
+/// A simulated app whose service `web` depends on `job`, with a record of what has happened to it.
 struct World {
     view: AppView,
     members: MemberViews,
-    /// Also those on members that do not answer.
+    /// All tasks, including those on unreachable members.
     tasks: Vec<TaskView>,
-    /// The trigger of each program of the job that began.
+    /// The trigger of each run of the job that has started.
     began: Vec<Option<Timestamp>>,
     failures: Vec<String>,
     clock: u64,
@@ -22,10 +24,9 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let (view, members) = (AppView::default(), members(3));
         let mut world = Self {
-            view,
-            members,
+            view: AppView::default(),
+            members: members(3),
             tasks: Vec::new(),
             began: Vec::new(),
             failures: Vec::new(),
@@ -44,7 +45,7 @@ impl World {
     }
 
     /// Returns a world in which the job of a second deploy is starting on a member that has lost Docker.
-    /// `program` is the state that the member last reported for the job's program.
+    /// `program` is the state that the member last reported for the job's process.
     fn starting_without_docker(program: ProgramState) -> Self {
         let mut world = Self::accepted();
         world.deploy();
@@ -86,21 +87,26 @@ impl World {
         );
     }
 
-    /// One round of the coordinator. Its orders are lost unless `orders_arrive`.
+    /// Runs one round of the coordinator. Its orders are lost unless `orders_arrive` is true.
     fn round(&mut self, orders_arrive: bool) {
         let seen = self.tasks.iter().filter(|task| self.members[&task.node].is_alive);
         self.view.tasks = seen.cloned().collect();
         let plan = crate::services::plan(&self.view, &self.members);
         self.view.job_runs.extend(plan.job_runs);
-        for step in plan.steps.into_iter().filter(|_| orders_arrive) {
+        if !orders_arrive {
+            return;
+        }
+
+        for step in plan.steps {
             match step {
                 Step::Fetch { service, slot, node, .. } => {
                     self.view.assume_fetched(&service, slot, node);
                 }
                 Step::Start { service, revision, node, .. } => self.start(service, &revision, node),
                 Step::Drain { task, .. } | Step::Stop { task, .. } => {
-                    let is_running =
-                        |it: &TaskView| it.id == task && it.service == "job" && it.is_alive();
+                    let is_running = |other: &TaskView| {
+                        other.id == task && other.service == "job" && other.is_alive()
+                    };
                     let run = self.view.job_runs.values().next().map(|run| run.state);
                     let is_given_up = matches!(run, Some(JobState::Stopped | JobState::Failed))
                         || self.has_lost_job();
@@ -199,7 +205,8 @@ fn job_that_keeps_failing_is_ended_with_its_deploy() {
     world.deploy();
     world.settle();
     let job = world.job().unwrap();
-    (job.restarts, job.age) = (9, RETRY_TIME);
+    job.restarts = 9;
+    job.age = RETRY_TIME;
     world.settle();
     assert!(world.job().is_none());
     assert_eq!((world.state(), world.failures.len()), (JobState::Failed, 1));
@@ -213,7 +220,8 @@ fn old_task_ends_before_a_job_migrates_its_data_and_returns_if_that_fails() {
         "db".into(),
     )]);
     for target in world.view.revisions.values_mut().flat_map(BTreeMap::values_mut) {
-        (target.holds, target.is_stop_first) = (holds.clone(), true);
+        target.holds.clone_from(&holds);
+        target.is_stop_first = true;
     }
     world.tasks.iter_mut().for_each(|task| task.holds.clone_from(&holds));
     world.settle();
@@ -309,7 +317,9 @@ fn stopping_a_job_that_hangs_fails_its_deploy() {
     world.deploy();
     world.settle();
     world.view.stopped.insert("job".to_owned());
-    world.view.revisions.values_mut().for_each(|it| it.get_mut("job").unwrap().replicas = 0);
+    for services in world.view.revisions.values_mut() {
+        services.get_mut("job").unwrap().replicas = 0;
+    }
     world.settle();
     assert!(world.job().is_none());
     assert_eq!(world.failures, ["job: somebody has stopped it"]);
@@ -330,12 +340,13 @@ fn service_that_ends_well_is_recorded_as_a_job() {
     assert_eq!((run.state, run.trigger), (JobState::Succeeded, Some(at)));
 }
 
-/// [`World::start`] and [`World::round`] have the checks.
+/// Injects random faults. The assertions are in [`World::start`] and [`World::round`].
 #[test]
 fn no_sequence_of_faults_repeats_overlaps_or_interrupts_a_job() {
     let mut runs = 0;
     for seed in 0..200 {
-        let (mut world, mut rng) = (World::new(), SmallRng::seed_from_u64(seed));
+        let mut world = World::new();
+        let mut rng = SmallRng::seed_from_u64(seed);
         for _ in 0..200 {
             let node = *world.members.keys().nth(rng.random_range(0..3)).unwrap();
             let member = world.members.get_mut(&node).unwrap();
@@ -344,7 +355,7 @@ fn no_sequence_of_faults_repeats_overlaps_or_interrupts_a_job() {
                 1 => member.is_alive = false,
                 2..=4 => member.is_alive = true,
                 5 => member.is_drained = !member.is_drained,
-                // A task that has not been reported yet is the one gap, of one round.
+                // A job could run twice if its task vanished before its first report. That known gap lasts one round.
                 6 if world.view.job_runs.values().all(|run| run.state != JobState::Pending) => {
                     world.tasks.retain(|task| task.node != node);
                 }

@@ -1,4 +1,4 @@
-//! Why a task has no member.
+//! The reasons why no member can run a task, with their messages for the user.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -6,69 +6,135 @@ use std::fmt;
 use raptor_model::Name;
 use raptor_model::shell::hint_argument;
 
-/// The first condition that no member meets. Each message continues a sentence about the service.
+/// The first placement condition that no member meets. Each message continues a sentence about the service.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlacementError {
+    /// Every member is unreachable.
     #[error("no member answers")]
     NoReachableMember,
+    /// Every reachable member has `accept.tasks` set to false.
     #[error("every member refuses tasks: `accept.tasks` is false in its own file")]
     AllRefuseTasks,
+    /// The service needs Docker, and no member that accepts tasks has a responding engine.
     #[error(
         "{} Docker that answers; `raptor spawn` and `raptor slave` install it with `--server-type docker`",
         who_lacks(only_member.as_ref())
     )]
-    NoDocker { only_member: Option<Name> },
+    NoDocker {
+        /// The only member that accepts tasks, or `None` if there are several.
+        only_member: Option<Name>,
+    },
+    /// No member has a CPU that can run the image.
     #[error(
         "its image is for {}, and no member has such a processor; use or build an image for theirs",
         image_architectures.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
     )]
-    WrongArchitecture { image_architectures: BTreeSet<String> },
+    WrongArchitecture {
+        /// The architectures for which the image exists, as Docker names them.
+        image_architectures: BTreeSet<String>,
+    },
+    /// The placement rules of the service exclude all remaining members.
     #[error("no member is one that its `placement` allows{0}")]
     NotAllowed(ExcludedMembers),
+    /// Some member has Docker, but none of those that the placement rules allow.
     #[error("Docker is missing or does not answer on the members that may run it{0}")]
     NoDockerWhereAllowed(ExcludedMembers),
+    /// No allowed member has the runtime plug-in that the service needs.
     #[error(
         "no member that may run it has the provider {plugin}; install an executable \
          runtimes/raptor-runtime-{plugin} in a member's home, or write `type: process`{excluded}"
     )]
-    NoPlugin { plugin: Name, excluded: ExcludedMembers },
+    NoPlugin {
+        /// The name of the missing plug-in.
+        plugin: Name,
+        /// The members that were not considered, as a hint for the user.
+        excluded: ExcludedMembers,
+    },
+    /// Every allowed member lacks an absolute path that the service mounts.
     #[error("no member that could run it has all the paths that it mounts")]
     MissingPaths,
+    /// The service reserves more memory than any allowed member has in total.
     #[error("no member has the {megabytes} MB that it reserves")]
-    TooLarge { megabytes: u64 },
+    TooLarge {
+        /// The memory that each task reserves.
+        megabytes: u64,
+    },
+    /// The service has data, and only stand-ins could run it.
     #[error("it has data, and only stand-ins could run it; name one in `x-machines` to allow that")]
     OnlyStandIns,
+    /// Every member that could run the service is drained.
     #[error("every member that could run it is drained; `raptor drain NODE --undo` ends that")]
     AllDrained,
+    /// Other tasks have reserved too much memory on every suitable member.
     #[error("no member has the {megabytes} MB free that it reserves")]
-    NoFreeMemory { megabytes: u64 },
+    NoFreeMemory {
+        /// The memory that each task reserves.
+        megabytes: u64,
+    },
+    /// Another task of the app listens on one of the service's host ports on every suitable member.
     #[error("its port is in use on every member that could run it")]
     PortInUse,
+    /// Every suitable member already has as many tasks of the service as the Compose file allows.
     #[error("every member that could run it has {max_per_member} of its tasks")]
-    ReplicaLimit { max_per_member: u32 },
+    ReplicaLimit {
+        /// The most replicas that one member may run.
+        max_per_member: u32,
+    },
 
+    /// The service uses the network of another service, which has no task yet.
     #[error("waits until {leader} starts")]
-    LeaderNotStarted { leader: String },
+    LeaderNotStarted {
+        /// The service that provides the network.
+        leader: String,
+    },
+    /// The service uses the network of another service, which must first leave a stand-in because of their data.
     #[error("waits until {leader} has left the stand-in {member}")]
-    LeaderOnStandIn { leader: String, member: Name },
+    LeaderOnStandIn {
+        /// The service that provides the network.
+        leader: String,
+        /// The stand-in on which `leader` runs.
+        member: Name,
+    },
+    /// The service uses the network of another service, but has its data on a different member.
     #[error("{data}, and it uses the network of {leader} on {leader_member}; {remedy}")]
     DataApartFromLeader {
+        /// The service's data, and the member that has it.
         data: DataPlace,
+        /// The service that provides the network.
         leader: String,
+        /// The name of the member on which `leader` runs.
         leader_member: String,
+        /// The move that brings `leader` to the data.
         remedy: Box<SuggestedMove>,
     },
+    /// The service mounts data from two different members.
     #[error("{first}, and {second}; {remedy}")]
-    DataApart { first: DataPlace, second: DataPlace, remedy: Box<SuggestedMove> },
+    DataApart {
+        /// A volume or path of the service, and its member.
+        first: DataPlace,
+        /// A volume or path of the service on a different member than `first`.
+        second: DataPlace,
+        /// The move that brings all data to one member.
+        remedy: Box<SuggestedMove>,
+    },
 
+    /// The service is exclusive, and may still be running on an unreachable member.
     #[error("{owner} does not answer and may still run it; it must not run twice")]
-    MayStillRun { owner: Name },
-    /// `owner` is `None` if that member has left the cluster.
+    MayStillRun {
+        /// The unreachable member that has the right to run the service.
+        owner: Name,
+    },
+    /// The service's data is on a member that is unreachable or has left the cluster.
     #[error("its data ({key}) is on {}", absent_owner(owner.as_ref()))]
-    DataUnavailable { key: String, owner: Option<Name> },
+    DataUnavailable {
+        /// The name of the volume, or the path.
+        key: String,
+        /// The member with the data, or `None` if that member has left the cluster.
+        owner: Option<Name>,
+    },
 }
 
-/// How messages name a member that the document no longer lists.
+/// The phrase that messages use for a member that the document no longer lists.
 pub(super) const FORMER_MEMBER: &str = "a member that has left";
 
 fn who_lacks(only_member: Option<&Name>) -> String {
@@ -85,7 +151,7 @@ fn absent_owner(owner: Option<&Name>) -> String {
     }
 }
 
-/// The reachable members that a user may have expected to run the service. It is displayed at the end of a message.
+/// A hint at the end of a placement error about reachable members that the user may have expected to run the service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExcludedMembers {
     Nobody,
@@ -121,7 +187,7 @@ impl fmt::Display for DataPlace {
 /// The move that brings a service and its data to one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SuggestedMove {
-    /// `APP/SERVICE`.
+    /// The service to move, as `APP/SERVICE`.
     pub service: String,
     pub destination: String,
 }

@@ -1,3 +1,5 @@
+//! Tests of which member gets a task.
+
 use std::time::Duration;
 
 use raptor_model::{JobTrigger, Timestamp};
@@ -18,7 +20,8 @@ fn volume(name: &str) -> BTreeSet<HostResource> {
 }
 
 fn view(services: &[(&str, ServiceTarget)]) -> AppView {
-    let services = services.iter().map(|(name, it)| ((*name).to_owned(), it.clone())).collect();
+    let services =
+        services.iter().map(|(name, target)| ((*name).to_owned(), target.clone())).collect();
     let revisions = BTreeMap::from([("a".into(), services)]);
     AppView { desired: "a".into(), last_good: Some("a".into()), revisions, ..AppView::default() }
 }
@@ -173,7 +176,8 @@ fn reason_is_given_when_no_member_fits() {
         ("64000 MB", |target| target.reserved_memory_bytes = 64_000_000_000, |_| {}),
     ];
     for (text, change, alter) in cases {
-        let (mut web, mut members) = (target(1), members(2));
+        let mut web = target(1);
+        let mut members = members(2);
         change(&mut web);
         members.values_mut().for_each(alter);
         let plan = plan(&view(&[("web", web)]), &members);
@@ -181,7 +185,7 @@ fn reason_is_given_when_no_member_fits() {
     }
 }
 
-/// A service of which one task fits on each member.
+/// Returns a service that reserves so much memory that each member can run only one of its tasks.
 fn large(replicas: u32) -> ServiceTarget {
     ServiceTarget { reserved_memory_bytes: 5_000_000_000, ..target(replicas) }
 }
@@ -291,14 +295,14 @@ fn restored_data_wins_over_the_member_that_comes_back() {
     );
 }
 
-fn folders(paths: &[&str]) -> BTreeSet<HostResource> {
+fn directories(paths: &[&str]) -> BTreeSet<HostResource> {
     paths.iter().map(|path| HostResource::Folder((*path).to_owned())).collect()
 }
 
 #[test]
 fn folder_inside_recorded_data_is_on_its_member() {
     for (path, is_inside) in [("./data/db", true), (".", true), ("./database", false)] {
-        let mut view = view(&[("db", ServiceTarget { binds: folders(&[path]), ..target(1) })]);
+        let mut view = view(&[("db", ServiceTarget { binds: directories(&[path]), ..target(1) })]);
         view.home = Some(node(1));
         view.volumes.insert("./data".to_owned(), node(3));
         assert_eq!(starts(&plan(&view, &members(3))) == [node(3)], is_inside, "{path}");
@@ -307,7 +311,7 @@ fn folder_inside_recorded_data_is_on_its_member() {
 
 #[test]
 fn new_data_goes_beside_the_data_that_another_service_mounts_with_it() {
-    let bound = |paths| ServiceTarget { binds: folders(paths), ..target(1) };
+    let bound = |paths| ServiceTarget { binds: directories(paths), ..target(1) };
     let mut view = view(&[("a", bound(&["./new"])), ("b", bound(&["./new", "./old"]))]);
     view.home = Some(node(1));
     view.volumes.insert("./old".to_owned(), node(3));
@@ -334,7 +338,8 @@ fn tasks_avoid_members_that_lack_their_path() {
 
 #[test]
 fn replicas_spread_again_when_it_is_quiet_and_never_fewer_serve() {
-    let (mut view, members) = (view(&[("web", target(3))]), members(3));
+    let mut view = view(&[("web", target(3))]);
+    let members = members(3);
     view.tasks = vec![task("web", 1, node(1)), task("web", 2, node(2)), task("web", 3, node(2))];
     let busy = plan(&view, &members);
     assert!(busy.steps.is_empty() && busy.uneven.contains("web"));
@@ -359,7 +364,7 @@ fn replicas_that_a_person_has_moved_stay_together() {
     assert_eq!(plan(&view, &members(3)).steps, []);
 }
 
-/// Member 2 has recovered `db`, while a deploy on member 1 has added the volume `added`.
+/// Returns an app in which member 2 has recovered `db`, while a deploy on member 1 has added the volume `added`.
 fn view_with_split_data(added: &str) -> AppView {
     let binds = &volume("db") | &volume(added);
     let mut view = view(&[("db", ServiceTarget { binds, is_stop_first: true, ..target(1) })]);
